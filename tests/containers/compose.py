@@ -1,12 +1,13 @@
-"""The tutorial docs/operating/compose.md."""
+"""The tutorial docs/tutorial.md."""
 
 import os
 import re
 import signal
 from urllib.request import urlopen
 
-from support import LOGS, Clients, daemon, from_guide, load_image, say, sh, until, until_green
+from support import LOGS, Clients, assert_shown, daemon, from_guide, load_image, say, sh, until, until_green
 
+GUIDE = "tutorial.md"
 SERVERS = ["localhost:4451", "localhost:4452", "localhost:4453"]
 
 
@@ -18,7 +19,11 @@ class Compose:
         self.holdfast = f"{engine} compose exec files3 holdfast"
 
     def command(self, start):
-        return from_guide("compose.md", start).replace("docker", self.engine)
+        return from_guide(GUIDE, start).replace("docker", self.engine)
+
+    def query(self, start):
+        """Repeats a command of the tutorial until it prints what the tutorial shows."""
+        return until(start, lambda: assert_shown(GUIDE, start, sh(self.command(start))))
 
     def start(self):
         os.environ.update(HOLDFAST_IMAGE="localhost/holdfast-samba", PASSWD="tutorial")
@@ -37,7 +42,7 @@ class Compose:
         sh(f"{self.engine} image prune --force")
         sh(self.command("docker compose up"))
         until_green(self.holdfast)
-        say(sh(self.command("docker compose exec files3 holdfast status")))
+        say(self.query("docker compose exec files3 holdfast status"))
 
     def start_client(self, name):
         client = daemon(name, self.command("python3"))
@@ -49,15 +54,18 @@ class Compose:
         client, output = self.start_client("tutorial")
         sh(self.command("docker compose kill"))
         until("the reclaim", lambda: "reclaimed the handle" in output() or client.poll())
-        say(sh(self.command("docker compose exec files3 holdfast failovers")))
+        say(self.query("docker compose exec files3 holdfast failovers"))
         sh(self.command("docker compose start"))
         until_green(self.holdfast)
         client.send_signal(signal.SIGINT)
         assert client.wait() == 0 and "reclaims: 1" in output(), output()
+        # After each of these commands, the tutorial shows what the client prints.
+        for start in ["python3", "docker compose kill", "docker compose start"]:
+            assert_shown(GUIDE, start, output())
         say(output())
 
     def page(self):
-        logged = sh(self.command("docker compose logs"))
+        logged = self.query("docker compose logs")
         say(logged)
         key = re.findall(r":8400/(\w+)/", logged)[-1]
         assert b'"files1"' in urlopen(f"http://localhost:8400/{key}/status.json").read()

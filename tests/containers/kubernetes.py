@@ -11,14 +11,15 @@ from pathlib import Path
 from urllib.request import Request, urlopen
 
 from support import HOST, LOGS, Clients, blocklist, busiest, daemon, entry_point, from_guide, load_image
-from support import partition, say, sh, start_ceph, until, until_green
+from support import assert_shown, partition, say, sh, start_ceph, until, until_green
 
+GUIDE = "operating/kubernetes.md"
 HOLDFAST = "kubectl exec files-0 -- holdfast"
 VERSION = tomllib.loads(Path("/sources/Cargo.toml").read_text())["workspace"]["package"]["version"]
 
 
 def command(start):
-    return from_guide("kubernetes.md", start).replace("REGISTRY/OWNER", "localhost")
+    return from_guide(GUIDE, start).replace("REGISTRY/OWNER", "localhost")
 
 
 def get(what, path):
@@ -112,7 +113,8 @@ class Kubernetes:
         sh(self.install)
         until_green(HOLDFAST)
         sh(command("kubectl rollout status"))
-        say(sh(command("kubectl exec files-0 -- holdfast status")))
+        status = command("kubectl exec files-0 -- holdfast status")
+        say(assert_shown(GUIDE, status, sh(status)))
         metrics = urlopen(f"http://{get('pod files-0', '.status.podIP')}:7480/metrics").read().decode()
         assert re.search(r"^holdfast_has_quorum\S* 1", metrics, re.MULTILINE), metrics[:1000]
         until("the disruption budget", lambda: get("pdb files", ".status.disruptionsAllowed") == "1")

@@ -4,6 +4,7 @@ import contextlib
 import json
 import logging
 import os
+import re
 import runpy
 import subprocess
 import sys
@@ -57,10 +58,32 @@ def until(what, condition, seconds=90):
         time.sleep(0.5)
 
 
+def read_guide(page):
+    return Path("/sources/docs", page).read_text(encoding="utf-8").replace("\\\n", " ")
+
+
 def from_guide(page, start):
     """The first command of a guide that begins with `start`."""
-    lines = Path("/sources/docs/operating", page).read_text().replace("\\\n", " ").splitlines()
+    lines = read_guide(page).splitlines()
     return next(line.strip() for line in lines if line.startswith("    ") and line.strip().startswith(start))
+
+
+def assert_shown(page, start, printed):
+    """Compares real output with the first `text` block after a command of a guide, and returns the output.
+
+    The rule for variable parts is that of `shows` in tests/tests/guide.rs.
+    """
+
+    def normalise(line):
+        return re.sub(r"\d+", "0", " ".join(line.split())).replace("...", "…").replace("follower", "leader")
+
+    shown = re.search(f"    {re.escape(start)}.*?```text\n(.*?)```", read_guide(page), re.DOTALL)[1]
+    lines = map(normalise, printed.splitlines())
+    for wanted in map(normalise, shown.splitlines()):
+        pattern = ".*".join(map(re.escape, wanted.split("…")))
+        is_found = wanted in ["", "…"] or any(re.fullmatch(pattern, line) for line in lines)
+        assert is_found, f"`{start}` prints\n{printed}\nbut {page} shows\n{shown}"
+    return printed
 
 
 def until_green(holdfast, count=3):
@@ -167,7 +190,7 @@ def start_ceph():
     """Starts a CephFS with /projects. /srv/ceph gets the files that a node needs in /etc/ceph."""
     os.makedirs("/run/ceph")
     assert daemon("ceph", f"timeout 120 sh -e /sources/tests/src/cluster_fs/ceph.sh {HOST}").wait() == 0
-    sh(from_guide("cephfs.md", "ceph auth"))
+    sh(from_guide("operating/cephfs.md", "ceph auth"))
     sh("""mkdir /srv/ceph
           cp /etc/ceph/{ceph.conf,ceph.client.holdfast.keyring} /srv/ceph
           ceph auth get client.samba -o /srv/ceph/ceph.client.samba.keyring""")

@@ -5,8 +5,9 @@ use std::process::{Command, Output, Stdio};
 
 use harness::process::ProcessGroup;
 use nix::sched::{CloneFlags, unshare};
-use pulldown_cmark::{CodeBlockKind, Event, Parser, Tag, TagEnd};
 
+use crate::guide::shows;
+pub(crate) use crate::guide::{Step, steps};
 use crate::prelude::*;
 
 /// The machines of the guide and their addresses.
@@ -19,15 +20,15 @@ pub(crate) const SHARE: &str = "projects";
 /// The files to which the guides add sections.
 const CONFIGURATIONS: [&str; 2] = ["/etc/samba/smb.conf", "/etc/holdfast/holdfast.toml"];
 
-/// A copy of this machine. It ends with this value.
+/// A running copy of the host. Dropping this value kills the copy.
 pub(crate) struct Machine {
     pub(crate) name: &'static str,
     pub(crate) address: &'static str,
-    /// Its first process, as this machine sees it.
+    /// The id of the copy's systemd, in the host's PID namespace.
     pid: String,
-    /// The directory that it shares with this machine.
+    /// The directory that the copy shares with the host.
     shared: PathBuf,
-    /// Whether it has the addresses of all machines, so that it cannot find its own.
+    /// Whether all copies share one network namespace. `holdfast join` then needs to be told its address.
     shares_network: bool,
     pub(crate) copy: ProcessGroup,
 }
@@ -93,27 +94,29 @@ impl Machine {
         enter.stdin(Stdio::null()).output().unwrap()
     }
 
-    /// Its standard output. It must succeed.
+    /// Runs a command that must succeed, and returns its standard output.
     #[track_caller]
     pub(crate) fn run(&self, command: &str) -> String {
         let output = self.output(command);
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let (out, error) = (text(&output.stdout), text(&output.stderr));
+        let out = text(&output.stdout);
+        let error = text(&output.stderr);
         assert!(output.status.success(), "{}: {command}: {}\n{out}{error}", self.name, output.status);
         out
     }
 
     /// Runs a command, and stores each token that it prints under the placeholder of the guides.
     #[track_caller]
-    fn keep_tokens(&self, command: &str) {
+    fn keep_tokens(&self, command: &str) -> String {
         let printed = self.run(command);
         for token in printed.lines().filter_map(|line| line.trim().strip_prefix("holdfast join ")) {
             let placeholder = if token.starts_with("voter.") { "VOTER_TOKEN" } else { "FILE_SERVER_TOKEN" };
             fs::write(self.shared.join(placeholder), token).unwrap();
         }
+        printed
     }
 
-    /// A path in its file system, as this machine sees it.
+    /// Returns the path by which the host reaches a file of the copy.
     pub(crate) fn path(&self, path: &str) -> String {
         format!("/proc/{}/root{path}", self.pid)
     }
@@ -137,9 +140,9 @@ impl Machine {
             {
                 let ended = self.output("holdfast status 2>&1");
                 let printed = String::from_utf8_lossy(&ended.stdout).into_owned();
-                let is_so = ended.status.code().is_some_and(|it| codes.contains(&it))
+                let is_expected = ended.status.code().is_some_and(|code| codes.contains(&code))
                     && texts.iter().all(|text| printed.contains(text));
-                if is_so { Ok(printed) } else { Err(printed) }
+                if is_expected { Ok(printed) } else { Err(printed) }
             },
             "the status {codes:?} with {texts:?} on {}",
             self.name
@@ -151,7 +154,7 @@ impl Machine {
         self.run(&format!("systemctl show --property MainPID --value {service}"))
     }
 
-    /// Writes its smb.conf, with these further global options.
+    /// Writes the machine's smb.conf, with these further global options.
     pub(crate) fn configure_samba(&self, site: &SambaSite, options: &str) {
         let conf = format!(
             "[global]\nnetbios name = HOLDFAST\nserver role = standalone server\ninterfaces = {}/24\n\
@@ -163,16 +166,17 @@ impl Machine {
         fs::write(self.path("/etc/samba/smb.conf"), conf).unwrap();
     }
 
-    /// Adds a section to the end of a configuration file. If the file has it already, it is replaced with
-    /// everything after it.
+    /// Adds a section to the end of a configuration file. If the file has that section already, the old
+    /// section and everything after it are removed first.
     pub(crate) fn configure(&self, file: &str, section: &str) {
-        let (file, header) = (self.path(file), section.lines().next().unwrap());
+        let file = self.path(file);
+        let header = section.lines().next().unwrap();
         let text = fs::read_to_string(&file).unwrap();
         let before = text.split_once(&format!("\n{header}\n")).map_or(&*text, |(before, _)| before);
         fs::write(file, format!("{before}\n{section}")).unwrap();
     }
 
-    /// Makes a file server of it. All file servers have the same share and users.
+    /// Turns the machine into a plain Samba server. All file servers have the same share and users.
     pub(crate) fn serve(&self, site: &SambaSite, options: &str) {
         self.configure_samba(site, options);
         self.run(&format!("cp {}/users/private/*.tdb /var/lib/samba/private/", site.dir().display()));
@@ -180,44 +184,8 @@ impl Machine {
     }
 }
 
-/// A block of commands in a guide, and the text before it since the last block.
-pub(crate) struct Step {
-    pub(crate) text: String,
-    pub(crate) block: String,
-}
-
-/// The steps of one section of a guide.
-pub(crate) fn steps(guide: &str, section: &str) -> Vec<Step> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/operating").join(guide);
-    let guide = fs::read_to_string(path).unwrap();
-    let (mut steps, mut heading, mut is_heading) = (Vec::new(), String::new(), false);
-    let (mut text, mut block, mut is_block) = (String::new(), String::new(), false);
-    for event in Parser::new(&guide) {
-        match event {
-            Event::Start(Tag::Heading { .. }) => (heading, is_heading) = (String::new(), true),
-            Event::End(TagEnd::Heading(_)) => (text, is_heading) = (String::new(), false),
-            // A fenced block shows what a command prints.
-            Event::Start(Tag::CodeBlock(kind)) => is_block = kind == CodeBlockKind::Indented,
-            Event::End(TagEnd::CodeBlock) if !is_block => text.clear(),
-            Event::End(TagEnd::CodeBlock) => {
-                is_block = false;
-                let step = Step { text: std::mem::take(&mut text), block: std::mem::take(&mut block) };
-                steps.extend((heading == section).then_some(step));
-            }
-            Event::Text(part) | Event::Code(part) if is_heading => heading += &part,
-            Event::Text(part) if is_block => block += &part,
-            Event::Text(part) => text += &part,
-            Event::Code(part) => text += &format!("`{part}`"),
-            Event::SoftBreak => text.push(' '),
-            _ => {}
-        }
-    }
-    assert!(!steps.is_empty(), "{section}");
-    steps
-}
-
-/// Does a step on the machines that its text names, one after the other. The last sentence with a name
-/// counts.
+/// Does a step on the machines that its text names, one after the other. If several sentences name
+/// machines, only the last of these sentences counts.
 pub(crate) fn follow(step: &Step, machines: &[Machine]) {
     let named_in = |sentence: &str| {
         machines
@@ -243,61 +211,84 @@ pub(crate) fn follow_on(machine: &Machine, step: &Step, machines: &[Machine]) {
         let file = CONFIGURATIONS.into_iter().find(|file| step.text.contains(&format!("`{file}`")));
         return machine.configure(file.expect("a step names the file of a section"), &step.block);
     }
-    for command in step.block.replace("\\\n", " ").lines() {
-        match command.split_whitespace().collect::<Vec<_>>()[..] {
-            // Between these machines there is no SSH.
-            ["scp", .., from, to] => {
-                let (address, to) = to.strip_prefix("root@").and_then(|to| to.split_once(':')).unwrap();
-                let number = MACHINES.iter().position(|(_, known)| *known == address).unwrap();
-                let paths = [machine.path(from), machines[number].path(to)];
-                assert!(Command::new("cp").arg("-r").args(paths).status().unwrap().success(), "{command}");
-            }
+    let block = step.block.replace("\\\n", " ");
+    let mut commands = block.lines().peekable();
+    while let Some(command) = commands.next() {
+        let shown = if commands.peek().is_none() { &step.output } else { "" };
+        match Vec::from_iter(command.split_whitespace())[..] {
             ["holdfast", "status"] if step.text.contains("only observes") => {
-                // Nodes with equal counts share one line.
-                let has_counts = |printed: &str, name| {
-                    printed.lines().any(|line| line.contains(name) && line.contains("would have fenced"))
-                };
-                wait::blocking_until!(
-                    {
-                        let printed = String::from_utf8_lossy(&machine.output(command).stdout).into_owned();
-                        let is_complete = has_counts(&printed, "files1") && has_counts(&printed, "files2");
-                        if is_complete { Ok(()) } else { Err(printed) }
-                    },
-                    "both file servers observe"
-                );
+                until_prints(machine, command, shown, both_file_servers_observe);
             }
-            // The cluster needs a moment to form, and a sidecar to write the links.
+            // The cluster needs a moment to form, and a sidecar needs a moment to write the DFS links.
             ["holdfast", "status"] | ["holdfast", "dfs" | "settings", "show"] => {
-                wait::blocking_until!(
-                    machine.output(command).status.success(),
-                    "`{command}` reports no problem"
+                until_prints(machine, command, shown, |output| output.status.success());
+            }
+            // The machines have long timeouts already, and a change would take as long as these timeouts.
+            ["holdfast", "settings", ..] if !command.contains("observe") => {}
+            _ => {
+                let printed = run_adapted(machine, command, machines);
+                assert!(
+                    shows(shown, &printed),
+                    "`{command}` prints\n{printed}\nbut the guide shows\n{shown}"
                 );
             }
-            // No newer Samba is available, so run only its postinst script: that is the step that could hang.
-            ["apt", "install", "--only-upgrade", ref packages @ ..] => {
-                for package in packages {
-                    machine.run(&format!(
-                        "DPKG_MAINTSCRIPT_NAME=postinst DPKG_MAINTSCRIPT_PACKAGE={package} timeout 30 \
-                         /var/lib/dpkg/info/{package}.postinst configure $(dpkg-query -W {package} | cut -f2)"
-                    ));
-                }
-            }
-            // There is nobody to answer questions, and no network for recommended packages.
-            ["apt", "install", ..] => drop(machine.run(&format!("{command} --yes --no-install-recommends"))),
-            // These machines are virtual, too, and share their processors with other tests.
-            ["holdfast", "init", ..] => machine.keep_tokens(&format!("{command} --profile vm")),
-            // So they have long times already. A change would take as long as these times.
-            ["holdfast", "settings", ..] if !command.contains("observe") => {}
-            ["holdfast", "token", "create", ..] => machine.keep_tokens(command),
-            ["holdfast", "join", placeholder, ..] => {
-                let mut command = command.replace(placeholder, &format!("$(cat {placeholder})"));
-                if machine.shares_network {
-                    command += &format!(" --address {}", machine.address);
-                }
-                machine.run(&command);
-            }
-            _ => drop(machine.run(command)),
         }
+    }
+}
+
+/// Repeats a query until its result is accepted, and it prints what the guide has `shown`.
+fn until_prints(machine: &Machine, command: &str, shown: &str, accepts: fn(&Output) -> bool) {
+    wait::blocking_until!(
+        {
+            let output = machine.output(command);
+            let printed = String::from_utf8_lossy(&output.stdout).into_owned();
+            if accepts(&output) && shows(shown, &printed) { Ok(()) } else { Err(printed) }
+        },
+        "`{command}` has the result that the guide describes\n{shown}"
+    );
+}
+
+fn both_file_servers_observe(status: &Output) -> bool {
+    let printed = String::from_utf8_lossy(&status.stdout);
+    // Nodes with equal counts share one line.
+    let observes =
+        |name| printed.lines().any(|line| line.contains(name) && line.contains("would have fenced"));
+    observes("files1") && observes("files2")
+}
+
+/// Runs a command of a guide with the changes that the test machines need, and returns its standard output.
+fn run_adapted(machine: &Machine, command: &str, machines: &[Machine]) -> String {
+    match Vec::from_iter(command.split_whitespace())[..] {
+        // The machines have no SSH.
+        ["scp", .., from, to] => {
+            let (address, to) = to.strip_prefix("root@").and_then(|to| to.split_once(':')).unwrap();
+            let number = MACHINES.iter().position(|(_, known)| *known == address).unwrap();
+            let paths = [machine.path(from), machines[number].path(to)];
+            assert!(Command::new("cp").arg("-r").args(paths).status().unwrap().success(), "{command}");
+            String::new()
+        }
+        // No newer Samba is available, so run only its postinst script: that is the step that could hang.
+        ["apt", "install", "--only-upgrade", ref packages @ ..] => {
+            String::from_iter(packages.iter().map(|package| {
+                machine.run(&format!(
+                    "DPKG_MAINTSCRIPT_NAME=postinst DPKG_MAINTSCRIPT_PACKAGE={package} timeout 30 \
+                     /var/lib/dpkg/info/{package}.postinst configure $(dpkg-query -W {package} | cut -f2)"
+                ))
+            }))
+        }
+        // There is nobody to answer questions, and no network for recommended packages.
+        ["apt", "install", ..] => machine.run(&format!("{command} --yes --no-install-recommends")),
+        // The machines share their processors with other tests, so they need long timeouts.
+        ["holdfast", "init", ..] => machine.keep_tokens(&format!("{command} --profile vm")),
+        ["holdfast", "token", "create", ..] => machine.keep_tokens(command),
+        ["holdfast", "join", placeholder, ..] => {
+            let mut command = command.replace(placeholder, &format!("$(cat {placeholder})"));
+            if machine.shares_network {
+                command += &format!(" --address {}", machine.address);
+            }
+            machine.run(&command)
+        }
+        _ => machine.run(command),
     }
 }
 

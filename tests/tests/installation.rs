@@ -138,7 +138,7 @@ fn the_guide_updates_samba_on_separate_servers_under_a_busy_client() {
 fn with_addresses(test: impl Future<Output = ()>) {
     // This thread, and everything that it starts, gets a network of its own.
     unshare(CloneFlags::CLONE_NEWNET).expect("root makes namespaces; a container needs CAP_SYS_ADMIN");
-    // The last address is for a machine that gets another one.
+    // The guide "Change an address" moves a machine to the last address.
     let addresses = MACHINES.iter().map(|(_, address)| *address).chain(["192.0.2.4"]);
     let addresses: String = addresses.map(|address| format!("ip address add {address}/24 dev lo;")).collect();
     shell(&format!("ip link set lo up; {addresses}"));
@@ -156,7 +156,8 @@ fn an_upgrade_from_an_earlier_package_loses_no_handle_of_a_busy_client() {
         let machines = install_without_tokens(&site);
         fs::remove_file(site.dir().join("holdfast_earlier.deb")).unwrap();
         package(site.dir());
-        let (writes, is_done) = (Arc::<AtomicU64>::default(), Arc::<AtomicBool>::default());
+        let writes = Arc::<AtomicU64>::default();
+        let is_done = Arc::<AtomicBool>::default();
         let client =
             tokio::spawn(keep_writing(Client::new(site.credentials()), writes.clone(), is_done.clone()));
         let until_written = || {
@@ -167,7 +168,8 @@ fn an_upgrade_from_an_earlier_package_loses_no_handle_of_a_busy_client() {
 
         for (machine, id) in machines.iter().zip(1..) {
             until_written();
-            let (before, serves) = (machine.run("sha256sum /usr/sbin/holdfast"), id < 3);
+            let before = machine.run("sha256sum /usr/sbin/holdfast");
+            let serves = id < 3;
             serves.then(|| machine.run(&format!("holdfast nodes drain {id}")));
             machine.run(&upgrade);
             let undrain = || machine.output(&format!("holdfast nodes undrain {id}")).status.success();
@@ -187,7 +189,8 @@ fn an_upgrade_from_an_earlier_package_loses_no_handle_of_a_busy_client() {
 /// all writes at the end, and returns the number of moves.
 async fn keep_writing(client: Client, writes: Arc<AtomicU64>, is_done: Arc<AtomicBool>) -> usize {
     const FILES: u64 = 20;
-    let (mut moves, mut opens) = (0, Vec::new());
+    let mut moves = 0;
+    let mut opens = Vec::new();
     let (_, share) = connect(&client, MACHINES[0].1).await;
     for file in 0..FILES {
         opens.push(share.create(CreateRequest::durable_v2_with_lease(file.to_string())).await.unwrap());
@@ -266,7 +269,8 @@ async fn open_and_drain(
 /// The port is never free during a restart or after a crash, and a stopped sidecar stays stopped.
 fn restart_and_stop(machine: &Machine) {
     let socket = || machine.run(&format!("ss -Hlte src {}:7400 | grep -o 'ino:[0-9]*'", machine.address));
-    let (before, smbd) = (socket(), machine.main_pid("smbd"));
+    let before = socket();
+    let smbd = machine.main_pid("smbd");
     // A local user tries all the time to take the port, and ends when that succeeds.
     let listen = format!(r#"new IO::Socket::INET(LocalAddr=>"{}:7400",Listen=>1,Reuse=>1)"#, machine.address);
     let script = format!("select undef,undef,undef,0.005 until {listen}");
@@ -278,7 +282,7 @@ fn restart_and_stop(machine: &Machine) {
     }
     machine.run("systemctl is-active rival");
     machine.run("systemctl stop holdfast");
-    // The control.
+    // The control: once the sidecar is stopped, the user does get the port.
     wait::blocking_until!(machine.main_pid("rival") == "0\n", "the user gets a free port");
     wait::blocking_until!(![&*smbd, "0\n"].contains(&&*machine.main_pid("smbd")), "smbd is restarted");
     assert_eq!(machine.main_pid("holdfast"), "0\n");
@@ -388,7 +392,7 @@ async fn install_and_use(samba: SambaTools) {
     let before = pids();
     files2.run("dpkg --install *.deb");
     assert_eq!(pids(), before);
-    // It still counts as protected, although its library is another file now.
+    // The running smbd still counts as protected, although the upgrade has replaced its library file.
     files2.run("holdfast samba check");
 
     // Without Holdfast, smbd works as before.

@@ -25,6 +25,7 @@ mod false_greens;
 mod full_disks;
 mod gray_faults;
 mod grpc;
+mod guide;
 mod hostile_voter;
 mod installation;
 mod joining;

@@ -27,7 +27,7 @@ const PACKAGES: &[&str] = &[
     "curl",
 ];
 
-/// One domain for all steps, because it takes a minute to make.
+/// All steps share one domain, because provisioning a domain takes a minute.
 #[test(Manual, Samba, Smbclient, Networks, Systemd, Packages(PACKAGES))]
 fn wrong_members_are_named_and_kerberos_clients_survive_a_power_cut() {
     assert!(Path::new(PYTHON_PACKAGES).exists(), "run tests/production/install");
@@ -136,7 +136,7 @@ impl Domain {
         assert_eq!(printed.matches(&format!(": {expected}\n")).count(), 4, "{printed}");
     }
 
-    /// The control.
+    /// The control: without Holdfast, the clients lose their handles when the address moves.
     fn plain_samba_loses_the_handles(&mut self) {
         let [add, delete] = ["add", "delete"].map(|verb| format!("ip address {verb} {ADDRESS}/24 dev eth0"));
         self.machines[0].run(&add);

@@ -28,7 +28,8 @@ pub(super) struct Browser {
 
 impl Browser {
     pub(super) async fn start() -> Self {
-        let (home, (ours, theirs)) = (tempfile::tempdir().unwrap(), net::UnixStream::pair().unwrap());
+        let home = tempfile::tempdir().unwrap();
+        let (ours, theirs) = net::UnixStream::pair().unwrap();
         let mut command = Command::new("sh");
         command.args(["-c", START]).env("HOME", home.path()).env("TMPDIR", home.path());
         command.stdout(OwnedFd::from(theirs)).stderr(Stdio::null());

@@ -70,10 +70,10 @@ impl Pair {
 
     /// Follows steps of a guide, and answers their questions for passwords.
     fn follow(&self, steps: &[Step]) {
-        for Step { text, block } in steps {
-            let block = block.replace("passwd hacluster", SET_PASSWORD);
+        for step in steps {
+            let block = step.block.replace("passwd hacluster", SET_PASSWORD);
             let block = block.replace("-u hacluster", "-u hacluster -p secret");
-            follow(&Step { text: text.clone(), block }, &self.machines);
+            follow(&Step { block, ..step.clone() }, &self.machines);
         }
     }
 
@@ -109,7 +109,8 @@ impl Pair {
         (from, share)
     }
 
-    /// The client has its handle and its data at the other server after this fault. Returns the faulty one.
+    /// Causes a fault, and asserts that the client gets its handle and its data back at the other server.
+    /// Returns the server that had the fault.
     async fn survives(&mut self, file: &mut File, what: &str, fault: impl FnOnce(&mut Machine)) -> &Machine {
         self.wait_for_protection();
         let len = file.open.write(0, what.as_bytes()).await.unwrap();
@@ -121,9 +122,10 @@ impl Pair {
         &self.machines[from]
     }
 
-    /// The control for the handle: plain Samba loses it when these commands move the service.
+    /// The control: plain Samba loses the handle when the command `leave` moves the service.
     async fn plain_samba_loses_the_handle(&mut self, leave: &str, come_back: &str) {
-        let (file, from) = (self.open("plain").await, self.active());
+        let file = self.open("plain").await;
+        let from = self.active();
         self.machines[from].run(leave);
         wait::blocking_until!(self.has_address(1 - from), "the address has moved");
         let (_session, share) = connect(&self.client, ADDRESS).await;
@@ -131,16 +133,19 @@ impl Pair {
         self.machines[from].run(come_back);
     }
 
-    /// Follows the installation up to the restart of Samba, which it returns. A client stays connected.
+    /// Installs Holdfast while a client stays connected. Stops before the step that restarts Samba, and
+    /// returns that step.
     async fn install(&self) -> Step {
-        let (file, mut install) = (self.open("installing").await, steps("install.md", "Install"));
+        let file = self.open("installing").await;
+        let mut install = steps("install.md", "Install");
         let restart = install.iter().position(|step| step.block.contains("restart smbd")).unwrap();
         self.follow(&install[..restart]);
         file.open.close().await.unwrap();
         install.remove(restart)
     }
 
-    /// Follows these steps, and switches to protection. A client stays connected, also at harmless faults.
+    /// Follows the rest of the guide, and switches to protection. Asserts that neither these steps nor
+    /// harmless faults of the sidecar disconnect a client.
     async fn protect(&self, rest_of_guide: &[Step]) {
         let file = self.open("observed").await;
         self.follow(rest_of_guide);
@@ -167,8 +172,8 @@ impl Pair {
         self.survives(file, "a blocked port", running(BLOCK_PORT)).await.run("nft delete table inet fault");
     }
 
-    /// The control for the check: without it, the address stays on a node that refuses all clients. These
-    /// steps add the check again.
+    /// The control: without the readiness check, the address stays on a node that refuses all clients.
+    /// Afterwards, the steps in `check` install the readiness check again.
     async fn needs_the_check(&mut self, file: &mut File, check: &[Step]) {
         self.wait_for_protection();
         let active = self.active();
@@ -206,7 +211,8 @@ fn running(command: &str) -> impl FnOnce(&mut Machine) {
 
 /// Puts the pair under Pacemaker. The storage is a bind mount, so the standby lacks the files.
 fn start_pacemaker(pair: &Pair) {
-    let (dir, share) = (pair.site.dir().display(), pair.site.share_dir().display().to_string());
+    let dir = pair.site.dir().display();
+    let share = pair.site.share_dir().display().to_string();
     for server in pair.servers() {
         let agent = concat!(env!("CARGO_MANIFEST_DIR"), "/production/fence_test");
         fs::copy(agent, server.path("/usr/sbin/fence_test")).unwrap();
@@ -242,7 +248,8 @@ fn under_pacemaker_every_fault_ends_at_the_other_node() {
         let is_eligible = r#"attrd_updater --query --name holdfast-ready | grep 'value="1"'"#;
         let mut pair = Pair::boot("pacemaker.md", is_eligible);
         start_pacemaker(&pair);
-        let (standby, unstandby) = ("pcs node standby", "pcs node unstandby --wait=180");
+        let standby = "pcs node standby";
+        let unstandby = "pcs node unstandby --wait=180";
         pair.plain_samba_loses_the_handle(standby, unstandby).await;
 
         pair.install().await;

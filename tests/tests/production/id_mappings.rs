@@ -21,7 +21,8 @@ async fn a_thousand_uids_are_all_different_while_nodes_die() {
         command.arg(format!("--option=winbindd socket directory={}", sockets[node].display()));
         ProcessGroup::spawn(command).unwrap()
     };
-    let (mut winbindds, uids) = ([0, 1, 2].map(|node| start(&cluster, node)), RefCell::new(Vec::new()));
+    let mut winbindds = [0, 1, 2].map(|node| start(&cluster, node));
+    let uids = RefCell::new(Vec::new());
     let allocate = async |node: usize| {
         while uids.borrow().len() < 1000 {
             let mut command = tokio::process::Command::new("unshare");
@@ -29,7 +30,7 @@ async fn a_thousand_uids_are_all_different_while_nodes_die() {
                 command.args(["--mount", "sh", "-c", ALLOCATE]).arg(&sockets[node]).output().await.unwrap();
             let printed = String::from_utf8(output.stdout).unwrap();
             uids.borrow_mut().extend(
-                printed.lines().filter_map(|it| Some((node, it.strip_prefix("New uid: ")?.to_owned()))),
+                printed.lines().filter_map(|line| Some((node, line.strip_prefix("New uid: ")?.to_owned()))),
             );
             wait::let_pass("the pace of the allocations", Duration::from_millis(20)).await;
         }

@@ -10,8 +10,9 @@ use crate::common::start_cluster;
 const RULES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/monitoring/prometheus-alerts.yml");
 const DASHBOARD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/monitoring/grafana-dashboard.json");
 
-/// Each line has an alert, then series: the name, labels, the values in a sick cluster, and those in a
-/// healthy one. Values are in the notation of promtool, one for each of 30 minutes.
+/// Each line names an alert and its input series. A series has a name, labels, its values in an unhealthy
+/// cluster, and its values in a healthy cluster.
+/// Values are in the notation of promtool, one for each of 30 minutes.
 const CASES: &str = r#"
 NoQuorum           | has_quorum;; 0x30; 1x30
 NotMeasured        | build_info;; 1x5; 1x30
@@ -52,20 +53,21 @@ fn only_alert(alert: &str, cluster: &str, series: &[Value]) -> Value {
 }
 
 #[test(Manual, Packages(&["prometheus"]))]
-fn each_alert_fires_for_a_sick_cluster_and_not_for_a_healthy_one_beside_it() {
-    let (mut tests, mut tested) = (vec![only_alert("NotMeasured", "", &[])], BTreeSet::new());
+fn each_alert_fires_for_an_unhealthy_cluster_and_not_for_a_healthy_one_beside_it() {
+    let mut tests = vec![only_alert("NotMeasured", "", &[])];
+    let mut tested = BTreeSet::new();
     for case in CASES.trim().lines() {
         let (alert, rest) = case.split_once('|').unwrap();
         let mut series =
             vec![json!({ "series": r#"holdfast_build_info{cluster="third"}"#, "values": "1x30" })];
         for fields in rest.split('|').map(|series| series.split(';').map(str::trim).collect::<Vec<_>>()) {
-            let [name, labels, sick, healthy] = fields[..] else { panic!("{case}") };
-            for (cluster, values) in [("sick", sick), ("healthy", healthy)] {
+            let [name, labels, unhealthy, healthy] = fields[..] else { panic!("{case}") };
+            for (cluster, values) in [("unhealthy", unhealthy), ("healthy", healthy)] {
                 let name = format!(r#"holdfast_{name}{{cluster="{cluster}",{labels}}}"#);
                 series.push(json!({ "series": name, "values": values }));
             }
         }
-        tests.push(only_alert(alert.trim(), "sick", &series));
+        tests.push(only_alert(alert.trim(), "unhealthy", &series));
         tested.insert(alert.trim());
     }
     let rules = fs::read_to_string(RULES).unwrap();
@@ -91,12 +93,14 @@ async fn prometheus_only_asks_for_a_drill_of_a_standby_and_reports_an_outage_and
         cluster.kill_smbd(standby).unwrap();
     }
     for node in 0..3 {
-        let one_is_up =
-            cluster.wait_until("two standbys", node, |it| it.nodes.iter().filter(|it| it.up).count() == 1);
+        let one_is_up = cluster.wait_until("two standbys", node, |status| {
+            status.nodes.iter().filter(|node| node.up).count() == 1
+        });
         one_is_up.await.unwrap();
     }
 
-    let (dir, address) = (tempfile::tempdir().unwrap(), net::free_endpoint());
+    let dir = tempfile::tempdir().unwrap();
+    let address = net::free_endpoint();
     let targets = [0, 1, 2].map(|node| cluster.http_address(node).to_string());
     let config = json!({
         "global": { "scrape_interval": "2s", "evaluation_interval": "2s" },
@@ -110,7 +114,7 @@ async fn prometheus_only_asks_for_a_drill_of_a_standby_and_reports_an_outage_and
     let _prometheus = ProcessGroup::spawn(prometheus).unwrap();
     let wait_for = |expression: &str, series: usize| {
         wait::blocking_until!(
-            query(address, expression).filter(|it| *it == series),
+            query(address, expression).filter(|count| *count == series),
             "{expression} has {series} series"
         );
     };

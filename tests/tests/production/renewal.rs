@@ -23,6 +23,8 @@ fn outlive_the_certificates() {
     for mut step in steps("install.md", "Install").into_iter().take_while(|step| !step.block.contains("smbd"))
     {
         step.block = step.block.replace("--observe", "--topology grpc");
+        // The guide shows the output for nodes with Samba.
+        step.output.clear();
         follow(&step, &machines);
     }
     let files1 = &machines[0];
@@ -42,15 +44,16 @@ fn outlive_the_certificates() {
     }
     files1.run("journalctl --unit holdfast | grep 'who=node-3.*renewal'");
 
-    // The control.
-    let are_valid =
-        || machines.each_ref().map(|it| Tls::load(Path::new(&it.path("/etc/holdfast/tls"))).is_ok());
+    // The control: without the key of the CA, the certificates expire.
+    let are_valid = || {
+        machines.each_ref().map(|machine| Tls::load(Path::new(&machine.path("/etc/holdfast/tls"))).is_ok())
+    };
     files1.run("mv /etc/holdfast/pki/ca.key .");
     files1.until_status_warns(&["no reachable node has the key of the certificate authority"]);
     wait::blocking_until!(are_valid() == [false; 3], "all have expired");
     files1.until_status_warns(&["A FAILOVER WOULD FAIL", "has expired"]);
 
-    // The connections have outlived the certificates. The CA refuses one that it has revoked.
+    // The connections have outlived the certificates. The CA refuses to renew a revoked certificate.
     files1.run("mv /etc/holdfast/pki . && mv ca.key pki && holdfast pki revoke --dir pki node-3");
     machines[1].run("mv pki /etc/holdfast");
     files1.until_status_warns(&["node 2 (files2) does not sign: this certificate of node-3 is revoked"]);
