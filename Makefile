@@ -84,6 +84,13 @@ fix:
 docs:
 	cargo doc --workspace --no-deps --open
 
+# Builds the manual in target/book, and checks its links. Needs Python 3.10 or newer, and mdBook:
+# cargo install --locked mdbook --version 0.5.2
+.PHONY: book
+book:
+	mdbook build
+	packaging/book check target/book
+
 demo:
 	cargo run --bin demo
 

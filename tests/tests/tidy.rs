@@ -351,6 +351,21 @@ fn links_of_documents_lead_somewhere() {
     assert_eq!(broken_links("new.md", text), ["#three", "no.md", "README.md#no"]);
 }
 
+/// The pages below `docs` that a table of contents does not list. mdBook would silently leave them out.
+fn unlisted_pages(summary: &str) -> Vec<String> {
+    let listed = Document::parse(summary).links;
+    let paths = files(&["md"]).into_keys().chain(EXCEPTIONS.map(str::to_owned));
+    let pages = paths.filter_map(|path| path.strip_prefix("docs/").map(str::to_owned));
+    pages.filter(|page| page != "SUMMARY.md" && !listed.contains(page)).collect()
+}
+
+#[test]
+fn the_table_of_contents_lists_every_page_of_the_manual() {
+    let summary = fs::read_to_string(root().join("docs/SUMMARY.md")).unwrap();
+    assert_eq!(unlisted_pages(&summary), [""; 0], "add these pages to docs/SUMMARY.md");
+    assert_eq!(unlisted_pages(&summary.replace("(tutorial.md)", "")), ["tutorial.md"]);
+}
+
 /// A program that documents mention, or `None`.
 fn program(name: &str) -> Option<Command> {
     let path = match name {
