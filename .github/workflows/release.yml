@@ -99,6 +99,7 @@ jobs:
             usr/share/doc/holdfast/COPYRIGHT-library.html
           packaging/images built
           docker run --rm holdfast-samba holdfast --version
+      - run: echo "${PREFIX:?set the variable IMAGE_PREFIX of the repository to REGISTRY/OWNER}"
       - env:
           PASSWORD: ${{ secrets.REGISTRY_PASSWORD || github.token }}
         run: docker login --username "$REGISTRY_USER" --password-stdin "${PREFIX%%/*}" <<<"$PASSWORD"

@@ -1,4 +1,4 @@
-# This file runs three nodes on one machine so that you can try Holdfast. See docs/operating/compose.md. The
+# This file runs three nodes on one machine so that you can try Holdfast. See docs/tutorial.md. The
 # secret and the password below are public, so the ports are bound to localhost only.
 name: holdfast
 

@@ -32,8 +32,8 @@ const PAUSE: Duration = Duration::from_secs(1);
 
 /// The heap of a sidecar during a soak.
 ///
-/// The heap fills during the first quarter. It then rises and falls by about 10 MiB with the cache of the log,
-/// so chance decides which half has the highest peak. [`Self::has_grown`] compares means instead.
+/// The heap fills during the first quarter. It then rises and falls by about 10 MiB with the cache of the
+/// log, so chance decides which half has the highest peak. [`Self::has_grown`] compares means instead.
 #[derive(Debug)]
 pub struct Heap {
     /// The largest heap between each two failovers, in KiB.
