@@ -9,7 +9,7 @@
 //! In both cases the state is discarded at a start of the sidecar, so that none of it stays in memory.
 
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::path::Path;
 
 use proto::pb::raft::v1 as pb;
@@ -110,12 +110,7 @@ impl StoredGeneration {
 ///
 /// If the file cannot be written.
 pub fn replace_file(data_dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
-    let new = data_dir.join(name).with_extension("new");
-    let mut file = File::create(&new)?;
-    file.write_all(content)?;
-    file.sync_all()?;
-    fs::rename(new, data_dir.join(name))?;
-    File::open(data_dir)?.sync_all()
+    support::files::replace_as_only_writer(&data_dir.join(name), content)
 }
 
 #[cfg(test)]

@@ -319,7 +319,9 @@ impl Config {
             storage.problems(&mut problems);
             let above = storage.mounts.iter().filter(|mount| self.node.data_dir.starts_with(mount));
             problems.extend(
-                above.map(|it| format!("[storage] mounts: {it} would be unmounted with [node] data_dir")),
+                above.map(|point| {
+                    format!("[storage] mounts: {point} would be unmounted with [node] data_dir")
+                }),
             );
             problems.extend(self.samba.is_none().then(|| "[storage]: needs [samba]; remove it".to_owned()));
         }

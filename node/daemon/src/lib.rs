@@ -8,6 +8,7 @@ pub mod config;
 mod files;
 pub mod node_file;
 pub mod setup;
+mod storage_context;
 pub mod telemetry;
 
 use std::net::{SocketAddr, TcpListener, ToSocketAddrs};
@@ -46,7 +47,6 @@ use statedb::{ClusterVersion, DurableFileId, NodeId, Owner};
 use steering::dfs;
 use steering::public_addresses::{self, ClusterAddresses, KnownAddresses, OwnAddresses};
 use storage::Storage;
-use storage::config::StorageKind;
 use support::config::is_loopback;
 use support::health_warning::HealthWarning;
 use support::log_queue::LOG;
@@ -67,7 +67,7 @@ use crate::api::rpc::ops::OpsService;
 use crate::api::{exchange, http, key, readiness, remediate, rpc};
 use crate::config::Config;
 
-/// The version of this program. That of a release build names its commit.
+/// The version of this program. In a release build, it includes the commit.
 pub const VERSION: &str = env!("HOLDFAST_VERSION");
 
 /// The sidecar uses mimalloc, because an open causes hundreds of small allocations on each node. With glibc's
@@ -89,7 +89,7 @@ const LEASE_PAGE_MODE: u32 = 0o640;
 ///
 /// # Errors
 ///
-/// If the node cannot start or cannot continue. The error says what failed and what to do.
+/// Fails if the node cannot start or cannot continue. The error says what failed and what to do.
 pub fn run(config: Config, newest_version: ClusterVersion) -> anyhow::Result<()> {
     let listeners = listen(&config)?;
     allow_all_descriptors();
@@ -120,34 +120,39 @@ pub fn run(config: Config, newest_version: ClusterVersion) -> anyhow::Result<()>
     }
 }
 
-/// Runs this node's `clusterd` until a signal kills it. It has nothing to save.
+/// Runs this node's `clusterd` until a signal kills it. There is no graceful shutdown, because nothing needs
+/// to be saved.
 ///
 /// # Errors
 ///
-/// If it cannot start, cannot continue, or is expelled.
+/// Fails if `clusterd` cannot start, cannot continue, or is expelled from the cluster.
 pub fn run_clusterd(config: &Config) -> anyhow::Result<()> {
     let (paths, key) = config.clusterd()?;
-    let (transport, socket) = (transport(config)?, paths.peers_socket());
+    let transport = transport(config)?;
+    let socket = paths.peers_socket();
     allow_all_descriptors();
     avoid_huge_pages();
     raise_priority();
-    // All members would wait for one that has lost a task.
+    // Abort on any panic. If `clusterd` kept running without one of its tasks, all other members would wait
+    // for it.
     std::panic::set_hook(Box::new(|panic| {
         LOG.finish(Some(format!("holdfast: {panic}; this is a bug in Holdfast\n")));
         std::process::abort();
     }));
-    let (node, version) = (NodeId(config.node.id), VERSION);
+    let node = NodeId(config.node.id);
+    let version = VERSION;
     info!(node_id = %node, version, socket = %paths.samba_socket().display(), "starting clusterd");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let Err(error) = runtime.block_on(async {
         spawn_lasting("sighup", ignore_hang_ups(signal(SignalKind::hangup())?));
         let network = move || {
-            // Samba may start now, and waits for the join. The boot of the machine must not.
+            // Report readiness before joining the cluster, so that the machine's boot does not wait for other
+            // nodes. Samba itself waits until `clusterd` has joined.
             sd_notify::notify(&[sd_notify::NotifyState::Ready])?;
             smbd::setup::clusterd::network::network(transport, &socket)
         };
         let server = clusterd::Server::run(node, key, paths, version, network);
-        // As a task it runs right after the task that wakes it.
+        // Spawn the server as a task, so that it is scheduled right after the task that wakes it.
         tasks::spawn("clusterd", server).await?
     });
     runtime.shutdown_background();
@@ -185,8 +190,8 @@ fn allow_all_descriptors() {
     }
 }
 
-/// With transparent huge pages, each sparsely used 2 MiB of the heap becomes resident. After half an hour of
-/// work, more than half of a sidecar's memory was unused parts of such pages.
+/// Disables transparent huge pages, which make each sparsely used 2 MiB of the heap resident. With them, more
+/// than half of a sidecar's memory was wasted after half an hour of work.
 fn avoid_huge_pages() {
     // A failure only costs memory.
     let _ = rustix::thread::disable_transparent_huge_pages(true);
@@ -295,7 +300,8 @@ async fn start_parts(
         observers: vec![Arc::clone(&history) as _],
     })
     .await
-    // Otherwise the restarts would keep the clients waiting at this node.
+    // After a permanent error, let the service lease expire. Otherwise each restart of the sidecar would
+    // extend it, and keep the clients waiting at this node.
     .inspect_err(|error| {
         if error.is_lasting() {
             lease.resume_no_more()
@@ -319,7 +325,7 @@ async fn start_parts(
     let smbd = service::Context {
         clusterd,
         fences_storage: config.storage.as_ref().is_some_and(|storage| storage.kind.needs_fence()),
-        orders_writes: config.storage.as_ref().is_some_and(|storage| storage.kind == StorageKind::Cephfs),
+        orders_writes: config.storage.as_ref().is_some_and(|storage| storage.kind.orders_writes()),
         storage_mounts: config.storage.iter().flat_map(|storage| storage.mounts.clone()).collect(),
         ..service::Context::new(replica, lease, history, config.node.hooks_dir.clone(), &config.node.data_dir)
     };
@@ -328,8 +334,7 @@ async fn start_parts(
         storage: Storage::new(
             config.storage.clone(),
             &config.node.data_dir,
-            smbd.clone(),
-            Arc::clone(&smb_service),
+            storage_context::new(&smbd, &smb_service),
         ),
         smbd,
         config,
@@ -455,7 +460,8 @@ fn follow_mode(parts: &Parts, stop: &CancellationToken) -> Arc<Switch> {
     let observes = parts.config.observes_at_first()
         && parts.raft.members().cluster_id == 0
         && parts.raft.is_of_first_generation();
-    let (running, context) = (Arc::clone(&switch), parts.smbd.clone());
+    let running = Arc::clone(&switch);
+    let context = parts.smbd.clone();
     let follow = async move {
         tokio::join!(running.run(observes), context.observed.run(&context.replica, &context.lease));
     };
@@ -499,11 +505,10 @@ async fn serve_smb(
         spawn_until(stop, "clusterd", serve);
     }
     let Config { node, storage, .. } = &*parts.config;
-    let is_shared = |kind| matches!(kind, StorageKind::Cephfs | StorageKind::Glusterfs);
     let site = Site {
         public_addresses: Arc::clone(&parts.addresses),
         has_dfs: samba.dfs.is_some(),
-        shares_storage: storage.as_ref().is_some_and(|it| is_shared(it.kind) || !it.mounts.is_empty()),
+        shares_storage: storage.as_ref().is_some_and(|storage| storage.is_on_all_nodes()),
         roots: node.data_dir.join("shares.json"),
     };
     let (service, listener) = match SmbService::start(samba, site, &parts.smbd, stop).await {

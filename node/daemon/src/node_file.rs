@@ -26,11 +26,13 @@ pub struct NodeFile {
     pub id: u64,
     /// What this node does.
     pub role: Role,
-    /// In hexadecimal. `None` until the first node has formed the cluster. No machine joins before that.
+    /// The id of the cluster, in hexadecimal. It is `None` on the first node until that node has formed the
+    /// cluster.
     pub cluster_id: Option<String>,
-    /// The entry of this node decides its name and its address. The sidecar keeps the others current.
+    /// The nodes of the cluster. This node takes its name and address from its own entry, and the sidecar
+    /// keeps the other entries up to date.
     pub nodes: Vec<Peer>,
-    /// Only on the first node, until it has formed the cluster.
+    /// The initial settings. Only the first node has them, and only until it has formed the cluster.
     pub initial: Option<Initial>,
 }
 
@@ -44,43 +46,43 @@ pub enum Role {
     Voter,
 }
 
-/// What a new cluster begins with.
+/// The settings with which a new cluster starts.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Initial {
-    /// Whether it only observes.
+    /// Whether the cluster starts in observe mode.
     pub observe: bool,
-    /// Its timeout. `None` leaves that to `[cluster.timing]`.
+    /// How long a node may be silent before it is declared down. With `None`, `[cluster.timing]` applies.
     pub node_down_after_ms: Option<u64>,
-    /// The addresses that it moves.
+    /// The public addresses that the cluster moves between its nodes.
     pub public_addresses: Vec<PublicAddressConfig>,
-    /// The machines that get these ids when they join from these addresses.
+    /// Reserved node ids. A machine that joins from one of these addresses gets the corresponding id.
     pub expected_nodes: Vec<Peer>,
 }
 
 impl NodeFile {
-    /// The path of the file that belongs to a configuration.
+    /// The path of the `node.toml` that belongs to the configuration file at `config`.
     #[must_use]
     pub fn beside(config: &Path) -> PathBuf {
         config.with_file_name("node.toml")
     }
 
-    /// Reads the file that belongs to a configuration. `None` if there is none.
+    /// Reads the `node.toml` beside a configuration file. Returns `None` if it does not exist.
     ///
     /// # Errors
     ///
-    /// If it cannot be read or parsed.
+    /// Fails if the file cannot be read or parsed.
     pub fn load(config: &Path) -> anyhow::Result<Option<Self>> {
         let path = Self::beside(config);
         let parsed = read_if_there(&path)?.map(|text| toml::from_str(&text));
         parsed.transpose().with_context(|| format!("{} cannot be parsed", path.display()))
     }
 
-    /// Replaces the file that belongs to a configuration.
+    /// Writes the `node.toml` beside a configuration file.
     ///
     /// # Errors
     ///
-    /// If it cannot be written.
+    /// Fails if the file cannot be written.
     pub fn save(&self, config: &Path) -> anyhow::Result<()> {
         write(&Self::beside(config), format!("{HEADER}\n{}", toml::to_string(self)?), Readers::All)
     }

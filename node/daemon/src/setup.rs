@@ -1,11 +1,11 @@
-//! How a machine becomes a node. Nothing here prints, asks or starts a service.
+//! How a machine becomes a node. These modules do not print anything, prompt the user or start services.
 //!
-//! [`founding`] writes the files of a cluster of one node. That node has the certificate authority (CA), and
-//! beside it the [`tokens`]. Another machine presents a token ([`joining`]), and the sidecar of the first
-//! node admits it. All that tells one node from another is in its [`crate::node_file`] and its
-//! certificate.
+//! [`founding`] writes the files for a cluster with a single node. This first node holds the certificate
+//! authority (CA) and the join [`tokens`]. Another machine presents a token ([`joining`]), and the first
+//! node's sidecar admits it. Nodes differ only in their [`crate::node_file`] and their certificate.
 //!
-//! Containers have no first node. Each makes its own files [`from_secret`].
+//! A cluster of containers has no first node. Each container derives its files from a shared secret
+//! ([`from_secret`]).
 
 pub(crate) mod admission;
 pub mod founding;

@@ -22,7 +22,8 @@ use tracing::field::display;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::ParseError;
 
-/// The names of the nodes by id. A copy, because a message may be logged while the membership is locked.
+/// The names of the nodes by id. They are copied here because a message may be logged while the membership is
+/// locked.
 static NAMES: Mutex<BTreeMap<u64, String>> = Mutex::new(BTreeMap::new());
 
 /// The log format.
@@ -41,7 +42,7 @@ pub enum LogFormat {
 ///
 /// # Errors
 ///
-/// If the thread cannot be started.
+/// Fails if the thread cannot be started.
 pub fn start_writer(out: impl Write + Send + 'static) -> io::Result<()> {
     tasks::spawn_thread("log", || LOG.write_to(out))?;
     panic::set_hook(Box::new(|panic| {
@@ -57,7 +58,7 @@ pub fn start_writer(out: impl Write + Send + 'static) -> io::Result<()> {
 ///
 /// # Errors
 ///
-/// If the filter is invalid.
+/// Fails if the filter is invalid.
 pub fn init<W: Write + 'static>(
     filter: &str,
     format: LogFormat,
@@ -80,7 +81,7 @@ pub fn init<W: Write + 'static>(
 ///
 /// # Errors
 ///
-/// If the filter is invalid.
+/// Fails if the filter is invalid.
 pub fn filter(text: &str) -> Result<EnvFilter, ParseError> {
     // A mistyped level, such as `warning`, counts as the name of a module. It must not silence the warnings.
     EnvFilter::try_new(format!("warn,{NOISY_TARGETS_FILTER},{text},{}=info", audit::TARGET))
@@ -92,7 +93,8 @@ pub(crate) fn learn_names(nodes: impl IntoIterator<Item = Peer>) {
     NAMES.lock().extend(named.map(|node| (node.id, node.name)));
 }
 
-/// A line in either format, with the name of its node as the last field. `None` if it has no named node.
+/// Appends the field `node_name` to a text or JSON log line. Returns `None` if the line has no `node_id` with
+/// a known name.
 fn with_node_name(line: &str) -> Option<String> {
     let object = line.strip_suffix('}').filter(|_| line.starts_with('{'));
     let (_, value) = line.split_once(if object.is_some() { r#""node_id":"# } else { " node_id=" })?;

@@ -1,5 +1,6 @@
-//! Compares like with like. A fault is a node's own if the same probe has worked there, fails there now, and
-//! works on another node now. Numbers of faults are never compared.
+//! Decides whether a fault is specific to one node. That is the case if a probe used to work on the node,
+//! fails there now, and currently works on another node. Nodes are compared probe by probe, never by their
+//! number of faults.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,37 +10,40 @@ use support::checks::{Check, CheckResult, Demand, Probe, Suspects};
 
 use crate::view::{Cluster, Report};
 
-/// For how long a probe must fail here while it works there. A daemon restarts within this time, a switch
-/// reconverges, and a fault of all nodes reaches each of them.
+/// How long a probe must fail on one node while it works on another. This leaves time for a daemon to
+/// restart, for a switch to reconverge, and for a cluster-wide fault to reach every node.
 const CONFIRMED_AFTER: Duration = Duration::from_secs(3);
 
-/// The same for a probe that hangs. Slow storage answers some nodes just in time, and a snapshot may pause
-/// one node longer than the others. Its clients only wait meanwhile, which they do for 35 s or more.
+/// The confirmation time for a probe that hangs. It is longer because slow storage or a snapshot may delay
+/// one node more than the others. Clients tolerate a wait of 35 s or more.
 const HANG_CONFIRMED_AFTER: Duration = Duration::from_secs(10);
 
-/// The same if the other node has had the fault too. Clients of a storage reconnect at different times.
+/// The confirmation time if the other node may have had the same fault. After a storage outage, the nodes
+/// reconnect at different times.
 const LATE_RECOVERY_CONFIRMED_AFTER: Duration = Duration::from_secs(15);
 
-/// An older attempt says nothing about now. A `monitor` hook may take 30 s.
+/// Attempts older than this are not used in a comparison. The limit allows for a `monitor` hook, which may
+/// take 30 s.
 const ATTEMPT_AGE_MAX: Duration = Duration::from_secs(45);
 
 /// For how long all nodes repeat a probe quickly after it has begun to fail on one of them.
 const NEW_FOR: Duration = Duration::from_secs(8);
 
-/// Whose a fault is. A later variant is the stronger reason to act.
+/// The result of comparing a node's fault with the other nodes. The variants are ordered from the weakest
+/// reason to act to the strongest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Comparison {
     /// The probe has never worked on this node. That is a mistake in its setup, and not a failure.
     NeverWorked,
     /// No node that could take the clients does better.
     NoBetterNode,
-    /// The nodes have not tried it for long enough.
+    /// The difference between the nodes has not lasted long enough yet.
     Unconfirmed,
     /// A cluster manager could start `smbd` on this standby, where the clients would not be worse off.
     StoppedStandby(NodeId),
     /// This standby cannot try the probe without the storage, but the clients would not be worse off there.
     Standby(NodeId),
-    /// The probe works on this node.
+    /// The probe works on the given other node.
     WorksOn(NodeId),
 }
 
@@ -48,7 +52,8 @@ pub(crate) fn compare(cluster: &Cluster<'_>, id: NodeId, own: &Report, fault: &C
     if fault.has_lasted() < CONFIRMED_AFTER {
         return Comparison::Unconfirmed;
     }
-    // The administrator's hook is an instruction, also at its first run.
+    // A failing `monitor` hook is the administrator's explicit signal, so it counts even if it has never
+    // succeeded.
     if !fault.has_worked && fault.probe != Probe::Monitor {
         return Comparison::NeverWorked;
     }
@@ -68,7 +73,7 @@ fn compare_with(state: &State, own: &Report, fault: &Check, other: NodeId, their
     let nothing_to_lose = own.fails_all_clients(fault);
     match theirs.check(&fault.probe) {
         Some(check) if check.is_fault() => Comparison::NoBetterNode,
-        // The two shares have only their name in common.
+        // The share has the same name on both nodes, but is a different directory.
         Some(check) if check.works() && check.identity != fault.identity => Comparison::NoBetterNode,
         Some(check) if check.works() && !is_confirmed(fault, check) => Comparison::Unconfirmed,
         Some(check) if check.works() && is_stopped => Comparison::StoppedStandby(other),
@@ -79,7 +84,8 @@ fn compare_with(state: &State, own: &Report, fault: &Check, other: NodeId, their
     }
 }
 
-/// Whether a node that is out of service would be a better place for the clients of a node with this fault.
+/// Whether the node that reports `theirs` would serve the clients better than the node that reports `own` and
+/// has `fault`.
 pub(crate) fn does_better(own: &Report, fault: &Check, theirs: &Report) -> bool {
     theirs.check(&fault.probe).is_some_and(|check| check.works() && is_confirmed(fault, check))
         && !is_worse_elsewhere(own, fault, theirs)
@@ -88,7 +94,8 @@ pub(crate) fn does_better(own: &Report, fault: &Check, theirs: &Report) -> bool 
 /// Whether a probe has lately failed on one node and worked on another one at the same time, for long enough.
 fn is_confirmed(fault: &Check, success: &Check) -> bool {
     let has_had_it = success.has_recovered && success.changed_ago < fault.changed_ago;
-    // A busy node may have tried the storage only before a fault of all nodes, and after its own recovery.
+    // A busy node may have missed a cluster-wide storage outage, because it ran no probe while the outage
+    // lasted.
     let may_have_missed_it =
         fault.probe.is_of_storage() && success.resumed_ago + CONFIRMED_AFTER < fault.changed_ago;
     let needed = if has_had_it || may_have_missed_it {
@@ -103,7 +110,8 @@ fn is_confirmed(fault: &Check, success: &Check) -> bool {
     ended_ago < ATTEMPT_AGE_MAX && began_ago.saturating_sub(ended_ago) >= needed
 }
 
-/// Whether clients that are served here would fail there. A node that fails all clients is never better.
+/// Whether moving to the other node would break clients that are served now. A node on which all clients fail
+/// always counts as worse.
 fn is_worse_elsewhere(own: &Report, fault: &Check, theirs: &Report) -> bool {
     let is_needed_here =
         |probe| own.check(probe).is_some_and(|check| check.works() && check.demand == Demand::InUse);

@@ -1,4 +1,4 @@
-//! Why a step that would help is not taken.
+//! The rules that hold back a step even though it might help.
 
 use std::time::Duration;
 
@@ -10,13 +10,15 @@ use crate::comparison::Comparison;
 use crate::steps::Wanted;
 use crate::view::{Cluster, wait_after};
 
-/// How long clients take to arrive at their new node, and a probe there to notice what they cause.
+/// The time for moved clients to arrive at their new node, and for a probe there to notice a fault that they
+/// cause.
 const FOLLOWS_WITHIN: Duration = Duration::from_secs(20);
 
-/// A drain that has not ended after this time holds no other action back.
+/// A drain that has been running for this long no longer holds back actions on other nodes.
 const ACTION_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The reason, in words for operators. No text changes with the time, because each change is a log entry.
+/// Why a step is held back. The texts are shown to operators. They contain no elapsed times, because every
+/// change of the text costs a log entry.
 #[derive(Clone, Copy, Debug, Display)]
 pub(crate) enum Hold {
     #[display("the probe has never worked on this node")]
@@ -35,7 +37,7 @@ pub(crate) enum Hold {
     Wait(Duration),
 }
 
-/// The first reason against a step. `None` if it is to be taken.
+/// Returns the first reason to hold a step back, or `None` if the step may be taken.
 pub(crate) fn hold(cluster: &Cluster<'_>, id: NodeId, wanted: &Wanted<'_>) -> Option<Hold> {
     match wanted.comparison {
         Some(Comparison::NeverWorked) => return Some(Hold::NeverWorked),
@@ -58,10 +60,12 @@ pub(crate) fn hold(cluster: &Cluster<'_>, id: NodeId, wanted: &Wanted<'_>) -> Op
     pending_wait(cluster, id, wanted.step).map(Hold::Wait)
 }
 
-/// The node that had this fault until its clients left, if the fault began here when they arrived.
+/// Detects a fault that moves with the clients: it ended on their previous node when they left, and began on
+/// this node when they arrived. Returns the previous node.
 fn followed_from(cluster: &Cluster<'_>, id: NodeId, fault: &Check) -> Option<NodeId> {
     let own = cluster.reports.get(&id)?;
-    // Load makes a node slow, but pulls no cable. Clients that get only errors lose nothing by another move.
+    // Load can make a node slow, but does not break it outright. Besides, clients that get only errors have
+    // nothing to lose from another move.
     let is_broken = fault.result == CheckResult::Fails && own.fails_all_clients(fault);
     if is_broken || own.is_idle() || cluster.state.is_drained(id) {
         return None;
@@ -69,13 +73,13 @@ fn followed_from(cluster: &Cluster<'_>, id: NodeId, fault: &Check) -> Option<Nod
     let (from, moved) = cluster.state.last_move().filter(|(from, _)| *from != id)?;
     let began_after = cluster.age(moved).checked_sub(fault.changed_ago)?;
     let has_followed = Probe::named(&cluster.state.remediation(from)?.moved_for)? == fault.probe
-        // The window grows with each repetition, so a fault that follows slowly is recognised later.
+        // The window grows with each move, so even a fault that follows slowly is recognised eventually.
         && began_after < FOLLOWS_WITHIN + wait_after(moved)
         && !cluster.reports.get(&from).and_then(|theirs| theirs.check(&fault.probe)).is_some_and(Check::is_fault);
     has_followed.then_some(from)
 }
 
-/// Another node on which an action runs that this step has to wait for.
+/// Finds another node whose drain or fence has to finish before this step may be taken.
 fn other_action(cluster: &Cluster<'_>, id: NodeId, step: Step) -> Option<NodeId> {
     let is_being_fenced = |other| cluster.storage_state(other) == Some(StorageState::Fencing);
     let is_being_drained = |other| {
@@ -91,16 +95,18 @@ fn other_action(cluster: &Cluster<'_>, id: NodeId, step: Step) -> Option<NodeId>
         Step::Yield | Step::Drain | Step::Remount => {
             others.find(|other| is_being_fenced(*other) || is_being_drained(*other))
         }
-        // The failover of a dead node waits for nothing.
+        // The fence of a dead node is never delayed, because its clients are waiting to fail over.
         Step::Fence if cluster.silent.contains(&id) => None,
         Step::Fence => others.find(|other| is_being_fenced(*other)),
-        // These hurt no client, or continue a drain.
+        // These steps either disconnect no client, or continue a drain that has already begun.
         Step::Report | Step::Restore | Step::Cordon | Step::EndSmbd => None,
     }
 }
 
-/// A move of clients waits for the cluster's previous one. A step that disconnects nobody waits only for this
-/// node's previous one, so that an unsteady spare does not use up the budget.
+/// Returns the backoff that still holds a step back, if any.
+///
+/// A step that moves clients waits after the previous move anywhere in the cluster. Other steps wait only
+/// after the previous step on the same node, so that a flapping spare cannot delay moves elsewhere.
 fn pending_wait(cluster: &Cluster<'_>, id: NodeId, step: Step) -> Option<Duration> {
     if cluster.moves_clients(id, step) {
         return cluster.pending_wait(cluster.state.last_move()?.1);

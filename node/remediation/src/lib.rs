@@ -10,8 +10,8 @@
 //! | `steps` | Which steps would help? |
 //! | `holds` | May a step be taken now? |
 //!
-//! Left out: what a node must do without a leader to avoid a split brain. That is the expiry of its service
-//! lease, and the loss of its place in Samba's cluster databases.
+//! This crate does not cover what a node must do on its own to avoid a split brain: stopping `smbd` when its
+//! service lease expires, or when it is excluded from Samba's cluster databases.
 
 #![cfg_attr(not(test), warn(clippy::missing_errors_doc, clippy::too_many_lines))]
 
@@ -30,13 +30,14 @@ pub use self::comparison::suspects;
 use self::steps::Wanted;
 pub use self::view::{Ages, Cluster, Report};
 
-/// What is held back for a node is logged at most this often, however fast its fault comes and goes.
+/// The minimum interval between log entries that report a held-back step, so that a flapping fault cannot
+/// flood the log.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The next log entry, if any is due. After its commit, the caller asks again.
+/// Returns the next remedy, if one is due. The caller commits it, and then calls this function again.
 pub fn decide(cluster: &Cluster<'_>) -> Option<Remedy> {
     let remedies = cluster.state.nodes().filter_map(|(id, _)| decide_for(cluster, id));
-    // The harsher a step is, the more clients are waiting for it.
+    // Take the most drastic step first, because it has the most clients waiting for it.
     remedies.max_by_key(|remedy| remedy.step)
 }
 

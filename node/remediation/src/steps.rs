@@ -10,22 +10,25 @@ use support::checks::{Check, CheckResult, Demand, Probe};
 use crate::comparison::{Comparison, compare, does_better};
 use crate::view::{Cluster, Report};
 
-/// For how long new clients must have failed before the connected ones are moved for their sake.
+/// How long a node must have refused new clients before it is drained, which also disturbs its connected
+/// clients.
 const NEWCOMERS_FAIL_FOR: Duration = Duration::from_secs(60);
 
-/// A drain has stalled if no client has left for this long. If other storage of the node works, its clients
-/// get the longer time to sync their files.
+/// A drain has stalled if no client has left the node for this long.
 const DRAIN_STALLS_AFTER: Duration = Duration::from_secs(2);
+/// The longer limit that applies while part of the node's storage works, so that its clients can sync their
+/// files.
 const PARTIAL_DRAIN_STALLS_AFTER: Duration = Duration::from_secs(30);
 
-/// An `smbd` that has ended under a living sidecar is expected back for this long.
+/// How long an `smbd` is expected to take to restart, provided that its sidecar is still alive.
 const SMBD_RESTARTS_WITHIN: Duration = Duration::from_secs(10);
 
-/// For how long a living node's storage must fail before its client of the storage is ended. That discards
-/// buffers, so it waits longer than the move of the clients.
+/// How long the storage must have failed on a living node before that node is fenced or remounted. Both steps
+/// discard buffered writes, so they wait longer than a drain does.
 const STORAGE_FAILS_FOR: Duration = Duration::from_secs(15);
 
-/// How long a node may take to give up a volume that moves. Clients give up after about a minute.
+/// How long a node may take to release a volume that moves between nodes. Clients give up after about a
+/// minute.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// For how long a probe must work again before its node is restored.
@@ -35,9 +38,9 @@ const HEALTHY_FOR: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(crate) struct Wanted<'a> {
     pub(crate) step: Step,
-    /// The fault that asks for it, if a probe has found one.
+    /// The fault that calls for the step, if a probe has found one.
     pub(crate) check: Option<&'a Check>,
-    /// Whose fault it is. `None` if the step needs no comparison.
+    /// How the node compares with the others. It is `None` if the step needs no comparison.
     pub(crate) comparison: Option<Comparison>,
     pub(crate) reason: String,
 }
@@ -68,7 +71,8 @@ impl fmt::Display for Wanted<'_> {
     }
 }
 
-/// The steps that would help, the harshest first. A milder one is taken if a harsher one is held back.
+/// Lists the steps that would help, starting with the most drastic. If a step is held back, the next one is
+/// considered.
 pub(crate) fn wanted<'a>(cluster: &'a Cluster<'a>, id: NodeId) -> Vec<Wanted<'a>> {
     let Some(node) = cluster.state.node(id) else { return Vec::new() };
     let in_force = cluster.state.step_in_force(id);
@@ -90,19 +94,21 @@ pub(crate) fn wanted<'a>(cluster: &'a Cluster<'a>, id: NodeId) -> Vec<Wanted<'a>
     wanted
 }
 
-/// The fence of a node whose `smbd` has ended, and whose writes may still reach the storage.
+/// Decides whether to fence a node whose `smbd` has ended, but which has not released the storage.
 fn fence_without_release<'a>(cluster: &Cluster<'_>, id: NodeId) -> Option<Wanted<'a>> {
     let client = cluster.state.storage(id).filter(|client| client.state == StorageState::Due)?;
     if cluster.silent.contains(&id) {
-        // The fence discards buffers, which a machine that has only paused would still write.
+        // Wait for the grace period. The machine may only have paused, and a fence would discard its buffered
+        // writes.
         let grace = Duration::from_millis(cluster.state.fence_terms(id).grace.0);
         return (cluster.ages.of_silence(id) >= grace)
             .then(|| Wanted::because(Step::Fence, "it is down, and its writes may still reach the storage"));
     }
-    // A node that answers is waited for, because a slow storage is no dead node. If it has mounts, only the
-    // comparison of their probes can end that wait.
+    // A node that still answers gets more time, because its storage may just be slow. If it has mounts, their
+    // probes decide about the fence instead (see `step_against_storage_client`).
     let report = cluster.reports.get(&id).filter(|report| !report.has_mounts())?;
-    // Without a mount, only `smbd` could try the storage. The fault for which it was ended still counts.
+    // Without a mount, nothing can probe the storage once `smbd` has ended. The fault for which remediation
+    // ended `smbd` is therefore assumed to persist.
     let was_ended = cluster
         .state
         .step_in_force(id)
@@ -161,7 +167,8 @@ impl<'a> Server<'a> {
         steps
     }
 
-    /// The clients of a serving node can go to no other node, so keeping them away would help nobody.
+    /// Whether new clients should be kept away. This is pointless for a node that serves shares exclusively,
+    /// because their clients have nowhere else to go.
     fn should_cordon(&self) -> bool {
         let serves_shares = self.cluster.state.shares().any(|(_, serving)| serving.node == self.id);
         self.cluster.is_in_service(self.id) && !serves_shares
@@ -172,9 +179,10 @@ impl<'a> Server<'a> {
             return false;
         }
         match (fault.result, fault.demand) {
-            // Nobody is disconnected, and the address goes where newcomers are served.
+            // Draining an idle node disconnects nobody, and moves its address to a node that can serve new
+            // clients.
             _ if self.report.is_idle() => self.may_have_address(),
-            // A full server is healthy, and its clients would fill the next one.
+            // An overloaded server is not broken, and its clients would only overload the next server.
             (CheckResult::Overloaded, _) => false,
             (_, Demand::Unspecified) => false,
             (CheckResult::Fails | CheckResult::Hangs, Demand::InUse) => true,
@@ -187,7 +195,8 @@ impl<'a> Server<'a> {
             || self.cluster.state.public_addresses().any(|(_, owner)| owner.node == self.id)
     }
 
-    /// A drain waits for the writes of its clients, and those do not end without the storage.
+    /// Whether `smbd` has to be ended to finish a drain. A drain waits for the clients' writes, which never
+    /// complete if the storage has failed.
     fn should_end_smbd(&self, fault: &Check) -> bool {
         let Some(drain) = self.running_drain() else { return false };
         if !fault.probe.is_of_storage() || !fault.is_outage() {
@@ -198,12 +207,13 @@ impl<'a> Server<'a> {
         let patience = if serves_some { PARTIAL_DRAIN_STALLS_AFTER } else { DRAIN_STALLS_AFTER };
         let has_stalled = self.cluster.ages.of_drain(drain, self.report.clients) >= patience;
         if self.report.clients == 0 {
-            // The clients have left, but this node's client of the storage still has their locks.
+            // The SMB clients have left, but this node's mount may still hold their locks at the storage.
             let last_move = self.node.remediation.as_ref().and_then(|record| record.last_move);
             let has_moved_clients = last_move.is_some_and(|moved| moved.index == drain);
             return has_moved_clients && is_attached && has_stalled && matches!(fault.probe, Probe::Mount(_));
         }
-        // Where the storage needs a fence, only the end of `smbd` keeps the files here until the last write.
+        // If storage that needs a fence fails for all clients, end `smbd` at once. Only then does the cluster
+        // hold back the files until this node can no longer write to them.
         let cannot_end = is_attached && !serves_some;
         fault.demand == Demand::InUse && (has_stalled || cannot_end)
     }
@@ -215,7 +225,7 @@ impl<'a> Server<'a> {
         })
     }
 
-    /// The log index of the node's drain, while it has an `smbd` that was not told to end.
+    /// The log index of the node's drain, provided that its `smbd` is running and has not been told to end.
     fn running_drain(&self) -> Option<u64> {
         let is_running = self.cluster.state.is_service_up(self.id) && !self.has_taken(Step::EndSmbd);
         self.node.drained_at.filter(|_| is_running)
@@ -233,7 +243,8 @@ impl<'a> Server<'a> {
         if !(is_mount || is_cut_off) || fault.has_lasted() < STORAGE_FAILS_FOR {
             return None;
         }
-        // A mount that only hangs may come back with its buffers, and without clients nobody waits for it.
+        // Replace only a mount that returns errors and is not in use. A mount that merely hangs may recover
+        // with its buffered writes intact.
         let is_replaceable = fault.result == CheckResult::Fails && fault.demand != Demand::InUse;
         match self.cluster.storage_state(self.id)? {
             StorageState::Due => Some(Step::Fence),
@@ -245,7 +256,7 @@ impl<'a> Server<'a> {
     }
 
     fn restore(&self) -> Option<Wanted<'a>> {
-        // Release 0.2.0 has recorded no step for its drains.
+        // A node that release 0.2.0 has drained is marked as unhealthy, but has no recorded step.
         if self.in_force.is_none() && !self.node.is_sick {
             return None;
         }
@@ -259,7 +270,8 @@ impl<'a> Server<'a> {
         }
     }
 
-    /// Whether clients would fail at every other node. They are then better off here, at once.
+    /// Whether clients would fail on every other node. If so, this node is restored at once, even if it still
+    /// has a fault.
     fn is_needed(&self) -> bool {
         let cluster = self.cluster;
         let is_useless = |theirs: &Report| {
@@ -271,8 +283,8 @@ impl<'a> Server<'a> {
         let is_restarting = |other: NodeId| {
             cluster.reports.contains_key(&other) && cluster.ages.of_outage(other) < SMBD_RESTARTS_WITHIN
         };
-        // Only a drain makes this node refuse clients. Otherwise a standby counts, because it is about to
-        // start.
+        // A standby counts as an alternative, because it is about to start. It does not count if this node is
+        // drained, because clients would be refused in the meantime.
         let has_standby = self.node.drained_at.is_none()
             && cluster.others(self.id).any(|(other, theirs)| {
                 cluster.is_in_service(other) && theirs.could_serve && !cluster.state.is_service_up(other)
@@ -290,10 +302,11 @@ impl<'a> Server<'a> {
         let cause = self.in_force.and_then(|in_force| self.report.check(&Probe::named(&in_force.probe)?));
         let is_cause_gone = cause.is_none_or(|check| match check.result {
             CheckResult::Works => check.changed_ago >= HEALTHY_FOR,
-            // Unknown does not replace bad. But a standby can try nothing until it may serve again.
+            // An unknown result does not show that the fault is gone. The exception is a node without a
+            // running `smbd`, which cannot run the probe until it is restored.
             CheckResult::Unspecified => !self.cluster.state.is_service_up(self.id),
             CheckResult::Standby => true,
-            // It was not this node's fault if the others have it too. One without a report may not have it.
+            // The probe still fails, but this node is not to blame if another node reports the same fault.
             _ => {
                 let mut theirs =
                     self.cluster.others(self.id).filter_map(|(_, other)| other.check(&check.probe));

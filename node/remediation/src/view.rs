@@ -1,4 +1,4 @@
-//! What a decision rests on.
+//! The inputs of a decision: the replicated state, the nodes' reports, and timers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use statedb::{NodeId, Repeated, State, Step, StorageState, Votes};
 use support::checks::{Check, Demand, Probe};
 
-/// The wait after an action. It doubles with each repetition, up to the maximum.
+/// The initial backoff after an action. It doubles with each repetition, up to [`WAIT_MAX`].
 const WAIT: Duration = Duration::from_secs(10);
 const WAIT_MAX: Duration = Duration::from_secs(640);
 
@@ -17,31 +17,32 @@ pub struct Cluster<'a> {
     pub state: &'a State,
     /// The current report of each file server that has sent one.
     pub reports: &'a BTreeMap<NodeId, Report>,
-    /// The nodes whose sidecars no node has heard for the cluster's timeout.
+    /// The nodes whose sidecars have been unreachable for at least the cluster timeout.
     pub silent: BTreeSet<NodeId>,
-    /// Raft's voters.
+    /// The Raft voters that are working, and the size of a majority.
     pub votes: Votes,
-    /// Whether Holdfast moves the clients' addresses. Otherwise any node may have one.
+    /// Whether Holdfast manages the public addresses. If not, any node may hold an address that clients use.
     pub moves_addresses: bool,
-    /// The time.
+    /// How long the current conditions have lasted.
     pub ages: &'a Ages,
 }
 
-/// What a file server says of itself. `NodeReport` in `ops.proto` describes the fields of the same names.
+/// What a file server reports about itself. `NodeReport` in `ops.proto` describes the fields of the same
+/// names.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// The results of its probes.
+    /// The results of the node's probes.
     pub checks: Vec<Check>,
-    /// How many clients are in its protected shares.
+    /// The number of clients in the node's protected shares.
     pub clients: u64,
-    /// Whether any other machine is connected to it.
+    /// Whether any other machine is connected to the node.
     pub has_connections: bool,
-    /// Whether its drain waits for killed processes.
+    /// Whether the node's drain is waiting for killed processes to exit.
     pub has_stuck_processes: bool,
-    /// Whether its storage fence may switch it off.
+    /// Whether fencing the node may switch off or reboot its machine.
     pub fence_may_reboot: bool,
-    /// Whether it could serve, apart from its `checks`: it can commit, it has finished its start, and its
-    /// `smbd` runs or would be started by a cluster manager.
+    /// Whether the node could serve clients, leaving its `checks` aside. It must be able to commit and have
+    /// finished starting, and its `smbd` must be running or be left to a cluster manager.
     pub could_serve: bool,
 }
 
@@ -78,7 +79,7 @@ impl Report {
 }
 
 impl Cluster<'_> {
-    /// The reports of all nodes but one.
+    /// The reports of all nodes except `id`.
     pub(crate) fn others(&self, id: NodeId) -> impl Iterator<Item = (NodeId, &Report)> {
         self.reports.iter().map(|(other, report)| (*other, report)).filter(move |(other, _)| *other != id)
     }
@@ -102,13 +103,14 @@ impl Cluster<'_> {
             && self.reports.get(&id).is_none_or(|report| report.fence_may_reboot)
     }
 
-    /// How long ago an action was taken, at least. Cluster time stands still while clients wait, and this
-    /// sidecar may have been started since, so each of the two clocks can be behind.
+    /// A lower bound for the time since an action was taken. It is the larger of two measurements, because
+    /// either can be too small: cluster time stands still while clients wait, and the local timer restarts
+    /// with the sidecar.
     pub(crate) fn age(&self, action: Repeated) -> Duration {
         Duration::from_millis(self.state.now().since(action.at).0).max(self.ages.of_entry(action.index))
     }
 
-    /// The length of the wait after an action, if that wait is not over.
+    /// Returns the full length of the backoff after an action, or `None` if the backoff is over.
     pub(crate) fn pending_wait(&self, action: Repeated) -> Option<Duration> {
         Some(wait_after(action)).filter(|wait| self.age(action) < *wait)
     }
@@ -118,8 +120,8 @@ pub(crate) fn wait_after(action: Repeated) -> Duration {
     WAIT.saturating_mul(2_u32.saturating_pow(action.repetitions)).min(WAIT_MAX)
 }
 
-/// For how long this node has known the parts of the state that a rule waits on. Every node keeps these, so a
-/// new leader continues where the previous one was.
+/// Measures how long each condition that a rule waits for has lasted. Every node keeps these timers, so that
+/// a new leader does not have to start from zero.
 #[derive(Debug, Default)]
 pub struct Ages {
     now: Duration,
@@ -178,7 +180,8 @@ impl Ages {
         self.of(Seen::ServiceDown(id))
     }
 
-    /// For how long a node has been silent without a break while its release of the storage was awaited.
+    /// How long a node has been continuously unreachable while the cluster was waiting for it to release the
+    /// storage.
     pub(crate) fn of_silence(&self, id: NodeId) -> Duration {
         self.of(Seen::SilentSinceDown(id))
     }

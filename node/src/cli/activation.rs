@@ -28,7 +28,6 @@ use super::from_ctdb;
 use super::machine::PACKAGED_CONFIG;
 use super::output::print;
 use super::samba_check::RUNNING_SMBD;
-use super::shares::replace_file;
 
 /// How long a step may take. systemd gives a service 90 s, and a new node votes after up to a minute.
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
@@ -300,7 +299,10 @@ impl<'a> Activation<'a> {
         if !copy.exists() {
             fs::copy(path, copy)?;
         }
-        replace_file(path, &smb_conf::with_lines(&fs::read_to_string(path)?, &self.lines))
+        support::files::rewrite(
+            path,
+            smb_conf::with_lines(&fs::read_to_string(path)?, &self.lines).as_bytes(),
+        )
     }
 
     async fn has_caught_up(&self) -> anyhow::Result<()> {

@@ -52,7 +52,10 @@ fn examine(doctor: &Doctor, findings: &mut Findings) -> Result<(Severity, String
     })?;
     findings.ok("sidecar", format!("{} answers, version {}", names::of(status.node_id), status.version));
     let own = status.nodes.iter().filter(|node| node.node_id == status.node_id);
-    for step in own.flat_map(|node| &node.steps).filter(|step| step.result == "ok") {
+    for step in own
+        .flat_map(|node| &node.steps)
+        .filter(|step| verdict::StepResult::of(step) == verdict::StepResult::Ok)
+    {
         findings.ok(&status::step_name(step.step()), status::last_success(step));
     }
     for found in &status.findings {

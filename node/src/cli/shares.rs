@@ -1,8 +1,6 @@
 //! `holdfast shares`: lists the shares, and excludes some from protection.
 
-use std::fs::{self, File};
-use std::io::{self, Write};
-use std::os::unix::fs::{MetadataExt, fchown};
+use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
@@ -64,7 +62,7 @@ fn unprotect(path: &Path, names: &[String]) -> anyhow::Result<()> {
             message += &format!("This machine's smb.conf has no section [{name}]. Check the spelling.\n");
         }
     }
-    replace_file(path, &text).with_context(|| format!("cannot write {file}"))?;
+    support::files::rewrite(path, text.as_bytes()).with_context(|| format!("cannot write {file}"))?;
     message += "\nRun this command on each file server. It takes effect when the sidecar restarts. Restart one at a time:\n\n    systemctl restart holdfast\n";
     print(&message).map(drop)
 }
@@ -101,21 +99,6 @@ fn with_unprotected(text: &str, name: &ShareName) -> anyhow::Result<String> {
     let changed = toml::from_str::<Config>(&text)?.samba;
     ensure!(changed.is_some_and(|samba| samba.unprotected().contains(name)), "[samba] has an unusual form");
     Ok(text)
-}
-
-/// Replaces a file atomically. Its owner, its mode and symbolic links to it stay.
-pub(super) fn replace_file(path: &Path, text: &str) -> io::Result<()> {
-    let path = path.canonicalize()?;
-    let old = path.metadata()?;
-    let new = path.with_extension(format!("new-{}", std::process::id()));
-    let mut file = File::create_new(&new)?;
-    fchown(&file, Some(old.uid()), Some(old.gid()))
-        .and_then(|()| file.set_permissions(old.permissions()))
-        .and_then(|()| file.write_all(text.as_bytes()))
-        .and_then(|()| file.sync_all())
-        .and_then(|()| fs::rename(&new, &path))
-        .inspect_err(|_| drop(fs::remove_file(&new)))?;
-    path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
 }
 
 #[cfg(test)]

@@ -58,8 +58,8 @@ fn steps_table(status: &StatusResponse) -> String {
             took_over(node).map_or("-".to_owned(), |time| time[..10].to_owned())
         }
         // A step also fails if its result differs from the other nodes', and then its own age says nothing.
-        Some(Proof { result, worked_ms_ago: Some(ms), tried_ms_ago, .. })
-            if result == "ok" || ms != tried_ms_ago =>
+        Some(proof @ Proof { result, worked_ms_ago: Some(ms), tried_ms_ago, .. })
+            if verdict::StepResult::of(proof) == verdict::StepResult::Ok || ms != tried_ms_ago =>
         {
             format!("{} ({})", printable(result), length(*ms))
         }

@@ -1,5 +1,8 @@
-//! Fence agents: programs that read lines of `name=value`, and exit with 0 after a success (ClusterLabs,
-//! FenceAgentAPI). Each host has a file with such lines, because they may contain a password.
+//! The driver for fence agents.
+//!
+//! A fence agent is a program that reads `name=value` lines from its standard input, and exits with 0 on
+//! success (ClusterLabs, FenceAgentAPI). The options may contain a password, so they are not in
+//! `holdfast.toml`. Instead, there is a private options file for each host.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -7,17 +10,27 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use async_trait::async_trait;
+use cluster::replica::Replica;
+use proto::pb::ops::v1::Finding;
+use statedb::{NodeId, StorageClient, StorageState};
 use support::config::is_host;
 use support::program::{last_lines, run, stdout_of};
 use tokio::process::Command;
+use tokio::time::sleep;
 
-use crate::PROGRAM_TIMEOUT;
+use crate::config::Recognised;
+use crate::context::SmbServer;
+use crate::driver::Driver;
+use crate::mounts::OwnMounts;
+use crate::objections::machine_of;
+use crate::{POLL_INTERVAL, PROGRAM_TIMEOUT, host_name};
 
-/// The directory with the files.
+/// The fence agents of all hosts. The path is the directory that contains their options files.
 #[derive(Debug)]
 pub(crate) struct Agents(pub(crate) PathBuf);
 
-/// A host name that is safe as the name of a file.
+/// A host name that is safe to use as a file name.
 struct HostName<'a>(&'a str);
 
 impl<'a> HostName<'a> {
@@ -27,33 +40,30 @@ impl<'a> HostName<'a> {
     }
 }
 
-/// The file of one host.
+/// The fence agent of one host, as its options file describes it.
 struct Agent {
     program: String,
     options: String,
 }
 
-impl Agents {
-    pub(crate) async fn fence(&self, host: &str) -> Result<()> {
-        let agent = self.of(host)?;
-        agent
-            .run(if agent.cuts_off_storage().await { "off" } else { "reboot" }, Duration::MAX)
-            .await
-            .map(drop)
+#[async_trait]
+impl Driver for Agents {
+    async fn fence(&self, replica: &Replica, node: NodeId) -> Result<String> {
+        let agent = self.of(&host_of(replica, node)?)?;
+        let action = if agent.cuts_off_storage().await { "off" } else { "reboot" };
+        agent.run(action, Duration::MAX).await?;
+        Ok(String::new())
     }
 
-    pub(crate) async fn lift(&self, host: &str) -> Result<()> {
-        match self.of(host) {
-            Ok(agent) if agent.cuts_off_storage().await => agent.run("on", PROGRAM_TIMEOUT).await.map(drop),
-            // The check reports a missing file, which must not cost the service.
-            _ => Ok(()),
-        }
+    fn hits_whole_machine(&self) -> bool {
+        true
     }
 
-    /// Unlike `monitor`, `status` fails for a wrong plug. Its exit code is 2 for one that is off.
-    pub(crate) async fn check(&self, others: &[String]) -> Result<()> {
-        self.of(&crate::host_name())?;
-        for host in others {
+    /// Runs the action `status` for each host. Unlike `monitor`, it fails if the configured plug is wrong.
+    /// The exit code 2 only means that the plug is switched off.
+    async fn check(&self, _shares: &[Recognised], other_hosts: &[String]) -> Result<Vec<Finding>> {
+        self.of(&host_name())?;
+        for host in other_hosts {
             let Agent { program, options } = self.of(host)?;
             let ended =
                 run(&mut Command::new(&program), &(options + "action=status\n"), PROGRAM_TIMEOUT).await;
@@ -64,9 +74,65 @@ impl Agents {
             };
             bail!("{program} does not get the status of {host} ({why})");
         }
-        Ok(())
+        Ok(Vec::new())
     }
 
+    fn check_host_name(&self, own: Option<&StorageClient>, other_hosts: &[String]) -> Vec<String> {
+        let host = host_name();
+        let mut texts = Vec::new();
+        if other_hosts.contains(&host) {
+            texts
+                .push(format!("another node has the host name {host}, so neither can be fenced: rename one"));
+        }
+        if own.is_some_and(|own| own.state == StorageState::Attached && *own.host != host) {
+            texts.push("its host name has changed, so it cannot be fenced: reboot it".to_owned());
+        }
+        texts
+    }
+
+    /// With SCSI reservations, a machine has to be unfenced after each boot.
+    async fn prepare_attach(&self) -> Result<()> {
+        self.unfence_this_machine().await
+    }
+
+    async fn release(&self, mounts: &OwnMounts, server: &dyn SmbServer) -> Result<()> {
+        // If the volume moves between the nodes, the administrator's hooks release it.
+        while server.do_hooks_hold_storage().await {
+            sleep(POLL_INTERVAL).await;
+        }
+        mounts.sync().await
+    }
+
+    async fn mounts_to_end_during_fence(&self, mounts: &OwnMounts) -> Vec<String> {
+        mounts.points.clone()
+    }
+
+    async fn lift(&self, _own: &StorageClient, _ended: &[String]) -> Result<()> {
+        self.unfence_this_machine().await
+    }
+}
+
+/// The host name under which a node is fenced. Fails if the fence could hit a living node of the same name.
+fn host_of(replica: &Replica, node: NodeId) -> Result<String> {
+    let host = machine_of(replica, node)?.host;
+    let is_ambiguous = replica.read(|state| {
+        let mut clients = state.nodes().filter_map(|(_, node)| node.storage.as_ref());
+        clients.any(|other| other.host == host && other.state == StorageState::Attached)
+    });
+    ensure!(!is_ambiguous, "a living node has the host name {host}, too");
+    Ok(host.to_string())
+}
+
+impl Agents {
+    async fn unfence_this_machine(&self) -> Result<()> {
+        match self.of(&host_name()) {
+            Ok(agent) if agent.cuts_off_storage().await => agent.run("on", PROGRAM_TIMEOUT).await.map(drop),
+            // A missing options file must not keep this node from serving. The periodic check reports it.
+            _ => Ok(()),
+        }
+    }
+
+    /// Reads the options file of a host.
     fn of(&self, host: &str) -> Result<Agent> {
         let path = self.0.join(HostName::new(host)?.0);
         let file = path.display();
@@ -74,7 +140,8 @@ impl Agents {
         let found = fs::metadata(&path)?;
         let is_private = found.uid() == rustix::process::geteuid().as_raw() && found.mode() & 0o077 == 0;
         ensure!(is_private, "other users have access to {file}: run `chown root {file}; chmod 600 {file}`");
-        let (mut program, mut options) = (None, String::new());
+        let mut program = None;
+        let mut options = String::new();
         for line in text.lines() {
             match line.split_once('=').map(|(name, value)| (name.trim(), value.trim())) {
                 Some(("agent", value)) => program = Some(value.to_owned()),
@@ -92,7 +159,8 @@ impl Agent {
         stdout_of(&[&self.program], &format!("{}action={action}\n", self.options), timeout).await
     }
 
-    /// Whether the agent asks for unfencing, as `fence_scsi` does. Otherwise it switches the power.
+    /// Whether the agent cuts off storage access, as `fence_scsi` does, instead of switching the power. Such
+    /// an agent asks for automatic unfencing in its metadata.
     async fn cuts_off_storage(&self) -> bool {
         self.run("metadata", PROGRAM_TIMEOUT).await.is_ok_and(|metadata| metadata.contains("automatic=\"1\""))
     }

@@ -1,5 +1,5 @@
-//! Finds the programs that would lose a mount together with `smbd`. Reads only `/proc`, so a frozen mount
-//! does not block it.
+//! Finds other programs that use the same mount as `smbd`, and that a fence would therefore hit too. The
+//! search reads only `/proc`, so a hung mount cannot block it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -7,11 +7,12 @@ use std::path::PathBuf;
 
 use support::mounts::{Mount, Mounts};
 
-/// Prefixes of the names of Samba's programs, and of the clients of the storage.
+/// Name prefixes of Samba's programs and of the storage clients. These processes are not reported.
 const OWN_PROGRAMS: [&str; 7] = ["smbd", "cleanupd", "samba-", "rpcd_", "ctdb", "ceph-fuse", "glusterfs"];
 
-/// For each of these mounts, the names of the other programs that have a file or their working directory
-/// there. A bind mount or a container counts too, because it has the same client of the storage. Blocks.
+/// Maps each mount point to the names of the other programs that have an open file or their working directory
+/// there. Access through a bind mount or from a container counts too, because it uses the same storage
+/// client. The call blocks.
 pub(crate) fn of(mounts: &[Mount]) -> BTreeMap<String, BTreeSet<String>> {
     let mut found = BTreeMap::<_, BTreeSet<_>>::new();
     let mut namespaces = BTreeMap::new();

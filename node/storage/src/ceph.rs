@@ -1,15 +1,17 @@
-//! CephFS: the recorded sessions of a node's `smbd` are put on the blocklist of the OSDs, and the MDS then
-//! drops them.
+//! The driver for CephFS. It fences a node by putting the recorded sessions of the node's `smbd` on the OSD
+//! blocklist. The metadata server (MDS) then drops those sessions.
 //!
-//! An entry names one session, by its address and nonce. So it hits no other mount of the machine, and none
-//! of its OSDs or virtual disks.
+//! A blocklist entry identifies a single session by its address and nonce. The machine's other mounts, its
+//! OSDs and its virtual disks are therefore not affected.
 
 mod connection;
 mod receipt;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use async_trait::async_trait;
 use cluster::fence_records::FenceRecord;
 use cluster::net::audit;
 use cluster::replica::Replica;
@@ -18,41 +20,52 @@ use parking_lot::Mutex;
 use proto::pb::ops::v1::{Cost, Finding};
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use smbd::process::processes::{self, is_ending_or_killed};
-use statedb::{Command, FenceTarget, NodeId, State, StorageSession, TargetChange};
+use statedb::{
+    Command, FenceTarget, NodeId, SESSIONS_MAX, State, StorageClient, StorageSession, StorageState,
+    TargetChange,
+};
 use support::health_warning::finding;
+use support::processes::{self, is_ending_or_killed};
+use support::program::stdout_of;
 use support::{os, tasks};
 use tokio::time::error::Elapsed;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use self::connection::{Connection, Listed};
+use crate::config::Recognised;
+use crate::context::{SmbServer, StorageIds};
+use crate::driver::Driver;
 use crate::fuse::fuse_clients;
-use crate::{POLL_INTERVAL, PROGRAM_TIMEOUT, RELEASE_TIMEOUT, until_closed};
+use crate::in_flight::until_closed;
+use crate::mounts::{MountProbe, MountTraits, OwnMounts, seal};
+use crate::{POLL_INTERVAL, PROGRAM_TIMEOUT, RELEASE_TIMEOUT};
 
-/// A mount delivers its old writes whenever its entry expires, so the entry lasts for five years.
+/// How long statfs(2) may hang on a healthy mount. CephFS sends it to a single monitor, and switches to
+/// another monitor only after 30 s without a response. Files remain accessible meanwhile.
+const MONITOR_TIMEOUT: Duration = Duration::from_secs(40);
+
+/// The lifetime of a mount's blocklist entry: five years. If the entry expired, the fenced mount could
+/// deliver its old writes.
 const FENCED_FOR_S: f64 = 157_680_000.0;
 
 /// Without these options of the MDS, an evicted client can still write to the OSDs.
 const NEEDED_OPTIONS: [&str; 2] = ["mds_session_blocklist_on_evict", "mds_session_blocklist_on_timeout"];
 
-/// The most sessions that one log entry forgets.
+/// The maximum number of session records that one log entry removes.
 const REMOVED_MAX: usize = 4096;
 
 #[derive(Debug)]
 pub(crate) struct Ceph {
     replica: Replica,
-    /// The cluster that this node's commands reach. `None` before the first check.
-    pub(crate) fsid: Mutex<Option<String>>,
+    /// The id of the Ceph cluster that this node's commands reach. It is `None` before the first check.
+    fsid: Mutex<Option<String>>,
 }
 
-impl Ceph {
-    pub(crate) fn new(replica: Replica) -> Self {
-        Self { replica, fsid: Mutex::default() }
-    }
-
-    /// Blocklists a node's sessions. Returns a receipt for those that stay there until [`Self::lift`].
-    pub(crate) async fn fence(&self, node: NodeId) -> Result<String> {
+#[async_trait]
+impl Driver for Ceph {
+    /// Blocklists a node's sessions. The receipt names the entries that stay until the node lifts its fence.
+    async fn fence(&self, _replica: &Replica, node: NodeId) -> Result<String> {
         let (target, skipped) = self.verified_target(node);
         let mut ceph = Connection::open()?;
         let fsid = ceph.fsid().await?;
@@ -63,7 +76,8 @@ impl Ceph {
         ensure!(target.terms.is_identified, "it has not recorded all CephFS sessions of its smbd");
         if let Some(StorageSession { id, .. }) = skipped.iter().find(|skipped| !has_session(&target, skipped))
         {
-            // It may be a genuine one, from before the node had the key.
+            // The session may be genuine, and merely recorded before the node had the key. It could then
+            // still write, so the fence must not count as successful.
             bail!("its CephFS session {id} is not authenticated, and was left alone");
         }
         let addresses = lasting.join(" ");
@@ -73,14 +87,162 @@ impl Ceph {
         Ok(receipt::with_tag(&addresses, node, self.replica.authenticator()))
     }
 
-    /// This node's fenced sessions whose mount or libcephfsd still exists.
-    pub(crate) fn fenced_clients(&self) -> Vec<StorageSession> {
+    fn mount_traits(&self) -> MountTraits {
+        MountTraits {
+            statfs_may_hang_for: MONITOR_TIMEOUT,
+            decisive_probe: MountProbe::Attributes,
+            prepare: Some(|point| Box::pin(prepare_mount(point))),
+        }
+    }
+
+    async fn check(&self, _shares: &[Recognised], _other_hosts: &[String]) -> Result<Vec<Finding>> {
+        let mut ceph = Connection::open()?;
+        let fsid = ceph.fsid().await?;
+        *self.fsid.lock() = Some(fsid.clone());
+        // Test the permission to change the blocklist, with an address that no client has.
+        ceph.run(&[blocklist("rm", "192.0.2.0:0/1")]).await?;
+        self.update_own_sessions(&mut ceph, &fsid).await?;
+        let mut texts = BTreeSet::new();
+        texts.extend(self.verified_target(self.replica.id()).1.first().map(|StorageSession { id, .. }| {
+            format!("its fence would fail, because its CephFS session {id} is not authenticated: if it is older than the key, restart smbd; otherwise see docs/operating/security.md")
+        }));
+        for mds in ceph.servers().await? {
+            let options = ceph.ask(json!({"mds": mds, "prefix": "config show"})).await?;
+            texts.extend(NEEDED_OPTIONS.iter().filter(|option| options[**option] != "true").map(|option| {
+                format!(
+                    "an evicted client of CephFS can still write: run `ceph config set mds {option} true`"
+                )
+            }));
+        }
+        Ok(texts.into_iter().map(|text| finding(Cost::Protection, text)).collect())
+    }
+
+    fn why_unidentified(&self, shares: &[Recognised], ids: &StorageIds) -> Option<String> {
+        let replica = &self.replica;
+        let sessions =
+            replica.read(|state| state.fence_target(replica.id()).map_or(0, |own| own.sessions.len()));
+        if sessions >= SESSIONS_MAX {
+            return Some(format!("it has {SESSIONS_MAX} sessions with CephFS: use a mount, or libcephfsd"));
+        }
+        // A report is outdated if its share was removed, or has switched between a mount and a VFS module.
+        let is_current = |name, point: &str| {
+            shares.iter().any(|found| found.share.name == name && found.mount.is_some() != point.is_empty())
+        };
+        let reachable = self.fsid.lock().clone();
+        ids.iter().find_map(|((share, point), found)| {
+            let why = match (found, &reachable) {
+                (None, _) => format!(
+                    "smbd cannot read the attribute ceph.client_id in share {share}: use at least Ceph 16 and Linux 5.11"
+                ),
+                (Some(found), Some(reachable)) if found != reachable => format!(
+                    "share {share} is on the Ceph cluster {found}, but /etc/ceph/ceph.conf leads to {reachable}"
+                ),
+                _ => return None,
+            };
+            is_current(share.clone(), point).then_some(why)
+        })
+    }
+
+    fn why_unrecorded(&self) -> Option<&'static str> {
+        let here = self.replica.id();
+        self.replica.read(|state| {
+            if !state.is_service_up(here) || state.fence_terms(here).is_identified {
+                None
+            } else if state.has_remediation() {
+                Some("smbd has not reported a session with CephFS yet (after an upgrade, restart it)")
+            } else {
+                Some("its sessions with CephFS are recorded only when all nodes are upgraded")
+            }
+        })
+    }
+
+    async fn release(&self, mounts: &OwnMounts, _server: &dyn SmbServer) -> Result<()> {
+        // CephFS orders writes by itself, so a session that is left behind only delays other clients.
+        if let Err(error) = self.release_dead_processes().await {
+            warn!(%error, "cannot evict the CephFS sessions of smbd; its files stay blocked until they time out");
+        }
+        mounts.sync().await
+    }
+
+    async fn release_dead_processes(&self) -> Result<()> {
+        self.evict_ended(&[]).await
+    }
+
+    async fn release_ended_mounts(&self, points: &[String]) {
+        if let Err(error) = self.evict_ended(points).await {
+            warn!(?points, %error, "cannot evict the MDS sessions of these former CephFS mounts; their capabilities may block other clients until session_timeout; run `holdfast doctor`");
+        }
+    }
+
+    /// All mounts are kept until it is known which of them the fence has hit.
+    async fn mounts_to_end_during_fence(&self, _mounts: &OwnMounts) -> Vec<String> {
+        Vec::new()
+    }
+
+    async fn mounts_to_end_after_fence(&self, mounts: &OwnMounts, own: &StorageClient) -> Vec<String> {
+        let mut points = self.fenced_mounts(mounts).await;
+        // A failed fence has probably hit nothing, and a CephFS mount that still works is safe to keep.
+        if own.state == StorageState::Unfenced {
+            let failing = mounts.failing().await;
+            points.retain(|point| failing.contains(point));
+        }
+        points
+    }
+
+    async fn lift(&self, own: &StorageClient, ended: &[String]) -> Result<()> {
+        if own.state == StorageState::Fenced
+            && let Err(error) = self.end_fenced_proxies(&own.receipt).await
+        {
+            warn!(%error, "cannot restart libcephfsd, whose CephFS session is fenced; restart it by hand");
+        }
+        if self.fenced_clients().iter().all(|session| is_unmounted(session, ended)) {
+            self.remove_from_blocklist(&own.receipt);
+        } else if !own.receipt.is_empty() {
+            warn!(receipt = %own.receipt, "a fenced client of CephFS is not in [storage] mounts, and stays on the blocklist; mount it again, or restart libcephfsd");
+        }
+        Ok(())
+    }
+}
+
+impl Ceph {
+    pub(crate) fn new(replica: Replica) -> Self {
+        Self { replica, fsid: Mutex::default() }
+    }
+
+    /// The mount points that this node's fence has hit.
+    async fn fenced_mounts(&self, mounts: &OwnMounts) -> Vec<String> {
+        let replica = &self.replica;
+        let mut points = mounts.points.clone();
+        // Release 0.2.0 records no sessions, and fences all mounts of the machine.
+        if !replica.authenticator().is_required()
+            && replica.read(|state| state.fence_target(replica.id()).is_none())
+        {
+            return points;
+        }
+        let has = |sessions: &[StorageSession], point: &str| {
+            sessions.iter().any(|session| &*session.mount_point == point)
+        };
+        let fenced = self.fenced_clients();
+        points.retain(|point| has(&fenced, point));
+        // The log entry about the fence may be forged. A mount that works and still has its session was not
+        // hit.
+        let evicted = self.evicted_clients().await;
+        if !points.iter().all(|point| has(&evicted, point)) {
+            let failing = mounts.failing().await;
+            points.retain(|point| has(&evicted, point) || failing.contains(point));
+        }
+        points
+    }
+
+    /// This node's fenced sessions that belong to a mount or a libcephfsd process that still exists.
+    fn fenced_clients(&self) -> Vec<StorageSession> {
         let target = self.target(self.replica.id());
         target.sessions_to_end().filter(|session| session.is_shared && !has_ended(session)).cloned().collect()
     }
 
-    /// Those of [`Self::fenced_clients`] that no MDS has any more, as after each real fence. In doubt, all.
-    pub(crate) async fn evicted_clients(&self) -> Vec<StorageSession> {
+    /// The subset of [`Self::fenced_clients`] that no MDS lists any more. If Ceph does not answer, all of
+    /// them are assumed to be evicted.
+    async fn evicted_clients(&self) -> Vec<StorageSession> {
         let mut clients = self.fenced_clients();
         let list = async { Connection::open()?.sessions().await };
         if clients.iter().any(|client| !client.mount_point.is_empty())
@@ -91,20 +253,22 @@ impl Ceph {
         clients
     }
 
-    /// Kills each libcephfsd whose session was fenced, so that its service manager starts it again. It would
-    /// give that session to every new process of `smbd`. One that serves other programs too is left alone.
-    pub(crate) async fn end_fenced_proxies(&self, receipt: &str) -> Result<()> {
+    /// Kills each libcephfsd proxy whose session was fenced, so that the service manager restarts it.
+    /// Otherwise the proxy would hand the dead session to every new `smbd` process. A proxy that also serves
+    /// other programs is left alone.
+    async fn end_fenced_proxies(&self, receipt: &str) -> Result<()> {
         let fenced = self.fenced_clients();
         let mut proxies = proxies().await;
         proxies.retain(|proxy| fenced.iter().any(|session| session.process == Some(*proxy)));
         if proxies.is_empty() {
             return Ok(());
         }
-        Self::until_reachable().await;
+        until_monitors_answer().await;
         let mut others = Connection::open()?.sessions().await?;
         let own = self.target(self.replica.id()).sessions;
         others.retain(|listed| own.iter().all(|session| session.id != listed.id));
-        // The proxies of other nodes often have the same process id, each in its own container.
+        // Consider only sessions from this host. In containers, the proxies of different nodes often have the
+        // same process id.
         if !receipt.is_empty() {
             let addresses = receipt::read(receipt, self.replica.id(), self.replica.authenticator())?;
             others.retain(|other| addresses.iter().any(|own| own.may_share_host_with(&other.address)));
@@ -120,8 +284,9 @@ impl Ceph {
         Ok(())
     }
 
-    /// Removes the entries of clients that have ended. A new mount has another nonce, so nothing waits.
-    pub(crate) fn lift(&self, receipt: &str) {
+    /// Removes the blocklist entries in a receipt, whose clients must have ended. This runs in the
+    /// background, because a new mount has a different nonce and is not affected by the old entries.
+    fn remove_from_blocklist(&self, receipt: &str) {
         if receipt.is_empty() {
             return;
         }
@@ -145,15 +310,9 @@ impl Ceph {
         });
     }
 
-    /// Waits while the monitors do not answer. Any other failure says nothing about a mount.
-    pub(crate) async fn until_reachable() {
-        let ask = async || Connection::open()?.fsid().await;
-        while ask().await.is_err_and(|error| error.is::<Elapsed>()) {}
-    }
-
-    /// Evicts this node's sessions whose clients have ended, or were mounted at `unmounted`. They would block
-    /// their files for a minute.
-    pub(crate) async fn evict_ended(&self, unmounted: &[String]) -> Result<()> {
+    /// Evicts this node's sessions whose clients have exited or were mounted at one of the `unmounted`
+    /// points. Otherwise these sessions would block access to their files for a minute.
+    async fn evict_ended(&self, unmounted: &[String]) -> Result<()> {
         let own = self.target(self.replica.id());
         let mut ended =
             Vec::from_iter(own.sessions.iter().filter(|own| has_ended(own) || is_unmounted(own, unmounted)));
@@ -169,32 +328,11 @@ impl Ceph {
         Ok(())
     }
 
-    pub(crate) async fn check(&self) -> Result<Vec<Finding>> {
-        let mut ceph = Connection::open()?;
-        let fsid = ceph.fsid().await?;
-        *self.fsid.lock() = Some(fsid.clone());
-        // Tries the right to change the blocklist. No client has this address.
-        ceph.run(&[blocklist("rm", "192.0.2.0:0/1")]).await?;
-        self.update_own_sessions(&mut ceph, &fsid).await?;
-        let mut texts = BTreeSet::new();
-        texts.extend(self.verified_target(self.replica.id()).1.first().map(|StorageSession { id, .. }| {
-            format!("its fence would fail, because its CephFS session {id} is not authenticated: if it is older than the key, restart smbd; otherwise see docs/operating/security.md")
-        }));
-        for mds in ceph.servers().await? {
-            let options = ceph.ask(json!({"mds": mds, "prefix": "config show"})).await?;
-            texts.extend(NEEDED_OPTIONS.iter().filter(|option| options[**option] != "true").map(|option| {
-                format!(
-                    "an evicted client of CephFS can still write: run `ceph config set mds {option} true`"
-                )
-            }));
-        }
-        Ok(texts.into_iter().map(|text| finding(Cost::Protection, text)).collect())
-    }
-
     /// Forgets the sessions that Ceph no longer has, and records the processes of new mounts.
     async fn update_own_sessions(&self, ceph: &mut Connection, fsid: &str) -> Result<()> {
         let node = self.replica.id();
-        // Before the list, which could lack a newer session.
+        // Read our records before asking Ceph. In the opposite order, a session that starts in between would
+        // be missing from Ceph's list, and its record would be removed.
         let (own, mut skipped) = self.verified_target(node);
         let listed =
             BTreeMap::from_iter(ceph.sessions().await?.into_iter().map(|listed| (listed.id, listed)));
@@ -229,7 +367,8 @@ impl Ceph {
         self.verified_target(node).0
     }
 
-    /// The target with the sessions that this node may act on, and the other sessions.
+    /// Returns a node's fence target with only the sessions that pass authentication, and separately the
+    /// sessions that do not.
     fn verified_target(&self, node: NodeId) -> (FenceTarget, Vec<StorageSession>) {
         let mut target = self.replica.read(|state| state.fence_target(node).cloned()).unwrap_or_default();
         let authenticator = self.replica.authenticator();
@@ -239,31 +378,55 @@ impl Ceph {
     }
 }
 
+/// Runs before each attempt to mount CephFS at `point`.
+async fn prepare_mount(point: &str) {
+    // A mount attempt hangs while the monitors do not answer, and programs would see an empty directory at
+    // the mount point for all that time.
+    until_monitors_answer().await;
+    // ceph-fuse refuses to mount on a directory that contains files, and sealing moves them aside. A
+    // directory without an entry in fstab is left alone, because it may have been configured by mistake.
+    let find_entry = ["findmnt", "--fstab", "--nocanonicalize", "--mountpoint", point];
+    if stdout_of(&find_entry, "", PROGRAM_TIMEOUT).await.is_ok() {
+        // The periodic check of the mount points reports a failure to seal.
+        let _ = seal(point).await;
+    }
+}
+
+/// Waits for as long as requests to the monitors time out. Any other error ends the wait, because it does not
+/// show that a mount would fail.
+async fn until_monitors_answer() {
+    let ask = async || Connection::open()?.fsid().await;
+    while ask().await.is_err_and(|error| error.is::<Elapsed>()) {}
+}
+
 fn has_session(target: &FenceTarget, session: &StorageSession) -> bool {
     target.sessions.iter().any(|known| known.id == session.id && known.cluster == session.cluster)
 }
 
-/// Whether the client of one of this node's sessions is known to be gone.
+/// Whether the process or mount behind a session of this node is known to be gone.
 fn has_ended(session: &StorageSession) -> bool {
     let parts = session.boot.split('/').zip(os::start_id().split('/'));
     let mut differs = parts.map(|(then, now)| !then.is_empty() && !now.is_empty() && then != now);
     let is_of_earlier_boot = differs.next() == Some(true);
-    // A new container uses the same process ids again. A mount of its machine outlives it.
+    // A container restart ends all processes, even if their ids are in use again. It does not end a mount
+    // that belongs to the host.
     let is_of_earlier_container = differs.next() == Some(true);
     let has_exited = |process| is_of_earlier_container || is_ending_or_killed(process);
     is_of_earlier_boot || session.process.is_some_and(has_exited)
 }
 
-/// Whether a session without a known process, such as the kernel's, was mounted at one of `unmounted`.
-pub(crate) fn is_unmounted(session: &StorageSession, unmounted: &[String]) -> bool {
+/// Whether a session has no known process, as with a kernel mount, and its mount point is in `unmounted`.
+fn is_unmounted(session: &StorageSession, unmounted: &[String]) -> bool {
     session.process.is_none() && unmounted.iter().any(|point| **point == *session.mount_point)
 }
 
-/// Whether the process id that a session reports means the same here. It may be that of a container.
+/// Whether the process id that Ceph lists for a session is valid in this sidecar's PID namespace. The client
+/// may run in another container.
 async fn is_visible(session: &StorageSession, listed: &Listed) -> bool {
     let Some(process) = listed.process else { return false };
     match &listed.mount_point {
-        // The process may have been replaced already, by one in the same PID namespace.
+        // Any FUSE process of this mount point will do, because the session's own process may already have
+        // been replaced.
         Some(point) if **point == *session.mount_point => !fuse_clients(point).await.is_empty(),
         Some(point) => fuse_clients(point).await.iter().any(|client| client.pid == process),
         None => proxies().await.contains(&process),
@@ -274,10 +437,12 @@ async fn proxies() -> Vec<u32> {
     os::run_blocking(|| processes::named(|name| name == "libcephfsd").collect()).await
 }
 
-/// Returns when no MDS has any of these sessions. An MDS drops a session when it has the new blocklist, and
-/// its other clients get that list with the session's capabilities. So the fence is complete only then.
+/// Blocklists sessions, and waits until no MDS has them any more. An MDS drops a session once it has the new
+/// blocklist, and makes other clients fetch that list when it passes the session's capabilities to them. Only
+/// then is the fence complete.
 ///
-/// The entry of a client that `may_return` lasts, and its address is returned. Others expire after an hour.
+/// Sessions for which `may_return` is true get a long-lived entry, and their addresses are returned. The
+/// other entries expire after an hour.
 async fn end_sessions(
     ceph: &mut Connection,
     sessions: &[&StorageSession],

@@ -1,4 +1,5 @@
-//! What the storage contributes to the verdict. Each finding says what corrects it.
+//! Checks whether the storage is set up for a safe failover. The findings go into the verdict, and tell the
+//! operator what to correct.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -9,17 +10,15 @@ use statedb::{NodeId, State, Step, StorageState};
 use support::health_warning::{Kind, Topic, finding};
 use support::mounts::{Mount, Mounts};
 use support::os;
-use support::program::stdout_of;
 use support::survey::Found;
 use tokio::time::sleep;
 
 use crate::config::{Recognised, StorageConfig, StorageKind, decisive, recognise, section, volumes};
-use crate::driver::Driver;
 use crate::fuse::{FuseClient, fuse_clients};
 use crate::mounts::{mount_at, seal};
 use crate::objections::machine_of;
 use crate::own_client::is_active;
-use crate::{PROGRAM_TIMEOUT, Storage, bystanders, host_name, unfenceable};
+use crate::{Storage, bystanders, unfenceable};
 
 const KIND: Kind = Kind {
     topic: Topic::Fence,
@@ -29,14 +28,15 @@ const KIND: Kind = Kind {
     is_complete: true,
 };
 
-/// The pause after a check. It is long if the fence works, because its programs take a second of CPU time.
+/// The pause between two checks while there is a problem, or if the storage needs no fence.
 const INTERVAL: Duration = Duration::from_secs(5);
+/// The pause after a check that found no problem. It is long because a check takes a second of CPU time.
 const INTERVAL_OF_WORKING_FENCE: Duration = Duration::from_secs(60);
 
 /// How often all processes are searched for users of the mounts.
 const BYSTANDERS_INTERVAL: Duration = Duration::from_secs(15);
 
-/// What a check depends on. If it changes, the check is repeated at once.
+/// The inputs of the storage check. When any of them changes, the check is repeated at once.
 #[derive(PartialEq)]
 struct Checked {
     other_hosts: Vec<String>,
@@ -46,9 +46,10 @@ struct Checked {
 }
 
 impl Storage {
-    /// The findings about the fences and the mounts at this moment.
+    /// Returns the current findings about fences and mounts, without accessing the storage.
     pub fn findings(&self) -> Vec<Finding> {
-        let (replica, here) = (&self.context.replica, self.context.replica.id());
+        let replica = &self.context.replica;
+        let here = self.context.replica.id();
         let members = replica.members();
         let is_leader = replica.is_leader();
         let is_unchecked = self.config.is_some() && !self.context.survey.has(Topic::Fence);
@@ -62,21 +63,18 @@ impl Storage {
         {
             findings.push(finding(Cost::Protection, format!("no node could fence it, because {why}")));
         }
-        let unidentified = self.why_unidentified();
+        let unrecorded = self.driver().and_then(|driver| driver.why_unrecorded());
+        let unrecorded = unrecorded.map(|why| self.why_unidentified().unwrap_or_else(|| why.to_owned()));
         replica.read(|state| {
             let others = state.nodes().filter(|(id, _)| is_leader && members.get(id.0).is_some());
             findings.extend(others.filter_map(|(id, _)| about_fence_of(state, id)));
             let is_in_maintenance = state.is_drained(here) && state.step_in_force(here).is_none();
-            if self.fencer.driver.is_none() || !state.protects() || is_in_maintenance {
+            if self.driver().is_none() || !state.protects() || is_in_maintenance {
                 return;
             }
             findings
                 .extend(self.mounts.fault().map(|fault| Topic::Mount.finding(Cost::Protection, fault.text)));
-            if self.context.orders_writes && state.is_service_up(here) && !state.fence_terms(here).is_identified {
-                let why = unidentified.as_deref().unwrap_or(match state.has_remediation() {
-                    true => "smbd has not reported a session with CephFS yet (after an upgrade, restart it)",
-                    false => "its sessions with CephFS are recorded only when all nodes are upgraded",
-                });
+            if let Some(why) = &unrecorded {
                 findings.push(finding(Cost::Protection, format!("no node could fence it, because {why}")));
             }
             if !state.remediation_limit().allows(Step::Fence) {
@@ -99,37 +97,19 @@ impl Storage {
     }
 
     pub(crate) async fn check_repeatedly(&self) {
-        let (mut checked, mut due_at) = (None, Instant::now());
-        // What the last complete check of the driver has found. A check that fails does not refute that.
+        let mut checked = None;
+        let mut due_at = Instant::now();
+        // The findings of the driver's last complete check. They are kept when a later check fails, because a
+        // failed check does not show that the problems are gone.
         let mut of_driver = Vec::new();
         loop {
             let now = self.circumstances();
-            if let Some(service) = self.service.get()
-                && (Instant::now() >= due_at || checked.as_ref() != Some(&now))
+            if self.context.server.is_served() && (Instant::now() >= due_at || checked.as_ref() != Some(&now))
             {
-                let shares = service.protected_shares();
-                let smbd = now.smbd;
-                let read = move || {
-                    let of_smbd = smbd.and_then(|smbd| Mounts::of_process(smbd).ok());
-                    of_smbd.map_or_else(Mounts::read, Ok).map(|mounts| {
-                        let recognised = recognise(&shares, &mounts);
-                        (volumes(&shares, &recognised, &mounts), recognised)
-                    })
-                };
-                let of_node = match os::run_blocking(read).await {
-                    Ok((volumes, shares)) => {
-                        let others = self.check(&shares, &now.other_hosts, &mut of_driver).await;
-                        let unfenceable = self.about_volumes(&volumes);
-                        // The advice of the other findings would not help with such a volume.
-                        if unfenceable.is_empty() { others } else { unfenceable }
-                    }
-                    Err(error) => {
-                        vec![finding(Cost::Protection, format!("cannot read the mount table: {error}"))]
-                    }
-                };
+                let of_node = self.check_volumes(&now, &mut of_driver).await;
                 let findings = [of_driver.clone(), of_node].concat();
-                let works = self.fencer.driver.is_some()
-                    && findings.iter().all(|found| found.cost() == Cost::Nothing);
+                let works =
+                    self.driver().is_some() && findings.iter().all(|found| found.cost() == Cost::Nothing);
                 due_at = Instant::now() + if works { INTERVAL_OF_WORKING_FENCE } else { INTERVAL };
                 let kind = self.config.as_ref().map_or("none".to_owned(), |config| config.kind.to_string());
                 self.context.survey.set(
@@ -140,6 +120,29 @@ impl Storage {
             }
             sleep(INTERVAL / 10).await;
         }
+    }
+
+    /// Finds out which volumes the shares are on, and checks them. See [`Self::check`] for `of_driver`.
+    async fn check_volumes(&self, now: &Checked, of_driver: &mut Vec<Finding>) -> Vec<Finding> {
+        let shares = self.context.server.protected_shares();
+        let smbd = now.smbd;
+        let read = move || {
+            let of_smbd = smbd.and_then(|smbd| Mounts::of_process(smbd).ok());
+            of_smbd.map_or_else(Mounts::read, Ok).map(|mounts| {
+                let recognised = recognise(&shares, &mounts);
+                (volumes(&shares, &recognised, &mounts), recognised)
+            })
+        };
+        let (volumes, shares) = match os::run_blocking(read).await {
+            Ok(found) => found,
+            Err(error) => {
+                return vec![finding(Cost::Protection, format!("cannot read the mount table: {error}"))];
+            }
+        };
+        let others = self.check(&shares, &now.other_hosts, of_driver).await;
+        let unfenceable = self.about_volumes(&volumes);
+        // If a volume cannot be fenced at all, the advice in the other findings would not help.
+        if unfenceable.is_empty() { others } else { unfenceable }
     }
 
     fn about_volumes(&self, volumes: &[Mount]) -> Vec<Finding> {
@@ -169,14 +172,16 @@ impl Storage {
         })
     }
 
-    /// Seals each mount point once, and keeps looking for other programs on the mounts. Never returns.
+    /// Seals each mount point once (see [`seal`]), and periodically looks for other programs that use the
+    /// mounts. Runs forever, unless the storage needs no fence.
     pub(crate) async fn watch_mount_points(&self) {
         let mut unsealed = self.mounts.points.clone();
-        while self.fencer.driver.is_some() {
+        while self.driver().is_some() {
             let mut texts = Vec::new();
             let may_seal = self.context.replica.read(is_active);
             for point in std::mem::take(&mut unsealed) {
-                // Only the mounted storage proves that this directory is meant.
+                // Seal a directory only after seeing the storage mounted on it. Otherwise a typo in the
+                // configuration could make the wrong directory immutable.
                 let is_mounted = matches!(mount_at(&point).await, Ok(Some(mount)) if !mount.is_local_disk());
                 if may_seal && is_mounted {
                     let Err(error) = seal(&point).await else { continue };
@@ -207,13 +212,14 @@ impl Storage {
         })
     }
 
-    /// An agent ends all programs of the machine, whichever mounts they use.
+    /// Warns of other programs that use Samba's mounts. There is no warning if a fence hits the whole
+    /// machine, because separate mounts would not protect those programs.
     async fn about_bystanders(&self) -> Vec<String> {
         let mut mounts =
             Vec::from_iter(self.shares.lock().iter().flatten().filter_map(|found| found.mount.clone()));
         mounts.sort_by_key(|mount| mount.device);
         mounts.dedup_by_key(|mount| mount.device);
-        if mounts.is_empty() || matches!(self.fencer.driver, Some(Driver::Agents(_))) {
+        if mounts.is_empty() || self.fence_hits_whole_machine() {
             return Vec::new();
         }
         let describe = |(point, names): (String, BTreeSet<String>)| {
@@ -226,7 +232,8 @@ impl Storage {
         os::run_detached(move || bystanders::of(&mounts)).await.into_iter().map(describe).collect()
     }
 
-    /// Returns the findings about this node. Replaces `of_driver` only if the driver's check is complete.
+    /// Checks the shares and mounts of this node, and returns the findings. The driver's own findings are
+    /// stored in `of_driver`, which is left unchanged if the driver's check fails.
     async fn check(
         &self,
         shares: &[Recognised],
@@ -234,7 +241,8 @@ impl Storage {
         of_driver: &mut Vec<Finding>,
     ) -> Vec<Finding> {
         let Some(config) = &self.config else { return Vec::from_iter(undeclared(shares)) };
-        // Without `smbd`, its own mounts are invisible.
+        // Keep the previous list if no share was recognised. Mounts that exist only in the namespace of
+        // `smbd` are invisible while it is not running.
         if !shares.is_empty() {
             *self.shares.lock() = Some(shares.to_vec());
         }
@@ -245,25 +253,15 @@ impl Storage {
             findings.dedup();
         }
         let mut texts: Vec<_> = shares.iter().filter_map(|share| about_share(config, share)).collect();
-        let points = shares.iter().filter_map(|it| Some((it.kind, it.mount.as_ref()?.point.as_str())));
+        let points =
+            shares.iter().filter_map(|share| Some((share.kind, share.mount.as_ref()?.point.as_str())));
         for (kind, point) in BTreeSet::from_iter(points) {
             texts.extend(about_caches(kind, point).await);
         }
-        if config.kind == StorageKind::Drbd {
-            texts.extend(about_drbd(stdout_of(&["drbdadm", "dstate", "all"], "", PROGRAM_TIMEOUT).await));
-        }
-        if let Some(Driver::Agents(_)) = &self.fencer.driver {
-            let (host, own) = (host_name(), self.fencer.client(self.context.replica.id()));
-            if others.contains(&host) {
-                texts.push(format!(
-                    "another node has the host name {host}, so neither can be fenced: rename one"
-                ));
-            }
-            if own.is_some_and(|own| own.state == StorageState::Attached && *own.host != host) {
-                texts.push("its host name has changed, so it cannot be fenced: reboot it".to_owned());
-            }
-        }
-        if let Some(driver) = &self.fencer.driver {
+        texts.extend(config.kind.outdated_replica().await);
+        if let Some(driver) = self.driver() {
+            let own = self.fencer.client(self.context.replica.id());
+            texts.extend(driver.check_host_name(own.as_ref(), others));
             let shares: Vec<_> = shares.iter().filter(|share| share.kind == config.kind).cloned().collect();
             match driver.check(&shares, others).await {
                 Ok(found) => *of_driver = found,
@@ -291,11 +289,7 @@ fn about_fence_of(state: &State, node: NodeId) -> Option<Finding> {
 
 fn undeclared(shares: &[Recognised]) -> Option<Finding> {
     let Recognised { share, kind, .. } = decisive(shares)?;
-    let (cost, harm) = match kind {
-        StorageKind::SelfFencing => (Cost::Nothing, "is not declared"),
-        StorageKind::Drbd => (Cost::Attention, "is not checked"),
-        _ => (Cost::Protection, "has no fence, so a dead node's late write can overwrite newer data"),
-    };
+    let (cost, harm) = kind.harm_if_undeclared();
     let lines = section(*kind, shares).join("`, `");
     let name = &share.name;
     Some(finding(
@@ -308,19 +302,18 @@ fn undeclared(shares: &[Recognised]) -> Option<Finding> {
 
 fn about_share(config: &StorageConfig, Recognised { share, kind, mount }: &Recognised) -> Option<String> {
     let name = &share.name;
-    let fits_all = matches!(config.kind, StorageKind::FenceAgent | StorageKind::SelfFencing);
-    if kind.needs_fence() && *kind != config.kind && !fits_all {
+    if kind.needs_fence() && *kind != config.kind && !config.kind.covers_any_file_system() {
         return Some(format!("share {name} is not on {}: set kind = \"{kind}\" in [storage]", config.kind));
     }
     mount.as_ref().filter(|_| kind.needs_fence())?;
-    // With `fileid`, the ids on GlusterFS depend on the server that the mount names.
-    let module = if *kind == StorageKind::Glusterfs { "glusterfs_fuse" } else { "fileid" };
+    let module = kind.file_id_module();
     (!share.has_module(module)).then(|| {
         format!("the file ids of share {name} change with each mount: add {module} to its \"vfs objects\"")
     })
 }
 
-/// Whether this sidecar, which has the mounts `own`, could replace a share's mount after a fence.
+/// Returns a finding if this sidecar could not replace a share's mount after a fence. `own` is the sidecar's
+/// mount table, which may differ from that of `smbd`.
 fn about_way_back(config: &StorageConfig, found: &Recognised, own: &Mounts) -> Option<Finding> {
     let mount = found.mount.as_ref().filter(|_| found.kind.needs_fence())?;
     let point = mount.point.as_str();
@@ -343,13 +336,10 @@ fn about_way_back(config: &StorageConfig, found: &Recognised, own: &Mounts) -> O
     Some(finding(Cost::Protection, text))
 }
 
-/// Only the command line of a FUSE client shows these options.
+/// Reports a FUSE mount that lacks the options which disable kernel caching. The options do not appear in the
+/// mount table, so they are read from the command line of the FUSE process.
 async fn about_caches(kind: StorageKind, point: &str) -> Option<String> {
-    let needed = match kind {
-        StorageKind::Cephfs => "ceph.fuse_disable_pagecache=true",
-        StorageKind::Glusterfs => "attribute-timeout=0,entry-timeout=0",
-        _ => return None,
-    };
+    let needed = kind.fuse_options_against_caching()?;
     let has_all = |client: &FuseClient| {
         needed
             .split(',')
@@ -358,15 +348,4 @@ async fn about_caches(kind: StorageKind, point: &str) -> Option<String> {
     (!fuse_clients(point).await.iter().all(has_all)).then(|| {
         format!("the kernel can show old states of files in {point}: add {needed} to its options in /etc/fstab, and mount it again")
     })
-}
-
-/// `states` has a line `LOCAL/PEER` for each device.
-fn about_drbd(states: anyhow::Result<String>) -> Option<String> {
-    let states = states.unwrap_or_else(|error| error.to_string());
-    let is_current =
-        |line: &str| line.contains('/') && line.split('/').all(|state| state.trim() == "UpToDate");
-    let wrong = states.trim().split('\n').find(|line| !is_current(line))?;
-    Some(format!(
-        "a DRBD replica cannot take over ({wrong}): run `drbdadm adjust all` on all file servers, and wait for the resync"
-    ))
 }

@@ -5,18 +5,46 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use derive_more::Display;
+use proto::pb::ops::v1::Cost;
 use samba::config::ShareSection;
 use serde::{Deserialize, Serialize};
 use support::mounts::{Mount, Mounts};
 
-/// The longest `fence_timeout_ms`. Few clients wait longer.
+/// The upper limit for `fence_timeout_ms` and `fence_after_ms`. Few clients would wait longer.
 pub(crate) const FENCE_TIMEOUT_MAX_MS: u64 = 120_000;
 
-/// With the default timeout, a machine is fenced after 15 s of silence.
+/// The default delay between declaring a node down and fencing it. Together with the default cluster timeout,
+/// a machine is fenced after 15 s of silence.
 const GRACE: Duration = Duration::from_secs(12);
 
-/// An administrator who sets a shorter timeout, as the profile `fast` does, expects no pauses.
+/// If the cluster timeout is shorter than this, as in the profile `fast`, the fence is not delayed by
+/// default. An administrator who chooses such a timeout does not expect machines to pause.
 const TIMEOUT_WITH_GRACE_MIN: Duration = Duration::from_secs(1);
+
+/// File systems that store no data, and so need no fence. A share may contain them, for example in a chroot.
+const KERNEL_FILE_SYSTEMS: &[&str] = &[
+    "binfmt_misc",
+    "bpf",
+    "cgroup",
+    "cgroup2",
+    "configfs",
+    "debugfs",
+    "devpts",
+    "devtmpfs",
+    "efivarfs",
+    "fusectl",
+    "hugetlbfs",
+    "mqueue",
+    "nfsd",
+    "nsfs",
+    "proc",
+    "pstore",
+    "rpc_pipefs",
+    "securityfs",
+    "selinuxfs",
+    "sysfs",
+    "tracefs",
+];
 
 /// The storage of the protected shares.
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -73,9 +101,71 @@ impl StorageKind {
     pub fn needs_fence(self) -> bool {
         !matches!(self, Self::Drbd | Self::SelfFencing)
     }
+
+    /// See [`statedb::FenceTerms::orders_writes`].
+    #[must_use]
+    pub fn orders_writes(self) -> bool {
+        self == Self::Cephfs
+    }
+
+    /// Whether declaring this kind protects shares on any file system.
+    pub(crate) fn covers_any_file_system(self) -> bool {
+        matches!(self, Self::FenceAgent | Self::SelfFencing)
+    }
+
+    /// The VFS module that gives a mounted file the same id on all nodes.
+    pub(crate) fn file_id_module(self) -> &'static str {
+        match self {
+            // With `fileid`, the ids would depend on which GlusterFS server the mount names.
+            Self::Glusterfs => "glusterfs_fuse",
+            _ => "fileid",
+        }
+    }
+
+    /// The FUSE mount options that keep the kernel from showing an outdated state of a file.
+    pub(crate) fn fuse_options_against_caching(self) -> Option<&'static str> {
+        match self {
+            Self::Cephfs => Some("ceph.fuse_disable_pagecache=true"),
+            Self::Glusterfs => Some("attribute-timeout=0,entry-timeout=0"),
+            _ => None,
+        }
+    }
+
+    /// The consequence of using this storage without a `[storage]` section. The text completes the sentence
+    /// "the storage of share NAME ...".
+    pub(crate) fn harm_if_undeclared(self) -> (Cost, &'static str) {
+        match self {
+            Self::SelfFencing => (Cost::Nothing, "is not declared"),
+            Self::Drbd => (Cost::Attention, "is not checked"),
+            _ => (Cost::Protection, "has no fence, so a dead node's late write can overwrite newer data"),
+        }
+    }
+
+    /// What to do if the sidecar is not allowed to mount this storage.
+    pub(crate) fn alternative_to_mounting(self) -> &'static str {
+        match self {
+            Self::Cephfs => "use Samba's module ceph_new with the storage kind cephfs",
+            Self::Glusterfs => "use Samba's module glusterfs with the storage kind glusterfs",
+            _ => "run the nodes on machines with a fence agent, or use CephFS with Samba's module ceph_new",
+        }
+    }
+
+    /// If each node has its own replica of this storage, reports a replica that is not up to date.
+    pub(crate) async fn outdated_replica(self) -> Option<String> {
+        match self {
+            Self::Drbd => crate::drbd::outdated_replica().await,
+            _ => None,
+        }
+    }
 }
 
 impl StorageConfig {
+    /// Whether all nodes can use the storage at the same time. Otherwise it may move at a takeover.
+    #[must_use]
+    pub fn is_on_all_nodes(&self) -> bool {
+        matches!(self.kind, StorageKind::Cephfs | StorageKind::Glusterfs) || !self.mounts.is_empty()
+    }
+
     /// See [`statedb::FenceTerms::grace`].
     pub(crate) fn grace(&self, node_down_after: Duration) -> Duration {
         match self.fence_after_ms {
@@ -93,7 +183,8 @@ impl StorageConfig {
         if !(1000..=FENCE_TIMEOUT_MAX_MS).contains(&self.fence_timeout_ms) {
             problems.push(format!("[storage] fence_timeout_ms: must be 1000 to {FENCE_TIMEOUT_MAX_MS}"));
         }
-        for mount in self.mounts.iter().map(Path::new).filter(|it| it.is_relative() || it.parent().is_none())
+        for mount in
+            self.mounts.iter().map(Path::new).filter(|path| path.is_relative() || path.parent().is_none())
         {
             problems.push(format!("[storage] mounts: {mount:?} must be an absolute path below /"));
         }
@@ -110,13 +201,14 @@ impl StorageConfig {
 #[derive(Clone, Debug)]
 pub struct Recognised {
     pub(crate) share: ShareSection,
-    /// Decides how a node is fenced, and what is checked.
+    /// The kind of storage, which determines how a node is fenced and what is checked.
     pub kind: StorageKind,
-    /// `None` if a module of Samba reaches the storage.
+    /// The mount that holds the files. It is `None` if Samba reaches the storage through a VFS module.
     pub(crate) mount: Option<Mount>,
 }
 
-/// Recognises storage by Samba's modules, and by the mounts at and below the paths of the shares. Blocks.
+/// Recognises the storage of each share from its VFS modules, or else from the mounts at and below its path.
+/// The call blocks.
 pub fn recognise(shares: &[ShareSection], mounts: &Mounts) -> Vec<Recognised> {
     let of_share = |share: &ShareSection| {
         let found = |kind, mount| Recognised { share: share.clone(), kind, mount };
@@ -133,7 +225,7 @@ pub fn recognise(shares: &[ShareSection], mounts: &Mounts) -> Vec<Recognised> {
     shares.iter().filter(|share| share.path.is_absolute()).flat_map(of_share).collect()
 }
 
-/// The kind of storage that a mount is, if it is a known one.
+/// The kind of storage behind a mount, or `None` if Holdfast does not recognise it.
 pub(crate) fn kind_of(mount: &Mount) -> Option<StorageKind> {
     match mount.file_system.as_str() {
         "ceph" | "fuse.ceph-fuse" => Some(StorageKind::Cephfs),
@@ -144,23 +236,36 @@ pub(crate) fn kind_of(mount: &Mount) -> Option<StorageKind> {
     }
 }
 
-/// The mounts of the `recognised` shares, and those that have the roots of all shares, each once. Blocks.
+/// Lists each mount that contains files of a share, including the mounts below a share's root. The call
+/// blocks.
 pub(crate) fn volumes(shares: &[ShareSection], recognised: &[Recognised], mounts: &Mounts) -> Vec<Mount> {
     let with_module = recognised.iter().filter(|found| found.mount.is_none());
     let with_module = BTreeSet::from_iter(with_module.map(|found| &found.share.name));
     let may_hang = |path: &Path| mounts.at(path).is_some_and(|mount| !mount.is_local_disk());
     let mounted =
         shares.iter().filter(|share| share.path.is_absolute() && !with_module.contains(&share.name));
-    let roots = mounted
-        .filter_map(|share| resolved(&share.path, may_hang).ancestors().find_map(|above| mounts.at(above)));
+    let of_shares = mounted.flat_map(|share| mounts_with_files(&resolved(&share.path, may_hang), mounts));
     let known = recognised.iter().filter_map(|found| found.mount.as_ref());
-    let by_point = BTreeMap::from_iter(roots.chain(known).map(|mount| (&mount.point, mount)));
+    let by_point = BTreeMap::from_iter(of_shares.chain(known).map(|mount| (&mount.point, mount)));
     by_point.into_values().cloned().collect()
 }
 
-/// Follows symbolic links until the path reaches the storage, which could hang.
+/// The mount that contains `root`, and the mounts below `root` in which SMB clients can store files.
+fn mounts_with_files<'a>(root: &Path, mounts: &'a Mounts) -> Vec<&'a Mount> {
+    let has_files = |mount: &&Mount| {
+        let point = Path::new(mount.point.as_str());
+        // This excludes automount triggers, and mounts that a later mount at the same point hides.
+        let is_visible = mounts.at(point) == Some(*mount);
+        let is_storage = !mount.is_private && !KERNEL_FILE_SYSTEMS.contains(&mount.file_system.as_str());
+        root.starts_with(point) || (is_visible && is_storage)
+    };
+    mounts.with_files_of(root).filter(has_files).collect()
+}
+
+/// Resolves the symbolic links in a path, but stops where the path enters the storage. Reading a link on the
+/// storage could hang.
 fn resolved(path: &Path, is_storage: impl Fn(&Path) -> bool) -> PathBuf {
-    /// As in Linux.
+    /// The maximum number of links to follow. Linux has the same limit.
     const LINKS_MAX: usize = 40;
 
     let follow_one = |path: &PathBuf| {
@@ -168,7 +273,7 @@ fn resolved(path: &Path, is_storage: impl Fn(&Path) -> bool) -> PathBuf {
         downwards.take_while(|above| !is_storage(above)).find_map(|above| {
             let target = match above.file_name() {
                 Some(_) => above.parent()?.join(above.read_link().ok()?),
-                // It ends with `..`.
+                // A path has no file name if it ends with `..`.
                 None => above.parent()?.parent()?.to_owned(),
             };
             Some(target.components().chain(path.strip_prefix(above).ok()?.components()).collect())
@@ -177,15 +282,16 @@ fn resolved(path: &Path, is_storage: impl Fn(&Path) -> bool) -> PathBuf {
     std::iter::successors(Some(path.to_owned()), follow_one).take(LINKS_MAX).last().unwrap_or_default()
 }
 
-/// The share whose kind is proposed: one that needs a fence, if there is any.
+/// Picks the share whose kind of storage should be suggested for `[storage]`. Storage that needs a fence
+/// takes precedence.
 pub fn decisive(shares: &[Recognised]) -> Option<&Recognised> {
     shares.iter().min_by_key(|share| (!share.kind.needs_fence(), share.kind))
 }
 
-/// The lines of the section for this kind, with the mounts of these shares.
+/// Returns the lines of a `[storage]` section that declares this kind and the mounts of these shares.
 pub fn section(kind: StorageKind, shares: &[Recognised]) -> Vec<String> {
-    let mounts = shares.iter().filter(|it| it.kind.needs_fence() && kind.needs_fence());
-    let mounts: BTreeSet<_> = mounts.filter_map(|it| Some(it.mount.as_ref()?.point.as_str())).collect();
+    let mounts = shares.iter().filter(|share| share.kind.needs_fence() && kind.needs_fence());
+    let mounts: BTreeSet<_> = mounts.filter_map(|share| Some(share.mount.as_ref()?.point.as_str())).collect();
     let mounts =
         (!mounts.is_empty()).then(|| format!("mounts = {}", toml::Value::from(Vec::from_iter(mounts))));
     ["[storage]".to_owned(), format!("kind = \"{kind}\"")].into_iter().chain(mounts).collect()
@@ -208,6 +314,24 @@ mod tests {
             let config: StorageConfig = toml::from_str(&format!("kind = 'cephfs'\n{line}")).unwrap();
             assert_eq!(config.grace(Duration::from_millis(timeout_ms)).as_millis(), grace_ms, "{line}");
         }
+    }
+
+    #[test]
+    fn mounts_below_the_root_of_a_share_are_checked_if_clients_can_store_files_there() {
+        let mounts = Mounts::parse(
+            b"1 0 8:1 / / rw - ext4 /dev/sda1 rw\n\
+              2 1 0:2 / /share/deep/nas rw - cifs //nas/a rw\n\
+              3 1 0:3 / /share/bucket rw - fuse.s3fs s3fs rw,user_id=1000,allow_other\n\
+              4 1 0:4 / /share/personal rw - fuse.sshfs host: rw,user_id=1000\n\
+              5 1 0:5 / /share/chroot/proc rw - proc proc rw\n\
+              6 1 0:6 / /share/trigger rw - autofs systemd-1 rw\n\
+              7 1 0:7 / /share/covered rw - virtiofs tag rw\n\
+              8 7 8:2 / /share/covered rw - xfs /dev/sda2 rw\n\
+              9 1 0:9 / /share2 rw - 9p tag rw",
+        );
+        let found = mounts_with_files(Path::new("/share"), &mounts);
+        let file_systems = Vec::from_iter(found.iter().map(|mount| mount.file_system.as_str()));
+        assert_eq!(file_systems, ["ext4", "cifs", "fuse.s3fs", "xfs"]);
     }
 
     #[test]

@@ -1,82 +1,110 @@
-//! The one interface of all kinds of storage that Holdfast fences.
+//! The interface that each kind of storage implements if Holdfast has to fence it.
 
-use std::path::Path;
+use std::fmt::Debug;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
+use async_trait::async_trait;
 use cluster::replica::Replica;
 use proto::pb::ops::v1::Finding;
-use statedb::{NodeId, StorageState};
+use statedb::{NodeId, StorageClient};
 
-use crate::agent::Agents;
-use crate::ceph::Ceph;
-use crate::config::{Recognised, StorageConfig, StorageKind};
+use crate::config::Recognised;
+use crate::context::{SmbServer, StorageIds};
 use crate::fencer::Fence;
-use crate::gluster::Gluster;
-use crate::objections::machine_of;
+use crate::mounts::{MountTraits, OwnMounts};
 
-/// How a kind of storage is fenced. All steps are idempotent, and may be cancelled.
+/// Fences other nodes from one kind of storage, and brings this node back after it was fenced itself.
+///
+/// Every method must be idempotent, and may be cancelled at any point.
+#[async_trait]
+pub(crate) trait Driver: Debug + Send + Sync {
+    /// See [`Fence::fence`].
+    async fn fence(&self, replica: &Replica, node: NodeId) -> Result<String>;
+
+    /// See [`Fence::delay`].
+    fn delay(&self) -> Duration {
+        Duration::ZERO
+    }
+
+    /// Whether a fence hits every program on the machine, and not just the storage clients that `smbd` uses.
+    fn hits_whole_machine(&self) -> bool {
+        false
+    }
+
+    /// Whether a fence only waits for timeouts. Such a fence cannot harm a healthy node, but it relies on the
+    /// fenced node to end its own stuck storage clients.
+    fn only_waits(&self) -> bool {
+        false
+    }
+
+    /// How mounts of this storage have to be probed and mounted.
+    fn mount_traits(&self) -> MountTraits {
+        MountTraits::default()
+    }
+
+    /// Finds unsafe settings. An error means that this node could not fence the `other_hosts`.
+    async fn check(&self, shares: &[Recognised], other_hosts: &[String]) -> Result<Vec<Finding>>;
+
+    /// Returns a message for each problem with this node's host name that would prevent its fence.
+    fn check_host_name(&self, _own: Option<&StorageClient>, _other_hosts: &[String]) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// Explains why a fence would miss one of the storage sessions that this node's `smbd` has reported.
+    fn why_unidentified(&self, _shares: &[Recognised], _ids: &StorageIds) -> Option<String> {
+        None
+    }
+
+    /// Explains why the cluster does not know the storage sessions of this node's running `smbd`. Returns
+    /// `None` if it knows them, or if the fence does not need them.
+    fn why_unrecorded(&self) -> Option<&'static str> {
+        None
+    }
+
+    /// Gives this machine access to the storage before the node admits clients.
+    async fn prepare_attach(&self) -> Result<()> {
+        Ok(())
+    }
+
+    /// Waits until no write of an `smbd` that has exited can reach the storage any more.
+    async fn release(&self, mounts: &OwnMounts, server: &dyn SmbServer) -> Result<()>;
+
+    /// Cleans up what dead processes of this machine have left at the storage. With Samba's VFS modules, each
+    /// `smbd` process is a separate storage client.
+    async fn release_dead_processes(&self) -> Result<()> {
+        Ok(())
+    }
+
+    /// Cleans up what the ended mounts at these mount points have left at the storage.
+    async fn release_ended_mounts(&self, _points: &[String]) {}
+
+    /// The mount points whose storage clients this node must end while it is being fenced.
+    async fn mounts_to_end_during_fence(&self, mounts: &OwnMounts) -> Vec<String>;
+
+    /// The mount points that this node must mount again after its fence, because they could still deliver an
+    /// old write or no longer work.
+    async fn mounts_to_end_after_fence(&self, mounts: &OwnMounts, _own: &StorageClient) -> Vec<String> {
+        self.mounts_to_end_during_fence(mounts).await
+    }
+
+    /// Lifts this node's own fence. The caller has already ended the mounts at the given mount points.
+    async fn lift(&self, _own: &StorageClient, _ended: &[String]) -> Result<()> {
+        Ok(())
+    }
+}
+
+/// Lets the fencer use any driver. A bare `Box<dyn Driver>` would not do, because the compiler then fails to
+/// prove that the fencer's futures are `Send`.
 #[derive(Debug)]
-pub(crate) enum Driver {
-    Ceph(Ceph),
-    Gluster(Gluster),
-    Agents(Agents),
-}
+pub(crate) struct AnyDriver(pub(crate) Box<dyn Driver>);
 
-impl Driver {
-    pub(crate) fn of(config: &StorageConfig, data_dir: &Path, replica: &Replica) -> Option<Self> {
-        match config.kind {
-            StorageKind::Cephfs => Some(Self::Ceph(Ceph::new(replica.clone()))),
-            StorageKind::Glusterfs => Some(Self::Gluster(Gluster::new(data_dir))),
-            StorageKind::FenceAgent => Some(Self::Agents(Agents(config.agents_dir.clone()))),
-            StorageKind::Drbd | StorageKind::SelfFencing => None,
-        }
-    }
-
-    /// Ends what dead processes of this machine have left at the storage. With Samba's modules, each process
-    /// is a client of its own.
-    pub(crate) async fn release_dead_processes(&self) -> Result<()> {
-        match self {
-            Self::Ceph(ceph) => ceph.evict_ended(&[]).await,
-            Self::Gluster(gluster) => gluster.until_sent().await,
-            Self::Agents(_) => Ok(()),
-        }
-    }
-
-    /// Finds unsafe settings. An error means that this node could not fence the `others`.
-    pub(crate) async fn check(&self, shares: &[Recognised], others: &[String]) -> Result<Vec<Finding>> {
-        match self {
-            Self::Ceph(ceph) => ceph.check().await,
-            Self::Gluster(gluster) => gluster.check(shares).await,
-            Self::Agents(agents) => agents.check(others).await.map(|()| Vec::new()),
-        }
-    }
-}
-
-impl Fence for Driver {
+impl Fence for AnyDriver {
     async fn fence(&self, replica: &Replica, node: NodeId) -> Result<String> {
-        match self {
-            Self::Ceph(ceph) => return ceph.fence(node).await,
-            Self::Gluster(gluster) => gluster.fence(replica, node).await?,
-            Self::Agents(agents) => agents.fence(&host_of(replica, node)?).await?,
-        }
-        Ok(String::new())
+        self.0.fence(replica, node).await
     }
 
     fn delay(&self) -> Duration {
-        match self {
-            Self::Gluster(gluster) => gluster.delay().unwrap_or(Gluster::DEFAULT_DELAY),
-            Self::Ceph(_) | Self::Agents(_) => Duration::ZERO,
-        }
+        self.0.delay()
     }
-}
-
-fn host_of(replica: &Replica, node: NodeId) -> Result<String> {
-    let host = machine_of(replica, node)?.host;
-    let is_ambiguous = replica.read(|state| {
-        let mut clients = state.nodes().filter_map(|(_, node)| node.storage.as_ref());
-        clients.any(|other| other.host == host && other.state == StorageState::Attached)
-    });
-    ensure!(!is_ambiguous, "a living node has the host name {host}, too");
-    Ok(host.to_string())
 }

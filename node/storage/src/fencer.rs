@@ -1,7 +1,7 @@
-//! Carries out the fences that remediation has started. An attempt begins with a commit, so a minority fences
-//! nobody, and one node acts at a time.
+//! Carries out the fences that remediation has ordered. Each attempt begins with a Raft commit. This ensures
+//! that a minority cannot fence anybody, and that only one node acts at a time.
 //!
-//! A node pauses after a failed attempt, so that another one makes the next.
+//! After a failed attempt, a node pauses to give another node the chance to make the next attempt.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -20,40 +20,43 @@ use crate::config::FENCE_TIMEOUT_MAX_MS;
 use crate::objections::Objections;
 use crate::{POLL_INTERVAL, RETRY_INTERVAL};
 
-/// When a node that cannot fence gives up. That matters only if no other node is left to do so, or if
-/// remediation holds the fence back.
+/// How long a node that cannot carry out a fence waits before it declares the fence failed. This timeout is
+/// reached only if no other node is able to fence, or if remediation holds the fence back.
 pub(crate) const LAST_TIMEOUT: Duration = Duration::from_millis(2 * FENCE_TIMEOUT_MAX_MS);
 
 /// Cuts machines off from one kind of storage.
 pub trait Fence {
-    /// Returns when no write of another machine can reach the storage any more, with a receipt by which the
-    /// fence is lifted. Idempotent, and may be cancelled.
+    /// Fences `node`, and returns once none of its writes can reach the storage any more. The result is a
+    /// receipt that the fenced node later uses to lift the fence. The call must be idempotent, and may be
+    /// cancelled.
     fn fence(&self, replica: &Replica, node: NodeId) -> impl Future<Output = Result<String>> + Send;
 
-    /// How long a fence waits by design. The timeout of the fence begins after that.
+    /// How long a fence has to wait even if all goes well. This time is added to the fence's timeout.
     fn delay(&self) -> Duration;
 }
 
-/// This node's part in the fences of others.
+/// Fences other nodes on behalf of the cluster.
 #[derive(Debug)]
 pub struct Fencer<D> {
     /// The replicated state.
     pub replica: Replica,
-    /// `None` if this node's storage needs no fence.
+    /// Performs the fence. It is `None` if this node's storage needs no fence.
     pub driver: Option<D>,
-    /// `None` if the fence only waits, and so cannot harm a machine.
+    /// Asks a node before it is fenced. It is `None` if the fence only waits, and so cannot harm a machine.
     pub objections: Option<Objections>,
-    /// `[storage] fence_timeout_ms`.
+    /// How long a fence is retried, from `[storage] fence_timeout_ms`.
     pub timeout: Duration,
 }
 
 impl<D: Fence> Fencer<D> {
-    /// Never returns.
+    /// Takes part in the fence of every other node that needs one. Never returns.
     pub async fn fence_others(&self) {
         let replica = &self.replica;
-        let awaiting =
-            |state: &State| BTreeSet::from_iter(state.awaiting_fence().filter(|it| it.node != replica.id()));
-        let (mut known, mut fences) = (BTreeSet::new(), FuturesUnordered::new());
+        let awaiting = |state: &State| {
+            BTreeSet::from_iter(state.awaiting_fence().filter(|dead| dead.node != replica.id()))
+        };
+        let mut known = BTreeSet::new();
+        let mut fences = FuturesUnordered::new();
         loop {
             let now = replica.read(awaiting);
             fences.extend(now.difference(&known).map(|dead| self.fence(*dead)));
@@ -65,34 +68,37 @@ impl<D: Fence> Fencer<D> {
         }
     }
 
-    /// Returns when an incarnation awaits no fence any more.
+    /// Works on the fence of one incarnation until it succeeds, is abandoned, or is no longer needed.
     async fn fence(&self, Owner { node, incarnation }: Owner) {
-        let (replica, here) = (&self.replica, self.replica.id());
-        let (mut since, mut heard_at, mut state) = (Instant::now(), Instant::now(), StorageState::Due);
+        let replica = &self.replica;
+        let here = self.replica.id();
+        let mut state = StorageState::Due;
+        let mut timeout_began_at = Instant::now();
+        let mut fencer_heard_at = Instant::now();
         while let Some(client) =
-            self.client(node).filter(|it| it.awaits_fence() && it.incarnation == incarnation)
+            self.client(node).filter(|client| client.awaits_fence() && client.incarnation == incarnation)
         {
-            // A node that answers releases the storage itself, and is waited for, unless it is known to
-            // have lost the storage.
+            // A reachable node is expected to release the storage itself, so the timeout does not run. The
+            // exception is a node whose `smbd` remediation has ended, because that node has lost its storage.
             let was_ended = replica
                 .read(|state| state.step_in_force(node).is_some_and(|taken| taken.step == Step::EndSmbd));
             let is_releasing = client.state == StorageState::Due && replica.is_reachable(node) && !was_ended;
-            if std::mem::replace(&mut state, client.state) != client.state
-                || is_releasing
-                || !replica.has_quorum()
-            {
-                since = Instant::now();
+            let has_new_state = state != client.state;
+            state = client.state;
+            if has_new_state || is_releasing || !replica.has_quorum() {
+                timeout_began_at = Instant::now();
             }
             if client.fencer.is_none_or(|fencer| replica.is_reachable(fencer)) {
-                heard_at = Instant::now();
+                fencer_heard_at = Instant::now();
             }
-            let is_free = match client.fencer {
+            let may_begin = match client.fencer {
                 _ if replica.read(|state| state.is_being_fenced(here)) => false,
-                // By then it has noticed that it has no quorum, and has ended its attempt.
-                Some(_) => heard_at.elapsed() >= replica.timeouts().now().node_down_after(),
+                // Take over from an unreachable fencer only after the cluster timeout. By then it has noticed
+                // the loss of its quorum, and has cancelled its attempt.
+                Some(_) => fencer_heard_at.elapsed() >= replica.timeouts().now().node_down_after(),
                 None => state == StorageState::Fencing,
             };
-            let left = self.fence_timeout(state).saturating_sub(since.elapsed());
+            let left = self.fence_timeout(state).saturating_sub(timeout_began_at.elapsed());
             match &self.driver {
                 _ if left.is_zero() => {
                     error!(node_id = %node, "the storage fence has failed; closing the handles of the node");
@@ -105,7 +111,7 @@ impl<D: Fence> Fencer<D> {
                     () = self.until_no_quorum() => {}
                     _ = timeout(left, self.changed(node, Some(&client))) => {}
                 },
-                Some(_) if is_free && replica.has_quorum() => self.begin(node, &client, left).await,
+                Some(_) if may_begin && replica.has_quorum() => self.begin(node, &client, left).await,
                 _ => drop(timeout(POLL_INTERVAL, self.changed(node, Some(&client))).await),
             }
         }
@@ -124,7 +130,8 @@ impl<D: Fence> Fencer<D> {
         }
     }
 
-    /// Begins an attempt only with grounds, because the node cannot release the storage afterwards.
+    /// Commits the start of an attempt by this node. The target is asked for objections first, because it can
+    /// no longer release the storage by itself once an attempt has begun.
     async fn begin(&self, node: NodeId, client: &StorageClient, within: Duration) {
         let begin = StorageChange::BeginFence { by: self.replica.id() };
         let Some(objections) = &self.objections else { return self.change(node, Some(client), begin).await };
@@ -144,11 +151,11 @@ impl<D: Fence> Fencer<D> {
 
     async fn attempt(&self, driver: &D, node: NodeId) -> Result<String> {
         let grounds = match &self.objections {
-            Some(objections) => Some(display(objections.evidence(&self.replica, node).await?.0)),
+            Some(objections) => Some(display(objections.evidence(&self.replica, node).await?.grounds)),
             None => None,
         };
         info!(target: audit::TARGET, node_id = %node, grounds, "fencing a dead node at the storage");
-        // Half of the time for retries is left to another node.
+        // One attempt may use only half of the timeout, so that another node has time to try as well.
         let limit = (driver.delay() + self.fence_timeout(StorageState::Fencing)) / 2;
         timeout(limit, driver.fence(&self.replica, node))
             .await
@@ -184,9 +191,11 @@ impl<D: Fence> Fencer<D> {
         self.replica.read(|state| state.storage(node).cloned())
     }
 
-    /// Commits a change of a node's client, if that is still `known`, and applies it here.
+    /// Commits a change to a node's storage state, and waits until it is applied locally. The change has no
+    /// effect if the state no longer equals `known`.
     pub(crate) async fn change(&self, node: NodeId, known: Option<&StorageClient>, change: StorageChange) {
-        let (replica, after) = (&self.replica, known.map_or(0, |client| client.changed_at));
+        let replica = &self.replica;
+        let after = known.map_or(0, |client| client.changed_at);
         match replica.propose_until_answered(Command::ChangeStorage { node, after, change }).await {
             Some((log_id, _)) => replica.applied_through(log_id.index).await,
             // This node is shutting down.
@@ -194,7 +203,7 @@ impl<D: Fence> Fencer<D> {
         }
     }
 
-    /// Resolves when a node's client is not `known` any more.
+    /// Waits until a node's storage state differs from `known`.
     pub(crate) async fn changed(&self, node: NodeId, known: Option<&StorageClient>) {
         self.replica.changed(&true, |state| state.storage(node) == known).await;
     }

@@ -4,18 +4,17 @@ use std::fs;
 use std::path::Path;
 
 use frame::proc_stat::ProcStat;
-use smbd::process::processes;
-use support::os;
+use support::{os, processes};
 
 /// The process behind a FUSE mount.
 pub(crate) struct FuseClient {
     pub(crate) pid: u32,
     pub(crate) started_at: u64,
-    /// Its command line.
+    /// The arguments on the command line of the process.
     pub(crate) words: Vec<String>,
 }
 
-/// The clients of CephFS and GlusterFS that were started for a mount point.
+/// Finds the `ceph-fuse` and `glusterfs` processes that were started for a mount point.
 pub(crate) async fn fuse_clients(point: &str) -> Vec<FuseClient> {
     let client = |pid: u32| {
         let started_at = ProcStat::of(pid.into()).ok()??.started_at;

@@ -1,5 +1,8 @@
-//! GlusterFS has no command that cuts a client off. So its fence waits until TCP has either delivered the
-//! client's last write or given up the connection, by the timeouts of the volumes.
+//! The driver for GlusterFS.
+//!
+//! GlusterFS has no command that cuts off a client. The fence therefore waits until TCP has either delivered
+//! the client's last write or dropped the connection. The length of the wait follows from the volumes'
+//! timeouts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -8,32 +11,59 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use async_trait::async_trait;
 use cluster::replica::Replica;
 use parking_lot::Mutex;
 use proto::pb::ops::v1::{Cost, Finding};
-use smbd::HELD_MAX;
 use statedb::NodeId;
 use support::health_warning::finding;
 use support::program::stdout_of;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
+use crate::PROGRAM_TIMEOUT;
 use crate::config::Recognised;
-use crate::{PROGRAM_TIMEOUT, until_closed};
+use crate::context::SmbServer;
+use crate::driver::Driver;
+use crate::in_flight::{has_stuck_smbd, until_closed};
+use crate::mounts::OwnMounts;
 
-/// The options for a failover that clients wait for. They make the fence take 9 s.
+/// The recommended volume options. With them, the fence takes 9 s, which is short enough for SMB clients.
 const SHORT_TIMEOUTS: &str = "network.ping-timeout 8 client.tcp-user-timeout 8 server.tcp-user-timeout 8 \
     server.keepalive-time 2 server.keepalive-interval 1";
 
-/// The options that safety needs: name, default, needed value, and what happens otherwise.
-const NEEDED: [(&str, bool, bool, &str); 7] = [
-    ("performance.write-behind", true, false, "sends writes after smbd has ended"),
-    ("performance.quick-read", true, false, STALE),
-    ("performance.io-cache", false, false, STALE),
-    ("features.cache-invalidation", false, true, STALE),
-    ("performance.cache-invalidation", false, true, STALE),
-    ("features.ctime", true, true, "has other file times on each brick"),
-    ("transport.keepalive", true, true, "never drops a dead client"),
+/// A boolean volume option that must have a certain value for a failover to be safe.
+struct NeededOption {
+    name: &'static str,
+    default: bool,
+    needed: bool,
+    /// What goes wrong with the other value. The text completes the sentence "volume NAME ...".
+    harm: &'static str,
+}
+
+const NEEDED: [NeededOption; 7] = [
+    NeededOption {
+        name: "performance.write-behind",
+        default: true,
+        needed: false,
+        harm: "sends writes after smbd has ended",
+    },
+    NeededOption { name: "performance.quick-read", default: true, needed: false, harm: STALE },
+    NeededOption { name: "performance.io-cache", default: false, needed: false, harm: STALE },
+    NeededOption { name: "features.cache-invalidation", default: false, needed: true, harm: STALE },
+    NeededOption { name: "performance.cache-invalidation", default: false, needed: true, harm: STALE },
+    NeededOption {
+        name: "features.ctime",
+        default: true,
+        needed: true,
+        harm: "has other file times on each brick",
+    },
+    NeededOption {
+        name: "transport.keepalive",
+        default: true,
+        needed: true,
+        harm: "never drops a dead client",
+    },
 ];
 const STALE: &str = "can show a node an old state of a file";
 
@@ -43,73 +73,56 @@ const FROZEN: &str = "its kernel answers but its sidecar does not, so a frozen c
 const NEEDS_AGENT: &str = "GlusterFS cannot cut a machine off, so only a fence agent stops the late write of one \
     that is suspended, or frozen for over a minute: see docs/operating/glusterfs.md";
 
-/// How long a living kernel may take to accept a connection. This allows for one lost packet.
+/// How long the kernel of a running machine may take to accept a connection. This allows for one lost packet.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 
 #[derive(Debug, Default)]
 pub(crate) struct Gluster {
-    /// The longest [`Options::delay_s`] so far, because a connection keeps the timeouts of its start. 0 until
-    /// all volumes have been read.
+    /// The longest [`Options::delay_s`] seen so far, or 0 until all volumes have been read. It never
+    /// decreases, because an existing connection keeps the timeouts with which it was opened.
     delay_s: AtomicU64,
-    /// Has the last delay, for a sidecar that starts while no glusterd answers.
-    file: PathBuf,
-    /// The last output of `volume info` for each volume. It counts while no glusterd answers.
+    /// The file in which the delay is saved, in case the sidecar restarts while no glusterd answers.
+    delay_file: PathBuf,
+    /// The last output of `gluster volume info` for each volume. It is used while no glusterd answers.
     volumes: Mutex<BTreeMap<String, String>>,
-    /// Keeps `volumes` over a restart.
+    /// The file in which `volumes` is saved across restarts.
     volumes_file: PathBuf,
-    /// Whether the last check has found no share with Samba's module.
+    /// Whether all shares used a mount at the last check, rather than Samba's VFS module.
     has_only_mounts: AtomicBool,
-    /// Whether the last check has found only shares that use Samba's module.
+    /// Whether all shares used Samba's VFS module at the last check.
     has_no_mounts: AtomicBool,
+    /// A fence that takes longer than this is too slow for the waiting clients.
+    client_wait_max: Duration,
 }
 
 /// The options of a volume that differ from the defaults.
 struct Options<'a>(BTreeMap<&'a str, &'a str>);
 
-impl Gluster {
-    /// The delay with Gluster's default options.
-    pub(crate) const DEFAULT_DELAY: Duration = Duration::from_secs(88);
-
-    pub(crate) fn new(data_dir: &Path) -> Self {
-        let volumes_file = data_dir.join("gluster-volumes");
-        let stored = fs::read(&volumes_file).unwrap_or_default();
-        let volumes = Mutex::new(serde_json::from_slice(&stored).unwrap_or_default());
-        Self { file: data_dir.join("gluster-delay"), volumes, volumes_file, ..Self::default() }
-    }
-
-    pub(crate) fn delay(&self) -> Result<Duration> {
-        let seconds = Some(self.delay_s.load(Ordering::Relaxed)).filter(|seconds| *seconds > 0);
-        let seconds = seconds.or_else(|| fs::read_to_string(&self.file).ok()?.parse().ok());
-        seconds.map(Duration::from_secs).context("the timeouts of the GlusterFS volumes are unknown")
-    }
-
-    pub(crate) async fn fence(&self, replica: &Replica, node: NodeId) -> Result<()> {
-        // The buffers of Samba's module end with `smbd`, which a kernel timer kills even if it is frozen.
+#[async_trait]
+impl Driver for Gluster {
+    async fn fence(&self, replica: &Replica, node: NodeId) -> Result<String> {
+        // Only a mount can write after a freeze. The buffers of Samba's VFS module are inside `smbd`, which
+        // the self-fence kills even if it is frozen.
         let may_be_frozen =
             async || !self.has_no_mounts.load(Ordering::Relaxed) && is_frozen(replica, node).await;
-        let wait = sleep(self.delay()?);
+        let wait = sleep(self.known_delay()?);
         ensure!(!may_be_frozen().await, FROZEN);
         wait.await;
-        Ok(())
+        Ok(String::new())
     }
 
-    /// The kernel goes on sending what a dead process with libgfapi has left in its sockets.
-    pub(crate) async fn until_sent(&self) -> Result<()> {
-        if !self.has_only_mounts.load(Ordering::Relaxed) {
-            self.until_ended_clients_have_sent().await?;
-        }
-        Ok(())
+    fn delay(&self) -> Duration {
+        self.known_delay().unwrap_or(Self::DEFAULT_DELAY)
     }
 
-    /// Waits until nothing can arrive any more from a client process that has ended.
-    pub(crate) async fn until_ended_clients_have_sent(&self) -> std::io::Result<()> {
-        timeout(self.delay().unwrap_or(Self::DEFAULT_DELAY), until_closed()).await.unwrap_or(Ok(()))
+    fn only_waits(&self) -> bool {
+        true
     }
 
-    pub(crate) async fn check(&self, shares: &[Recognised]) -> Result<Vec<Finding>> {
-        self.has_only_mounts.store(shares.iter().all(|it| it.mount.is_some()), Ordering::Relaxed);
-        self.has_no_mounts
-            .store(!shares.is_empty() && shares.iter().all(|it| it.mount.is_none()), Ordering::Relaxed);
+    async fn check(&self, shares: &[Recognised], _other_hosts: &[String]) -> Result<Vec<Finding>> {
+        let mounted = shares.iter().filter(|share| share.mount.is_some()).count();
+        self.has_only_mounts.store(mounted == shares.len(), Ordering::Relaxed);
+        self.has_no_mounts.store(!shares.is_empty() && mounted == 0, Ordering::Relaxed);
         let volumes: BTreeSet<_> = shares.iter().filter_map(volume_of).collect();
         ensure!(!volumes.is_empty(), "no share is on a GlusterFS volume that is mounted");
         let mut answers = Vec::new();
@@ -121,8 +134,61 @@ impl Gluster {
         Ok(findings)
     }
 
-    /// Judges each volume by its last known options. An unanswered request alone costs no protection, because
-    /// the server may be the dead node.
+    async fn release(&self, mounts: &OwnMounts, _server: &dyn SmbServer) -> Result<()> {
+        self.release_dead_processes().await?;
+        mounts.sync().await?;
+        // If a mount is missing, its FUSE process may have been killed with a write still in its socket.
+        if mounts.is_any_missing().await? {
+            self.until_ended_clients_have_sent().await?;
+        }
+        Ok(())
+    }
+
+    /// When a process that uses libgfapi dies, the kernel keeps sending the data left in its sockets.
+    async fn release_dead_processes(&self) -> Result<()> {
+        if !self.has_only_mounts.load(Ordering::Relaxed) {
+            self.until_ended_clients_have_sent().await?;
+        }
+        Ok(())
+    }
+
+    /// With write-behind off, a mount holds a write only while the writing process waits for it. A working
+    /// mount is therefore safe to keep unless an `smbd` process is stuck.
+    async fn mounts_to_end_during_fence(&self, mounts: &OwnMounts) -> Vec<String> {
+        if has_stuck_smbd().await { mounts.points.clone() } else { mounts.failing().await }
+    }
+}
+
+impl Gluster {
+    /// How long a fence takes with Gluster's default options.
+    const DEFAULT_DELAY: Duration = Duration::from_secs(88);
+
+    pub(crate) fn new(data_dir: &Path, client_wait_max: Duration) -> Self {
+        let volumes_file = data_dir.join("gluster-volumes");
+        let stored = fs::read(&volumes_file).unwrap_or_default();
+        let volumes = Mutex::new(serde_json::from_slice(&stored).unwrap_or_default());
+        Self {
+            delay_file: data_dir.join("gluster-delay"),
+            volumes,
+            volumes_file,
+            client_wait_max,
+            ..Self::default()
+        }
+    }
+
+    fn known_delay(&self) -> Result<Duration> {
+        let seconds = Some(self.delay_s.load(Ordering::Relaxed)).filter(|seconds| *seconds > 0);
+        let seconds = seconds.or_else(|| fs::read_to_string(&self.delay_file).ok()?.parse().ok());
+        seconds.map(Duration::from_secs).context("the timeouts of the GlusterFS volumes are unknown")
+    }
+
+    /// Waits until no more data can reach the bricks from a client process that has exited.
+    async fn until_ended_clients_have_sent(&self) -> std::io::Result<()> {
+        timeout(self.delay(), until_closed()).await.unwrap_or(Ok(()))
+    }
+
+    /// Checks the last known options of each volume. If the options are known, a server that does not answer
+    /// only causes a warning, because that server may be the very node that has failed.
     async fn judge(&self, answers: Vec<(&str, Result<String>)>) -> Vec<Finding> {
         let mut findings = Vec::new();
         let mut delay_s = 0;
@@ -141,7 +207,7 @@ impl Gluster {
                 continue;
             };
             let options = Options::parse(&info);
-            findings.extend(options.findings(volume));
+            findings.extend(options.findings(volume, self.client_wait_max));
             delay_s = delay_s.max(options.delay_s());
         }
         if !are_all_known {
@@ -149,17 +215,17 @@ impl Gluster {
         }
         let before = self.delay_s.fetch_max(delay_s, Ordering::Relaxed);
         if before < delay_s {
-            let file = self.file.clone();
-            // Without the file, such a sidecar reports that it cannot fence.
+            let file = self.delay_file.clone();
+            // A failed write is safe: a restarted sidecar that cannot learn the delay reports that it cannot
+            // fence.
             let _ = support::os::run_blocking(move || fs::write(file, delay_s.to_string())).await;
         } else if before > delay_s {
             let text = format!(
                 "its fence still takes {before} s, because connections to GlusterFS keep their old timeouts: restart the volume, and then holdfast"
             );
-            findings.push(finding(
-                if before > HELD_MAX.as_secs() { Cost::Protection } else { Cost::Attention },
-                text,
-            ));
+            let cost =
+                if before > self.client_wait_max.as_secs() { Cost::Protection } else { Cost::Attention };
+            findings.push(finding(cost, text));
         }
         findings
     }
@@ -169,32 +235,34 @@ impl Gluster {
         if before != Some(info) {
             let json = serde_json::to_vec(&*self.volumes.lock()).expect("a map of strings is valid JSON");
             let file = self.volumes_file.clone();
-            // With an incomplete file, the next sidecar reports the options as unknown.
+            // A failed write is safe: a sidecar that cannot parse the file reports the options as unknown.
             let _ = support::os::run_blocking(move || fs::write(file, json)).await;
         }
     }
 }
 
-/// Whether a node's kernel accepts connections for a sidecar that is silent, as after `docker pause`. That
-/// kernel also keeps the connections to the bricks alive, so their timeouts prove nothing.
+/// Whether a node's sidecar is silent while its kernel still accepts connections, as after `docker pause`.
+/// Such a kernel also keeps the connections to the bricks alive, so waiting for their timeouts would not
+/// fence the node.
 async fn is_frozen(replica: &Replica, node: NodeId) -> bool {
     let peer = replica.members().entries().find(|peer| peer.id == node.0);
     let Some(peer) = peer.filter(|_| !replica.is_reachable(node)) else { return false };
     matches!(timeout(CONNECT_TIMEOUT, TcpStream::connect(peer.address)).await, Ok(Ok(_)))
 }
 
-/// The servers of a share's volume, and its name.
+/// Returns the servers and the name of the volume that a share is on.
 fn volume_of(found: &Recognised) -> Option<(&str, &str)> {
     let source = found.mount.as_ref().map_or(&found.share.gluster_volume, |mount| &mount.source);
     let (servers, path) = source.rsplit_once(':')?;
     Some((servers, path.split('/').find(|name| !name.is_empty())?))
 }
 
-/// Unlike `volume get`, `volume info` also works on a machine outside the trusted pool.
+/// Runs `gluster volume info` against each server until one answers. Unlike `volume get`, this command also
+/// works on a machine outside the trusted pool.
 async fn info(servers: &str, volume: &str) -> Result<String> {
     let mut first_error = None;
-    for server in servers.split([' ', ',']).filter(|it| !it.is_empty()).chain(["localhost"]) {
-        // Samba's form is [tcp+]HOST[:PORT].
+    for server in servers.split([' ', ',']).filter(|server| !server.is_empty()).chain(["localhost"]) {
+        // In `smb.conf`, a server has the form [tcp+]HOST[:PORT].
         let server = server.trim_start_matches("tcp+").trim_end_matches(":24007").trim_matches(['[', ']']);
         let server = format!("--remote-host={server}");
         match stdout_of(&["gluster", &server, "volume", "info", volume], "", PROGRAM_TIMEOUT).await {
@@ -210,27 +278,29 @@ impl<'a> Options<'a> {
         Self(info.lines().filter_map(|line| line.trim().split_once(": ")).collect())
     }
 
-    /// A number that cannot be read counts as the largest that GlusterFS accepts.
+    /// Reads a numeric option. To be safe, an unparsable value counts as the largest that GlusterFS accepts.
     fn number(&self, name: &str, default: u16) -> u64 {
         self.0.get(name).map_or(default, |value| value.parse().unwrap_or(1013)).into()
     }
 
-    /// For how many seconds after it was issued a write may still arrive, or its locks remain (tcp(7)).
+    /// How many seconds a dead client's last write may take to arrive, or its locks to be released. See
+    /// tcp(7).
     fn delay_s(&self) -> u64 {
-        let (idle, interval) =
-            (self.number("server.keepalive-time", 20), self.number("server.keepalive-interval", 2));
+        let idle = self.number("server.keepalive-time", 20);
+        let interval = self.number("server.keepalive-interval", 2);
         let of_brick = match self.number("server.tcp-user-timeout", 42) {
             0 => idle + interval * self.number("server.keepalive-count", 9),
             timeout => timeout.max(idle) + interval,
         };
         match self.number("client.tcp-user-timeout", 0) {
-            // After an outage that the brick has just tolerated, the next retransmission takes as long again.
+            // The client retransmits with exponential backoff. After an outage just shorter than the brick's
+            // timeout, the next retransmission can therefore take as long again.
             0 => 2 * of_brick,
             timeout => of_brick.max(timeout + 1),
         }
     }
 
-    fn findings(&self, volume: &str) -> Vec<Finding> {
+    fn findings(&self, volume: &str, client_wait_max: Duration) -> Vec<Finding> {
         let correct = |harm: &str, options: &str| {
             finding(
                 Cost::Protection,
@@ -238,14 +308,18 @@ impl<'a> Options<'a> {
             )
         };
         let is_on = |value: &&str| ["on", "yes", "true", "enable", "1"].contains(&&*value.to_lowercase());
-        let wrong = NEEDED
-            .iter()
-            .filter(|(name, default, needed, _)| self.0.get(name).map_or(*default, is_on) != *needed);
-        let wrong = wrong
-            .map(|(name, _, on, harm)| correct(harm, &format!("{name} {}", if *on { "on" } else { "off" })));
+        let mut findings = Vec::new();
+        for NeededOption { name, default, needed, harm } in NEEDED {
+            if self.0.get(name).map_or(default, is_on) != needed {
+                findings.push(correct(harm, &format!("{name} {}", if needed { "on" } else { "off" })));
+            }
+        }
         let seconds = self.delay_s().max(self.number("network.ping-timeout", 42));
-        let harm = format!("delays a failover by {seconds} s, and clients may give up");
-        wrong.chain((seconds > HELD_MAX.as_secs()).then(|| correct(&harm, SHORT_TIMEOUTS))).collect()
+        if seconds > client_wait_max.as_secs() {
+            let harm = format!("delays a failover by {seconds} s, and clients may give up");
+            findings.push(correct(&harm, SHORT_TIMEOUTS));
+        }
+        findings
     }
 }
 
@@ -253,12 +327,14 @@ impl<'a> Options<'a> {
 mod tests {
     use super::*;
 
+    const CLIENT_WAIT_MAX: Duration = Duration::from_secs(15);
     const SAFE: &str = "performance.write-behind: off\nperformance.quick-read: off\n\
         features.cache-invalidation: on\nperformance.cache-invalidation: on\nnetwork.ping-timeout: 8\n\
         client.tcp-user-timeout: 8\nserver.tcp-user-timeout: 8\nserver.keepalive-time: 2\n\
         server.keepalive-interval: 1\n";
 
-    /// The texts of the findings that cost protection. `None` means that no glusterd answers.
+    /// Returns the texts of the findings that cost protection. An answer of `None` simulates a stopped
+    /// glusterd.
     async fn harms(gluster: &Gluster, answers: &[(&str, Option<&str>)]) -> String {
         let answers: Vec<_> =
             answers.iter().map(|&(volume, info)| (volume, info.map(str::to_owned).context("down"))).collect();
@@ -267,16 +343,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_volume_keeps_its_last_verdict_while_no_glusterd_answers() {
+    async fn a_volume_keeps_its_last_findings_while_no_glusterd_answers() {
         let dir = tempfile::tempdir().unwrap();
-        let gluster = Gluster::new(dir.path());
+        let gluster = Gluster::new(dir.path(), CLIENT_WAIT_MAX);
         let wrong = SAFE.replace("write-behind: off", "write-behind: on");
         let known = harms(&gluster, &[("one", Some(wrong.as_str())), ("two", Some(SAFE))]).await;
         assert!(known.contains("write-behind"), "{known}");
 
         assert_eq!(harms(&gluster, &[("one", Some(wrong.as_str())), ("two", None)]).await, known);
         assert_eq!(harms(&gluster, &[("one", None), ("two", None)]).await, known);
-        let restarted = Gluster::new(dir.path());
+        let restarted = Gluster::new(dir.path(), CLIENT_WAIT_MAX);
         assert_eq!(harms(&restarted, &[("one", None), ("two", None)]).await, known);
 
         assert_eq!(harms(&restarted, &[("one", Some(SAFE)), ("two", None)]).await, "");

@@ -1,5 +1,8 @@
-//! The storage's part in a failover. `statedb::StorageState` has the rules, and
-//! `docs/operating/storage.md` describes them for administrators.
+//! Keeps a failed node from writing to the storage, and brings the node back afterwards. The rules are in
+//! `statedb::StorageState`, and `docs/operating/storage.md` describes them for administrators.
+//!
+//! A *storage client* is whatever connects a node to the storage: a kernel mount, a FUSE process, or a
+//! library inside `smbd`.
 //!
 //! | module | what |
 //! |---|---|
@@ -9,12 +12,16 @@
 //! | `terms` | records when and how this node is to be fenced |
 //! | `checks`, `bystanders` | find unsafe settings, and other users of a mount, before a failure |
 //! | `unfenceable` | finds volumes that no fence covers |
-//! | `driver` | the one interface of `ceph`, `gluster` and `agent` |
+//! | `driver` | defines the interface that `ceph`, `gluster` and `agent` implement |
+//! | `drbd` | checks the replicas of DRBD, which needs no driver |
 //! | `mounts` | probes, unmounts and mounts |
 //! | `fuse` | finds the processes behind a FUSE mount |
-//! | [`config`] | `[storage]`, and what the shares say about it |
+//! | `in_flight` | waits for the last writes of killed processes |
+//! | [`config`] | parses `[storage]`, and recognises and describes the kinds of storage |
+//! | [`context`] | defines what this crate needs from the rest of the sidecar |
 //!
-//! Only child processes touch the storage, because a thread that hangs there would outlive a SIGKILL.
+//! The sidecar accesses the storage only through child processes. If one of its own threads hung on the
+//! storage, not even SIGKILL could end the sidecar.
 
 #![cfg_attr(not(test), warn(clippy::missing_errors_doc, clippy::too_many_lines))]
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test waits for its tasks"))]
@@ -24,10 +31,13 @@ mod bystanders;
 mod ceph;
 mod checks;
 pub mod config;
+pub mod context;
+mod drbd;
 mod driver;
 pub mod fencer;
 mod fuse;
 mod gluster;
+mod in_flight;
 mod mounts;
 pub mod objections;
 mod own_client;
@@ -35,76 +45,76 @@ mod terms;
 mod unfenceable;
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use smbd::service::{Context, SmbService};
-use support::os;
-use support::tcp_table::{TcpSocket, TcpState, TcpTable};
 
+use self::agent::Agents;
+use self::ceph::Ceph;
 use self::config::{Recognised, StorageConfig, StorageKind};
-use self::driver::Driver;
+use self::context::Context;
+use self::driver::{AnyDriver, Driver};
 use self::fencer::Fencer;
+use self::gluster::Gluster;
 use self::mounts::OwnMounts;
 use self::objections::Objections;
 
-/// How long a program may take that asks the storage something, or mounts it.
+/// The timeout for external programs that query or mount the storage.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long the end of `smbd`'s writes may take before it is reported, or before this sidecar stops anyway.
+/// How long to wait for the last writes of `smbd`. After this time, the sidecar reports a problem or, if it
+/// is shutting down, exits anyway.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The pause before a failed step is retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How often conditions are checked that are not in the replicated state.
+/// The polling interval for conditions that are not part of the replicated state.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The storage, as this node sees it.
 #[derive(Debug)]
 pub struct Storage {
     config: Option<StorageConfig>,
-    fencer: Fencer<Driver>,
+    fencer: Fencer<AnyDriver>,
     mounts: OwnMounts,
     /// The protected shares on known storage, as `smbd` sees them. `None` before the first check.
     shares: Mutex<Option<Vec<Recognised>>>,
-    /// The `changed_at` of the last fence whose clients this sidecar has ended.
+    /// Identifies the last fence that this sidecar has cleaned up after, by its `StorageClient::changed_at`.
     lifted_fence: AtomicU64,
-    /// Whether this sidecar is about to exit, and so attaches no new `smbd`.
+    /// Whether this sidecar is about to exit, and so must not attach the storage for a new `smbd`.
     is_exiting: AtomicBool,
     /// See [`statedb::FenceTerms::is_stopped`].
     is_stopped: AtomicBool,
-    /// Whether this node has seen a reason for its own fence.
+    /// Whether this node has itself seen a reason why it should be fenced.
     agrees_to_fence: AtomicBool,
-    /// Has the id of the last boot in which the storage was attached.
+    /// The file that holds the id of the last boot during which the storage was attached.
     boot_file: PathBuf,
     context: Context,
-    service: Arc<OnceLock<Arc<SmbService>>>,
 }
 
 impl Storage {
-    /// Starts no task yet.
-    pub fn new(
-        config: Option<StorageConfig>,
-        data_dir: &Path,
-        context: Context,
-        service: Arc<OnceLock<Arc<SmbService>>>,
-    ) -> Self {
-        let points =
-            context.storage_mounts.iter().map(|point| point.trim_end_matches('/').to_owned()).collect();
+    /// Prepares the storage. Nothing happens until [`Self::run`] is called.
+    pub fn new(config: Option<StorageConfig>, data_dir: &Path, context: Context) -> Self {
+        let driver = config.as_ref().and_then(|config| new_driver(config, data_dir, &context));
+        let points = config.iter().flat_map(|config| &config.mounts);
         let mounts = OwnMounts::new(
-            points,
-            config.as_ref().is_some_and(|it| it.kind == StorageKind::Cephfs),
+            points.map(|point| point.trim_end_matches('/').to_owned()).collect(),
+            driver.as_ref().map(|driver| driver.mount_traits()).unwrap_or_default(),
             Arc::clone(&context.checks),
         );
+        let objections = driver
+            .as_ref()
+            .filter(|driver| !driver.only_waits())
+            .map(|driver| Objections::new(driver.hits_whole_machine()));
         Self {
             fencer: Fencer {
                 replica: context.replica.clone(),
-                driver: config.as_ref().and_then(|it| Driver::of(it, data_dir, &context.replica)),
-                objections: config.as_ref().and_then(|config| Objections::of(config.kind)),
-                timeout: Duration::from_millis(config.as_ref().map_or(0, |it| it.fence_timeout_ms)),
+                driver: driver.map(AnyDriver),
+                objections,
+                timeout: Duration::from_millis(config.as_ref().map_or(0, |config| config.fence_timeout_ms)),
             },
             config,
             mounts,
@@ -115,11 +125,10 @@ impl Storage {
             agrees_to_fence: AtomicBool::default(),
             boot_file: data_dir.join("storage-boot"),
             context,
-            service,
         }
     }
 
-    /// Never returns.
+    /// Runs all tasks of the storage. Never returns.
     pub async fn run(&self) {
         self.context.replica.caught_up().await;
         let ask_others = async {
@@ -141,23 +150,28 @@ impl Storage {
             self.mounts.watch(),
         );
     }
+
+    /// Whether a fence of this node hits every program on its machine, for example by a reboot.
+    pub fn fence_hits_whole_machine(&self) -> bool {
+        self.driver().is_some_and(Driver::hits_whole_machine)
+    }
+
+    fn driver(&self) -> Option<&dyn Driver> {
+        Some(self.fencer.driver.as_ref()?.0.as_ref())
+    }
+}
+
+/// Chooses the driver. Returns `None` if the storage needs no fence from Holdfast.
+fn new_driver(config: &StorageConfig, data_dir: &Path, context: &Context) -> Option<Box<dyn Driver>> {
+    match config.kind {
+        StorageKind::Cephfs => Some(Box::new(Ceph::new(context.replica.clone()))),
+        StorageKind::Glusterfs => Some(Box::new(Gluster::new(data_dir, context.client_wait_max))),
+        StorageKind::FenceAgent => Some(Box::new(Agents(config.agents_dir.clone()))),
+        StorageKind::Drbd | StorageKind::SelfFencing => None,
+    }
 }
 
 /// The name by which the fence agents know this machine.
 fn host_name() -> String {
     std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
-}
-
-/// Waits until the kernel has delivered or dropped what is left in the closed sockets of this machine, other
-/// than those of SMB clients.
-async fn until_closed() -> std::io::Result<()> {
-    let is_sending = |it: &TcpSocket| it.state == TcpState::Closing && ![139, 445].contains(&it.local.port());
-    let read = async || os::run_blocking(|| TcpTable::of(std::process::id())).await;
-    let mut left = Vec::from_iter(read().await?.iter().copied().filter(is_sending));
-    while !left.is_empty() {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        let now = read().await?;
-        left.retain(|socket| now.iter().any(|it| it == socket));
-    }
-    Ok(())
 }

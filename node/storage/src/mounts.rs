@@ -7,20 +7,18 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, bail, ensure};
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use rustix::process::Signal;
-use smbd::process::processes;
 use support::checks::{CheckResult, Checks, Probe};
 use support::mounts::{Mount, Mounts};
-use support::os;
 use support::program::{last_lines, run, stdout_of};
+use support::{os, processes};
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 use crate::PROGRAM_TIMEOUT;
-use crate::ceph::Ceph;
 use crate::fuse::{FuseClient, fuse_clients};
 
 /// The pause between two probes.
@@ -29,35 +27,60 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// A probe without an answer for this long counts as hung.
 const HANGS_AFTER: Duration = Duration::from_secs(5);
 
-/// CephFS sends statfs(2) to one monitor, and leaves a dead one after 30 s. Files work meanwhile.
-const MONITOR_TIMEOUT: Duration = Duration::from_secs(40);
-
-/// The reason of a fault whose probe has not returned.
+/// The reason that is reported when a probe hangs.
 const HANGS: &str = "it does not answer";
 
 const NOT_MOUNTED: &str = "it is not mounted";
 
-/// The options of `stat` for the two probes. statfs(2) is never cached, and waits for no other client. But it
-/// also succeeds on an evicted client of CephFS, which only a request for attributes shows.
-const STATFS: &str = "--file-system";
-const ATTRIBUTES: &str = "--cached=never";
+/// A way to test a mount. Both are needed, because neither shows every fault.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum MountProbe {
+    /// Reads the attributes of the root directory, bypassing the cache. This may wait for other clients.
+    Attributes,
+    /// Calls statfs(2), which is never cached and waits for no other client. However, it also succeeds on an
+    /// evicted CephFS client.
+    #[default]
+    Statfs,
+}
+
+impl MountProbe {
+    const ALL: [Self; 2] = [Self::Statfs, Self::Attributes];
+
+    fn stat_option(self) -> &'static str {
+        match self {
+            Self::Attributes => "--cached=never",
+            Self::Statfs => "--file-system",
+        }
+    }
+}
+
+/// How the mounts of one kind of storage behave.
+#[derive(Debug, Default)]
+pub(crate) struct MountTraits {
+    /// How long statfs(2) may hang on a mount whose files are still accessible.
+    pub(crate) statfs_may_hang_for: Duration,
+    /// The probe that shows whether a mount has survived a fence.
+    pub(crate) decisive_probe: MountProbe,
+    /// Is called with the mount point before each attempt to mount the storage.
+    pub(crate) prepare: Option<fn(&str) -> BoxFuture<'_, ()>>,
+}
 
 #[derive(Debug)]
 pub(crate) struct OwnMounts {
     pub(crate) points: Vec<String>,
-    is_ceph: bool,
-    /// The points that no client has used since this node attached the storage.
+    traits: MountTraits,
+    /// The mount points that no SMB client has used since this node attached the storage.
     pub(crate) unused: Mutex<Vec<String>>,
-    /// The points whose FUSE client was killed. Such a mount stays until it is replaced, because it gives
-    /// errors where an empty directory would not.
+    /// The mount points whose FUSE process was killed. The dead mount stays in place until it is replaced, so
+    /// that programs get errors instead of seeing an empty directory.
     killed: Mutex<BTreeSet<String>>,
-    /// Since when a fault is not this sidecar's doing. `None` from the end of a mount to the next attempt to
-    /// mount it.
+    /// The time since which this sidecar has left the mounts alone, so that it cannot have caused a later
+    /// fault. It is `None` between ending a mount and the next attempt to mount it.
     pub(crate) undisturbed_since: Mutex<Option<Instant>>,
-    /// By mount point and probe.
-    faults: Mutex<BTreeMap<(String, &'static str), Fault>>,
-    /// When the last attempt that has succeeded began.
-    worked_at: Mutex<BTreeMap<(String, &'static str), Instant>>,
+    /// The current faults, by mount point and probe.
+    faults: Mutex<BTreeMap<(String, MountProbe), Fault>>,
+    /// The start time of the last successful attempt, by mount point and probe.
+    worked_at: Mutex<BTreeMap<(String, MountProbe), Instant>>,
     checks: Arc<Checks>,
 }
 
@@ -66,8 +89,9 @@ pub(crate) struct OwnMounts {
 pub(crate) struct Fault {
     pub(crate) point: String,
     pub(crate) text: String,
-    /// `Unspecified` unless a new mount or another node may do better. A request for attributes can also hang
-    /// because of an MDS or another client, while other nodes have them cached.
+    /// What remediation is told. It is `Unspecified` unless a new mount or another node might help. For
+    /// example, a request for attributes may hang because of the MDS or another client, which is not this
+    /// node's fault.
     result: CheckResult,
 }
 
@@ -78,10 +102,10 @@ impl Fault {
 }
 
 impl OwnMounts {
-    pub(crate) fn new(points: Vec<String>, is_ceph: bool, checks: Arc<Checks>) -> Self {
+    pub(crate) fn new(points: Vec<String>, traits: MountTraits, checks: Arc<Checks>) -> Self {
         let mounts = Self {
             points,
-            is_ceph,
+            traits,
             checks,
             unused: Mutex::default(),
             killed: Mutex::default(),
@@ -103,21 +127,22 @@ impl OwnMounts {
         self.faults.lock().values().any(|fault| fault.point == point && fault.result == CheckResult::Fails)
     }
 
-    /// Whether some mount has no fault.
+    /// Whether at least one mount works.
     pub(crate) fn does_any_work(&self) -> bool {
         self.points.iter().any(|point| self.faults.lock().values().all(|fault| fault.point != *point))
     }
 
-    /// Probes all mounts again and again.
+    /// Probes all mounts periodically.
     pub(crate) async fn watch(&self) {
         let probes =
-            self.points.iter().flat_map(|point| [STATFS, ATTRIBUTES].map(|it| self.watch_one(point, it)));
+            self.points.iter().flat_map(|point| MountProbe::ALL.map(|probe| self.watch_one(point, probe)));
         join_all(Vec::from_iter(probes)).await;
     }
 
-    async fn watch_one(&self, point: &str, probe: &'static str) {
+    async fn watch_one(&self, point: &str, probe: MountProbe) {
         loop {
-            // A probe that hangs may be unkillable, so no second one is started.
+            // Keep waiting for a hung probe instead of starting another. Hung processes may be unkillable,
+            // and would pile up.
             let mut result = pin!(failure_of(point, probe));
             let began = Instant::now();
             let result = loop {
@@ -125,10 +150,9 @@ impl OwnMounts {
                     Ok(result) => break result,
                     Err(_) if began.elapsed() < HANGS_AFTER => {}
                     Err(_) => {
-                        let may_be_monitor = self.is_ceph
-                            && began.elapsed() < MONITOR_TIMEOUT
-                            && !self.faults.lock().contains_key(&(point.to_owned(), ATTRIBUTES));
-                        let may_be_local = probe == STATFS && !may_be_monitor;
+                        let is_excused = began.elapsed() < self.traits.statfs_may_hang_for
+                            && !self.faults.lock().contains_key(&(point.to_owned(), MountProbe::Attributes));
+                        let may_be_local = probe == MountProbe::Statfs && !is_excused;
                         let result = if may_be_local { CheckResult::Hangs } else { CheckResult::Unspecified };
                         self.note(point, probe, HANGS, result);
                     }
@@ -152,7 +176,7 @@ impl OwnMounts {
         }
     }
 
-    /// Whether some point has no mount now.
+    /// Whether any of the storage's mounts is missing.
     pub(crate) async fn is_any_missing(&self) -> Result<bool> {
         for point in &self.points {
             if self.is_missing(point).await? {
@@ -164,7 +188,7 @@ impl OwnMounts {
 
     async fn is_missing(&self, point: &str) -> Result<bool> {
         let is_killed = self.killed.lock().contains(point);
-        // An administrator may have replaced it.
+        // A killed mount is no longer missing if an administrator has mounted it again.
         Ok(mount_at(point).await?.is_none() || (is_killed && own_fuse_clients(point).await?.is_empty()))
     }
 
@@ -173,10 +197,14 @@ impl OwnMounts {
         let mut crashed = Vec::new();
         for point in &self.points {
             let is_fuse = mount_at(point).await?.is_some_and(|mount| mount.file_system.starts_with("fuse"));
-            // The process may only be invisible to this sidecar.
+            // Confirm with a probe, because the process may be alive in a namespace that this sidecar cannot
+            // see.
             if is_fuse
                 && own_fuse_clients(point).await?.is_empty()
-                && matches!(timeout(HANGS_AFTER, failure_of(point, STATFS)).await, Ok(Ok(Some(_))))
+                && matches!(
+                    timeout(HANGS_AFTER, failure_of(point, MountProbe::Statfs)).await,
+                    Ok(Ok(Some(_)))
+                )
             {
                 crashed.push(point.clone());
             }
@@ -184,17 +212,17 @@ impl OwnMounts {
         Ok(crashed)
     }
 
-    /// Finds the mounts whose clients an earlier sidecar has killed.
+    /// Rebuilds the list of killed mounts after a restart of the sidecar.
     pub(crate) async fn find_killed(&self) {
         let killed = self.without_client().await.unwrap_or_default();
         self.killed.lock().extend(killed);
     }
 
-    /// The points that give an error now, or do not answer.
+    /// Probes all mounts now, and returns the mount points that give an error or do not answer.
     pub(crate) async fn failing(&self) -> Vec<String> {
         let mut failing = Vec::new();
         for point in &self.points {
-            let probe = if self.is_ceph { ATTRIBUTES } else { STATFS };
+            let probe = self.traits.decisive_probe;
             if matches!(timeout(HANGS_AFTER, failure_of(point, probe)).await, Err(_) | Ok(Ok(Some(_)))) {
                 failing.push(point.clone());
             }
@@ -214,9 +242,10 @@ impl OwnMounts {
             let is_gone = self.is_missing(point).await? && own_fuse_clients(point).await?.is_empty();
             match fault {
                 _ if is_gone => continue,
-                // The shares on other mounts must not wait for one that has none of their writes.
+                // Skip a faulty mount that no client has used. It holds no writes, and must not delay the
+                // failover of the other shares.
                 Some(_) if self.unused.lock().contains(point) => continue,
-                // A sync proves nothing about a dead mount.
+                // On a dead mount, a successful sync would not prove that the data has been written.
                 Some(fault) => bail!(fault.text),
                 None => {}
             }
@@ -225,7 +254,7 @@ impl OwnMounts {
         Ok(())
     }
 
-    /// Ends the clients behind these mounts. What they have not sent is dropped.
+    /// Ends the storage clients behind these mount points. Any data that they have not sent yet is lost.
     pub(crate) async fn end_clients(&self, points: &[String]) -> Result<()> {
         for point in points {
             *self.undisturbed_since.lock() = None;
@@ -236,14 +265,14 @@ impl OwnMounts {
             while let Some(FuseClient { pid, started_at, .. }) = clients.pop() {
                 warn!(point, pid, "killing the FUSE process of a mount, which discards its unwritten data");
                 self.killed.lock().insert(point.clone());
-                // It may have ended meanwhile.
+                // The signal fails if the process has already exited, which is fine.
                 let _ = processes::signal(pid, started_at, Signal::KILL);
             }
         }
         Ok(())
     }
 
-    /// Mounts those that are missing. One that fails does not keep the others from being mounted.
+    /// Mounts all missing mounts. If one of them fails, the others are still mounted.
     pub(crate) async fn mount_missing(&self) -> Result<()> {
         let results = join_all(Vec::from_iter(self.points.iter().map(|point| self.mount(point)))).await;
         self.undisturbed_since.lock().get_or_insert_with(Instant::now);
@@ -254,29 +283,17 @@ impl OwnMounts {
         if !self.is_missing(point).await? {
             return Ok(());
         }
-        self.note(point, STATFS, NOT_MOUNTED, CheckResult::Fails);
-        if self.is_ceph {
-            // The mount point would be an empty directory for as long as the attempt hangs.
-            Ceph::until_reachable().await;
-            // ceph-fuse refuses a directory with files. Without an entry, the point may be a mistake.
-            if stdout_of(
-                &["findmnt", "--fstab", "--nocanonicalize", "--mountpoint", point],
-                "",
-                PROGRAM_TIMEOUT,
-            )
-            .await
-            .is_ok()
-            {
-                // The status reports a failure.
-                let _ = seal(point).await;
-            }
+        self.note(point, MountProbe::Statfs, NOT_MOUNTED, CheckResult::Fails);
+        if let Some(prepare) = self.traits.prepare {
+            prepare(point).await;
+            // The preparation can take long, and somebody else may have mounted the storage meanwhile.
             if !self.is_missing(point).await? {
                 return Ok(());
             }
         }
         unmount(point).await?;
         self.killed.lock().remove(point);
-        // A FUSE client must not inherit the priority of this process.
+        // The sidecar runs with a raised priority, which a FUSE process must not inherit.
         let nicer = (-rustix::process::getpriority_process(None)?).max(0).to_string();
         let words: &[&str] = if is_in_a_unit() {
             &["systemctl", "start", point]
@@ -284,26 +301,27 @@ impl OwnMounts {
             &["nice", "-n", &nicer, "mount", point]
         };
         stdout_of(words, "", PROGRAM_TIMEOUT).await?;
-        // The helper of ceph-fuse reports no failure.
+        // Check the result, because the mount helper of ceph-fuse exits with 0 even if it has failed.
         ensure!(mount_at(point).await?.is_some(), "`{}` has mounted nothing", words.join(" "));
         self.forget_probes(point);
         Ok(())
     }
 
     fn forget_probes(&self, point: &str) {
-        [STATFS, ATTRIBUTES]
-            .into_iter()
-            .for_each(|probe| self.note(point, probe, "it is being examined", CheckResult::Unspecified));
+        for probe in MountProbe::ALL {
+            self.note(point, probe, "it is being examined", CheckResult::Unspecified);
+        }
     }
 
-    fn note(&self, point: &str, probe: &'static str, why: &str, result: CheckResult) {
+    fn note(&self, point: &str, probe: MountProbe, why: &str, result: CheckResult) {
         let text = format!("it cannot use the storage at {point}: {why}");
         let fault = Fault { point: point.to_owned(), text, result };
         self.faults.lock().insert((point.to_owned(), probe), fault);
         self.note_check(point);
     }
 
-    /// Combines the two probes of a mount. It works as of the older of their successes.
+    /// Combines the two probes of a mount into one result for remediation. If both have succeeded, the result
+    /// has the time of the older success.
     fn note_check(&self, point: &str) {
         let probe = Probe::Mount(point.to_owned());
         let faults = self.faults.lock();
@@ -317,7 +335,8 @@ impl OwnMounts {
         {
             self.checks.note(probe.clone(), at, CheckResult::Works, "");
         }
-        // The administrator has declared it, so it counts even if it was dead when this sidecar started.
+        // Remediation ignores probes that have never worked. A declared mount is meant to work, so its fault
+        // counts even if the mount was already dead when this sidecar started.
         self.checks.note_has_worked(&probe, 0);
     }
 }
@@ -328,7 +347,8 @@ async fn unmount(point: &str) -> Result<()> {
     for other in table.depending_on(mount).filter(|_| !mount.is_local_disk()) {
         warn!(point = %other.point, "unmounting the storage also breaks this nested or bind mount; mount it again");
     }
-    // `--force` ends only these clients for good. Any other would live on after a lazy unmount.
+    // A lazy unmount is safe only for CephFS and FUSE, where `--force` ends the client for good. The client
+    // of any other file system would live on, and could still write.
     let is_ended = mount.file_system == "ceph" || mount.file_system.starts_with("fuse");
     let mut words = Vec::from_iter(OUTSIDE_THE_UNIT.into_iter().filter(|_| is_in_a_unit()));
     words.extend(["umount", "--force", "--no-canonicalize", "--internal-only", mount.point.as_str()]);
@@ -336,10 +356,10 @@ async fn unmount(point: &str) -> Result<()> {
     stdout_of(&words, "", PROGRAM_TIMEOUT).await.map(drop)
 }
 
-/// Makes the directory below a mount point immutable, so that not even root writes to the system's disk while
-/// the storage is not mounted. That outlasts this sidecar, and a reboot.
+/// Makes the directory underneath a mount immutable, so that not even root can write to the system disk while
+/// the storage is not mounted. The flag persists across reboots.
 pub(crate) async fn seal(point: &str) -> Result<()> {
-    // Otherwise the directory below may be the storage itself, through another mount.
+    // If the parent is not on a local disk, the directory underneath may itself be part of the storage.
     let mounts = os::run_blocking(Mounts::read).await?;
     let above = Path::new(point).ancestors().skip(1).find_map(|above| mounts.at(above));
     ensure!(above.is_some_and(Mount::is_local_disk), "it is not on a local disk");
@@ -355,22 +375,23 @@ pub(crate) async fn seal(point: &str) -> Result<()> {
     Ok(())
 }
 
-/// `holdfast.service` has a mount namespace of its own, and its end would kill a FUSE client. `--wait` would
-/// need D-Bus.
+/// The command prefix that runs a program outside `holdfast.service`. The unit has its own mount namespace,
+/// so an unmount inside it would not affect the machine. `oneshot` is used instead of `--wait`, which needs
+/// D-Bus.
 const OUTSIDE_THE_UNIT: [&str; 4] = ["systemd-run", "--quiet", "--collect", "--service-type=oneshot"];
 
 pub(crate) fn is_in_a_unit() -> bool {
     std::env::var_os("NOTIFY_SOCKET").is_some()
 }
 
-/// What is wrong with a mount. An error means that the probe itself has failed, for example because this
-/// process lacks descriptors. That says nothing about the storage.
-async fn failure_of(point: &str, probe: &str) -> Result<Option<String>> {
+/// Probes a mount, and returns what is wrong with it. An `Err` means that the probe could not run, for
+/// example for lack of file descriptors, and says nothing about the storage.
+async fn failure_of(point: &str, probe: MountProbe) -> Result<Option<String>> {
     if mount_at(point).await?.is_none() {
         return Ok(Some(NOT_MOUNTED.to_owned()));
     }
     let mut stat = Command::new("stat");
-    stat.args([probe, "--format=%i %s", point]).env("LC_ALL", "C");
+    stat.args([probe.stat_option(), "--format=%i %s", point]).env("LC_ALL", "C");
     let output = run(&mut stat, "", Duration::MAX).await.map_err(|why| anyhow!("stat: {why}"))?;
     match output.status.code() {
         Some(0) => Ok(None),
@@ -383,8 +404,8 @@ pub(crate) async fn mount_at(point: &str) -> Result<Option<Mount>> {
     Ok(os::run_blocking(Mounts::read).await?.at(point.as_ref()).cloned())
 }
 
-/// Those of [`fuse_clients`] that are not killed, and serve this sidecar's mount. A container may have
-/// another mount at the same path.
+/// The living FUSE processes that serve this sidecar's mount at `point`. A container may have a different
+/// mount at the same path, whose process is excluded.
 async fn own_fuse_clients(point: &str) -> Result<Vec<FuseClient>> {
     let own = mount_at(point).await?.map(|mount| mount.device);
     let mut clients = fuse_clients(point).await;
@@ -403,9 +424,9 @@ mod tests {
     #[test]
     fn only_an_error_of_the_mount_itself_is_a_failure() {
         let points = ["/unprobed", "/slow", "/dead"];
-        let mounts = OwnMounts::new(points.map(str::to_owned).into(), false, Arc::default());
-        mounts.note("/slow", STATFS, HANGS, CheckResult::Hangs);
-        mounts.note("/dead", ATTRIBUTES, NOT_MOUNTED, CheckResult::Fails);
+        let mounts = OwnMounts::new(points.map(str::to_owned).into(), MountTraits::default(), Arc::default());
+        mounts.note("/slow", MountProbe::Statfs, HANGS, CheckResult::Hangs);
+        mounts.note("/dead", MountProbe::Attributes, NOT_MOUNTED, CheckResult::Fails);
         assert_eq!(points.map(|point| mounts.has_failed(point)), [false, false, true]);
     }
 }

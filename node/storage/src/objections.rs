@@ -1,8 +1,10 @@
-//! A node fences only a machine that it cannot reach itself, or that agrees because its storage has failed.
+//! Protects healthy nodes against forged fence orders. A node fences a machine only if it cannot reach that
+//! machine, or if the machine agrees because its storage has failed.
 //!
-//! The log is no evidence for either: a voter can forge the death of a node, the order to fence it, and its
-//! address in the membership. So the node is asked at the address that it has authenticated itself. The
-//! asking begins when its heartbeats stop, so that the result is there when the fence is due.
+//! The Raft log cannot prove either condition: a hostile voter can forge a node's death, the order to fence
+//! it, and its address in the membership. The target is therefore asked directly, at an address that it has
+//! authenticated itself. Asking starts as soon as its heartbeats stop, so that the answer is ready when the
+//! fence is due.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -17,13 +19,14 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::POLL_INTERVAL;
-use crate::config::StorageKind;
 
-/// The bounds for the time that a node has to respond. The leader can forge the cluster's timeout.
+/// The bounds for the time that a node gets to respond. That time is derived from the cluster timeout, which
+/// a hostile leader could set to any value.
 const RESPONSE_TIMEOUT_MIN: Duration = Duration::from_millis(400);
 const RESPONSE_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 
-/// How long an attempt waits for its grounds: a request that is in flight, and a new one.
+/// How long a fence attempt waits for evidence. This covers a request that is already in flight, plus a new
+/// one.
 const GROUNDS_TIMEOUT: Duration = Duration::from_millis(4500);
 
 /// Why a node may be fenced.
@@ -36,8 +39,11 @@ pub(crate) enum Grounds {
 }
 
 impl Grounds {
-    /// `own` has the node's response from each of its addresses. `of_machine` is that of whichever node runs
-    /// on its machine now, which can only object. `is_heard` refers to the node's heartbeats.
+    /// Evaluates the responses, in which `Some(true)` is an objection and `None` means no response.
+    ///
+    /// `own` has the target's response at each of its addresses. `of_machine` is the response of whichever
+    /// node now runs on the target's machine; it can prevent a fence, but cannot justify one. `is_heard` says
+    /// whether the target's heartbeats arrive.
     fn of(own: &[Option<bool>], of_machine: Option<bool>, is_heard: bool) -> Option<Self> {
         match own.iter().flatten().max() {
             _ if of_machine == Some(true) => None,
@@ -48,26 +54,28 @@ impl Grounds {
     }
 }
 
-/// Why a node may be fenced, and the machine that was asked.
-pub(crate) type Evidence = (Grounds, FencedMachine);
+/// The result of asking a node that may be fenced.
+#[derive(Clone, Debug)]
+pub(crate) struct Evidence {
+    pub(crate) grounds: Grounds,
+    /// The machine that was asked. The grounds do not justify fencing any other machine.
+    asked: FencedMachine,
+}
 
 /// Asks the other nodes whether they object to their fence.
 #[derive(Debug)]
 pub struct Objections {
     evidence: watch::Sender<BTreeMap<NodeId, Evidence>>,
-    /// Whether a fence hits a whole machine, which may be another node by now.
+    /// Whether a fence hits the whole machine. If so, any other node that now runs there may object too.
     hits_machine: bool,
 }
 
 impl Objections {
-    /// `None` if Holdfast has no fence for this storage that could harm a node.
-    pub(crate) fn of(kind: StorageKind) -> Option<Self> {
-        let hits_machine = kind == StorageKind::FenceAgent;
-        (hits_machine || kind == StorageKind::Cephfs)
-            .then(|| Self { evidence: watch::Sender::default(), hits_machine })
+    pub(crate) fn new(hits_machine: bool) -> Self {
+        Self { evidence: watch::Sender::default(), hits_machine }
     }
 
-    /// Never returns.
+    /// Keeps the evidence about all other nodes up to date. Never returns.
     pub(crate) async fn ask_repeatedly(&self, replica: &Replica) {
         loop {
             let began_at = Instant::now();
@@ -75,7 +83,8 @@ impl Objections {
             nodes.retain(|node| *node != replica.id());
             let found = join_all(nodes.iter().map(|node| ask(replica, *node, self.hits_machine))).await;
             self.evidence.send_modify(|all| {
-                // A node that returns after the first attempt cannot release the storage any more.
+                // Keep old evidence once a fence has begun. A node that returns at that point can no longer
+                // release the storage, so its fence has to be completed.
                 all.retain(|node, _| has_fence_begun(replica, *node));
                 all.extend(nodes.iter().zip(found).filter_map(|(node, found)| Some((*node, found?))));
             });
@@ -88,14 +97,18 @@ impl Objections {
         machine_of(replica, node)?;
         let mut all = self.evidence.subscribe();
         let _ = timeout(GROUNDS_TIMEOUT, all.wait_for(|all| all.contains_key(&node))).await;
-        let (grounds, asked) = all.borrow().get(&node).cloned().context(
+        let evidence = all.borrow().get(&node).cloned().context(
             "it answers this node and objects, so the order to fence it may be forged: see docs/operating/security.md",
         )?;
-        ensure!(asked == machine_of(replica, node)?, "its host name or address has changed during the fence");
-        Ok((grounds, asked))
+        ensure!(
+            evidence.asked == machine_of(replica, node)?,
+            "its host name or address has changed during the fence"
+        );
+        Ok(evidence)
     }
 
-    /// Keeps the evidence on which a fence has begun. The node may have objected during that commit.
+    /// Pins the evidence with which a fence was begun, in case the node has objected while the start of the
+    /// fence was being committed.
     pub(crate) fn keep(&self, replica: &Replica, node: NodeId, evidence: Evidence) {
         if has_fence_begun(replica, node) {
             self.evidence.send_modify(|all| drop(all.insert(node, evidence)));
@@ -103,9 +116,9 @@ impl Objections {
     }
 }
 
-/// The machine that a fence of this node hits.
+/// Returns the authenticated host name and address that a fence of `node` would hit.
 pub(crate) fn machine_of(replica: &Replica, node: NodeId) -> Result<FencedMachine> {
-    // Release 0.2.0 records none.
+    // Release 0.2.0 does not record the machine, so fall back to the host name in the storage state.
     let untagged = || {
         let host = replica.read(|state| Some(state.storage(node)?.host.clone()))?;
         Some(FencedMachine { host, address: "".into(), tag: Vec::new() })
@@ -121,7 +134,7 @@ fn has_fence_begun(replica: &Replica, node: NodeId) -> bool {
     replica.read(|state| state.storage(node).is_some_and(StorageClient::has_fence_begun))
 }
 
-/// Asks a node if its fence is due, or may soon be.
+/// Asks a node whether it objects to being fenced. Only nodes whose fence is due, or may soon be, are asked.
 async fn ask(replica: &Replica, node: NodeId, hits_machine: bool) -> Option<Evidence> {
     let peers = replica.peers();
     let node_down_after = replica.timeouts().now().node_down_after();
@@ -132,7 +145,7 @@ async fn ask(replica: &Replica, node: NodeId, hits_machine: bool) -> Option<Evid
         _ => return None,
     }
     let machine = machine_of(replica, node).ok()?;
-    // The record may be from before a change of the address.
+    // Also try the address in the membership, because the recorded address may be outdated.
     let members = replica.members();
     let mut addresses = BTreeSet::from_iter(members.get(node.0).map(|member| &*member.address));
     addresses.insert(&machine.address);
@@ -142,7 +155,7 @@ async fn ask(replica: &Replica, node: NodeId, hits_machine: bool) -> Option<Evid
     );
     let of_machine = hits_machine.then(|| peers.objects_to_fence(node, &machine.address, None, within));
     let (own, of_machine) = tokio::join!(join_all(asked), OptionFuture::from(of_machine));
-    Some((Grounds::of(&own, of_machine.flatten(), is_heard())?, machine))
+    Some(Evidence { grounds: Grounds::of(&own, of_machine.flatten(), is_heard())?, asked: machine })
 }
 
 #[cfg(test)]

@@ -1,7 +1,9 @@
-//! This node's client of the storage. Each state of it has one step, which is repeated until it succeeds, and
-//! cancelled if another node changes the state.
+//! Attaches, releases and replaces this node's storage client.
 //!
-//! Nothing here decides to end `smbd` or a mount, with one exception: see
+//! Each [`StorageState`] has one step. The step is retried until it succeeds, and is cancelled if another
+//! node changes the state.
+//!
+//! This module ends a mount only when the replicated state calls for it. The one exception is
 //! [`Storage::end_client_without_lease`].
 
 use std::fs;
@@ -10,31 +12,27 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use futures::StreamExt;
 use proto::pb::ops::v1::Cost;
-use smbd::process::processes;
-use statedb::{
-    ClusterVersion, NodeId, State, Step, StorageChange, StorageClient, StorageSession, StorageState,
-};
+use statedb::{ClusterVersion, NodeId, State, Step, StorageChange, StorageClient, StorageState};
 use support::checks::{CheckResult, Demand, Probe};
 use support::health_warning::{Topic, finding};
 use support::os;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
 
-use crate::ceph::is_unmounted;
 use crate::driver::Driver;
 use crate::fencer::LAST_TIMEOUT;
+use crate::in_flight::{has_stuck_smbd, until_no_smbd_is_dying};
 use crate::{POLL_INTERVAL, RELEASE_TIMEOUT, RETRY_INTERVAL, Storage, host_name};
 
 /// How long a new `smbd` waits for all mounts before it serves the shares on those that work.
 const MOUNTS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a fenced `smbd` may wait for GlusterFS. The fence has a second to spare for this.
-const LAST_WRITE_TIMEOUT: Duration = Duration::from_millis(800);
-
-/// Whether the cluster fences.
+/// Whether fencing is enabled. It is disabled in observe mode, and until all nodes support it.
 pub(crate) fn is_active(state: &State) -> bool {
-    state.protects() && state.settings().is_some_and(|it| it.version >= ClusterVersion::STORAGE_FENCE)
+    state.protects()
+        && state.settings().is_some_and(|settings| settings.version >= ClusterVersion::STORAGE_FENCE)
 }
 
 fn may_have_clients(state: &State, node: NodeId) -> bool {
@@ -42,13 +40,15 @@ fn may_have_clients(state: &State, node: NodeId) -> bool {
 }
 
 impl Storage {
-    /// Whether this node sees no reason for its fence. See [`crate::objections`].
+    /// Whether this node objects to being fenced, because it sees no reason for it. See
+    /// [`crate::objections`].
     pub fn objects_to_fence(&self) -> bool {
         !self.agrees_to_fence.load(Ordering::Relaxed)
     }
 
-    /// Whether a probe shows a fault for which remediation fences a living node. A mount that this sidecar
-    /// has ended does not count, because that order may have been forged.
+    /// Whether a local probe shows a fault that justifies fencing this node while it is alive. Faults that
+    /// the sidecar has caused by ending a mount do not count, because the order to end it may have been
+    /// forged.
     fn has_lost_storage(&self) -> bool {
         let Some(undisturbed_since) = *self.mounts.undisturbed_since.lock() else { return false };
         self.context.checks.report(Instant::now(), |_| Demand::InUse).iter().any(|check| {
@@ -60,8 +60,8 @@ impl Storage {
         })
     }
 
-    /// Whether the machine or container has started anew since it last had the storage attached. No client
-    /// then depends on its buffers.
+    /// Whether the machine or container has restarted since the storage was last attached. If so, it has no
+    /// buffered writes that a fence could discard.
     async fn has_booted(&self) -> bool {
         let file = self.boot_file.clone();
         os::run_blocking(move || fs::read_to_string(file)).await.is_ok_and(|boot| boot != os::start_id())
@@ -74,10 +74,12 @@ impl Storage {
         }
     }
 
-    /// Releases the storage of an `smbd` that is down. If that fails, only a fence saves the handles.
-    async fn release_or_agree(&self, driver: &Driver, own: &StorageClient) -> Result<()> {
+    /// Releases the storage after `smbd` was declared down. If that fails, this node agrees to be fenced,
+    /// because only a fence can then save the handles.
+    async fn release_or_agree(&self, driver: &dyn Driver, own: &StorageClient) -> Result<()> {
         let lease = &self.context.lease;
-        // The log may lie about the end of `smbd`, and a sync need not end while that still writes.
+        // The log entry that declared `smbd` down may be forged. A sync can time out simply because `smbd` is
+        // still writing, which is no reason to agree to a fence.
         let is_running =
             lease.runs() && lease.owner().borrow().is_some_and(|owner| owner.incarnation == own.incarnation);
         let released = self.release(driver).await;
@@ -89,9 +91,12 @@ impl Storage {
         released
     }
 
+    /// Runs the step for the current storage state of this node, and commits the outcome. Never returns.
     pub(crate) async fn follow_own_client(&self) {
-        let (replica, survey, id) = (&self.context.replica, &self.context.survey, self.context.replica.id());
-        // What was unmounted is mounted again in observe mode, too.
+        let replica = &self.context.replica;
+        let survey = &self.context.survey;
+        let id = self.context.replica.id();
+        // A fenced node has to get its mounts back even if the cluster has since switched to observe mode.
         let is_fenced =
             |own: &StorageClient| matches!(own.state, StorageState::Fenced | StorageState::Unfenced);
         let is_active = |state: &State| is_active(state) || state.storage(id).is_some_and(is_fenced);
@@ -101,7 +106,8 @@ impl Storage {
         loop {
             replica.changed(&false, is_active).await;
             let own = self.fencer.client(id);
-            // Only the success of a fence that has begun saves the handles.
+            // Once a fence has begun, the handles survive only if it succeeds. A rebooted node has nothing to
+            // lose, so it agrees.
             let was_away =
                 own.as_ref().is_some_and(StorageClient::has_fence_begun) && self.has_booted().await;
             match own.as_ref().map(|own| own.state) {
@@ -133,9 +139,9 @@ impl Storage {
         }
     }
 
-    /// Does what the state of this node's client asks for. Returns the change to report.
+    /// Runs the step for this node's storage state `own`, and returns the change to commit.
     async fn step(&self, own: Option<&StorageClient>) -> Result<Option<StorageChange>> {
-        let (driver, own) = match (&self.fencer.driver, own) {
+        let (driver, own) = match (self.driver(), own) {
             (Some(driver), Some(own)) => (driver, own),
             (Some(driver), None) => return self.attach(driver).await,
             (None, Some(own)) if own.state != StorageState::Fencing => {
@@ -146,21 +152,7 @@ impl Storage {
         Ok(Some(match own.state {
             StorageState::Released => return self.attach(driver).await,
             StorageState::Attached => {
-                if !self.context.replica.read(|state| state.is_drained(self.context.replica.id())) {
-                    self.context.survey.set(Topic::StorageClient, None.into());
-                }
-                let mount_the_rest = async {
-                    self.record_boot().await;
-                    // Without a lease, this node may have been fenced already.
-                    while !self.context.lease.runs() || self.mounts.mount_missing().await.is_err() {
-                        sleep(RETRY_INTERVAL).await;
-                    }
-                    pending().await
-                };
-                tokio::select! {
-                    () = self.until_drained() => {}
-                    () = mount_the_rest => {}
-                }
+                self.stay_attached_until_drained().await;
                 self.release(driver).await?;
                 StorageChange::Release
             }
@@ -170,58 +162,87 @@ impl Storage {
                 )?;
                 StorageChange::Release
             }
-            StorageState::Fencing => {
-                // The fence of GlusterFS asks nobody, and counts on the prompt end of a stuck client.
-                if own.is_only_ordered && self.fencer.objections.is_some() {
-                    match self.release_or_agree(driver, own).await {
-                        Ok(()) => return Ok(Some(StorageChange::Release)),
-                        Err(error) => warn!(%error, "cannot release the storage before its fence"),
-                    }
-                }
-                // CephFS keeps its mounts until it is known which of them the fence has hit.
-                if !matches!(driver, Driver::Ceph(_))
-                    && let Err(error) = self.mounts.end_clients(&self.unsafe_mounts(driver).await).await
-                {
-                    warn!(%error, "cannot unmount the storage");
-                }
-                // No other node may be left to fence this one. Each of their attempts ends this wait.
-                sleep(if own.fencer.is_some() { LAST_TIMEOUT } else { self.fencer.fence_timeout(own.state) })
-                    .await;
-                StorageChange::AbandonFence
-            }
+            StorageState::Fencing => self.undergo_fence(driver, own).await,
             StorageState::Fenced | StorageState::Unfenced => {
-                // A retry must not end the new mounts.
-                if self.lifted_fence.load(Ordering::Relaxed) != own.changed_at {
-                    self.end_fenced_clients(driver, own).await?;
-                    self.lifted_fence.store(own.changed_at, Ordering::Relaxed);
-                }
-                let (mounted, replica) = (self.mounts.mount_missing().await, &self.context.replica);
-                // A node that may have clients does not wait for all mounts. Its next step retries them.
-                if !replica.read(|state| is_active(state) && may_have_clients(state, replica.id())) {
-                    mounted?;
-                }
+                self.recover_from_fence(driver, own).await?;
                 StorageChange::Release
             }
         }))
     }
 
-    /// Waits until `smbd` may have clients and a mount works. The shares there must not wait for the others.
-    async fn attach(&self, driver: &Driver) -> Result<Option<StorageChange>> {
-        let (replica, id) = (&self.context.replica, self.context.replica.id());
+    /// Returns when a drain has emptied this node. Meanwhile, mounts the storage that is still missing.
+    async fn stay_attached_until_drained(&self) {
+        if !self.context.replica.read(|state| state.is_drained(self.context.replica.id())) {
+            self.context.survey.set(Topic::StorageClient, None.into());
+        }
+        let mount_the_rest = async {
+            self.record_boot().await;
+            // Mount only while the service lease runs. Without it, this node may already have been fenced.
+            while !self.context.lease.runs() || self.mounts.mount_missing().await.is_err() {
+                sleep(RETRY_INTERVAL).await;
+            }
+            pending().await
+        };
+        tokio::select! {
+            () = self.until_drained() => {}
+            () = mount_the_rest => {}
+        }
+    }
+
+    /// Does this node's part while it is being fenced. Usually the end of the fence cancels this step.
+    async fn undergo_fence(&self, driver: &dyn Driver, own: &StorageClient) -> StorageChange {
+        // Until the first attempt begins, releasing the storage avoids the fence. A fence that only waits
+        // leaves no time for that, because it relies on stuck storage clients being ended at once.
+        if own.is_only_ordered && !driver.only_waits() {
+            match self.release_or_agree(driver, own).await {
+                Ok(()) => return StorageChange::Release,
+                Err(error) => warn!(%error, "cannot release the storage before its fence"),
+            }
+        }
+        let points = driver.mounts_to_end_during_fence(&self.mounts).await;
+        if let Err(error) = self.mounts.end_clients(&points).await {
+            warn!(%error, "cannot unmount the storage");
+        }
+        // Give up eventually, because there may be no node left that can carry out the fence. Each attempt by
+        // another node restarts this wait.
+        sleep(if own.fencer.is_some() { LAST_TIMEOUT } else { self.fencer.fence_timeout(own.state) }).await;
+        StorageChange::AbandonFence
+    }
+
+    /// Replaces the storage clients that the fence has hit, whether it has succeeded or failed.
+    async fn recover_from_fence(&self, driver: &dyn Driver, own: &StorageClient) -> Result<()> {
+        // End the clients only once for each fence, so that a retry does not end the new mounts.
+        if self.lifted_fence.load(Ordering::Relaxed) != own.changed_at {
+            self.end_fenced_clients(driver, own).await?;
+            self.lifted_fence.store(own.changed_at, Ordering::Relaxed);
+        }
+        let mounted = self.mounts.mount_missing().await;
+        let replica = &self.context.replica;
+        // A node that may have SMB clients goes on even if some mounts have failed. The next step retries
+        // them.
+        if !replica.read(|state| is_active(state) && may_have_clients(state, replica.id())) {
+            mounted?;
+        }
+        Ok(())
+    }
+
+    /// Waits until `smbd` may have clients and the storage is usable. One working mount is enough, so that
+    /// its shares do not have to wait for a broken mount.
+    async fn attach(&self, driver: &dyn Driver) -> Result<Option<StorageChange>> {
+        let replica = &self.context.replica;
+        let id = self.context.replica.id();
         let is_wanted = |state: &State| may_have_clients(state, id);
         if !replica.read(is_wanted) {
             self.context.survey.set(Topic::StorageClient, None.into());
         }
         loop {
             replica.changed(&false, is_wanted).await;
-            // SCSI reservations need this after each boot.
-            if let Driver::Agents(agents) = driver {
-                agents.lift(&host_name()).await?;
-            }
+            driver.prepare_attach().await?;
             if self.mounts.fault().is_none() {
                 break;
             }
-            // The last probe may be older than a mount by a hook, or by the boot of the machine.
+            // Give the probes time to catch up, because a hook or the boot process may just have mounted the
+            // storage.
             let is_mended = async {
                 while self.mounts.fault().is_some() {
                     sleep(POLL_INTERVAL).await;
@@ -238,80 +259,25 @@ impl Storage {
         if self.is_exiting.load(Ordering::Relaxed) {
             return pending().await;
         }
-        // Without its recorded machine, no node could fence this one.
+        // Record the host name and address first. Without them, no other node could fence this one.
         self.record_terms().await;
         self.mounts.unused.lock().clone_from(&self.mounts.points);
         Ok(Some(StorageChange::Attach { host: host_name().into() }))
     }
 
-    /// The mounts that could still deliver an old write after a fence, or do not work any more.
-    async fn unsafe_mounts(&self, driver: &Driver) -> Vec<String> {
-        let replica = &self.context.replica;
-        let mut points = self.mounts.points.clone();
-        match driver {
-            Driver::Agents(_) => {}
-            // Without write-behind, a client of GlusterFS has a write only while its process waits for it.
-            Driver::Gluster(_) if has_stuck_smbd().await => {}
-            Driver::Gluster(_) => points = self.mounts.failing().await,
-            // Release 0.2.0 records nothing, and fences all mounts of the machine.
-            Driver::Ceph(_)
-                if !replica.authenticator().is_required()
-                    && replica.read(|state| state.fence_target(replica.id()).is_none()) => {}
-            Driver::Ceph(ceph) => {
-                let has = |sessions: &[StorageSession], point: &str| {
-                    sessions.iter().any(|session| &*session.mount_point == point)
-                };
-                let fenced = ceph.fenced_clients();
-                points.retain(|point| has(&fenced, point));
-                // The fence may be forged. A mount that works and still has its session was not hit.
-                let evicted = ceph.evicted_clients().await;
-                if !points.iter().all(|point| has(&evicted, point)) {
-                    let failing = self.mounts.failing().await;
-                    points.retain(|point| has(&evicted, point) || failing.contains(point));
-                }
-            }
-        }
-        points
-    }
-
-    /// Ends this node's fenced clients of the storage, and lifts the fence, so that it can mount again.
-    async fn end_fenced_clients(&self, driver: &Driver, own: &StorageClient) -> Result<()> {
-        let mut points = self.unsafe_mounts(driver).await;
-        // A failed fence of CephFS has probably hit nothing, and a mount that works is safe there.
-        if matches!(driver, Driver::Ceph(_)) && own.state == StorageState::Unfenced {
-            let failing = self.mounts.failing().await;
-            points.retain(|point| failing.contains(point));
-        }
+    /// Ends this node's fenced storage clients and lifts the fence, so that the storage can be mounted again.
+    async fn end_fenced_clients(&self, driver: &dyn Driver, own: &StorageClient) -> Result<()> {
+        let mut points = driver.mounts_to_end_after_fence(&self.mounts, own).await;
         points.extend(self.mounts.without_client().await?);
         self.end_mounts(driver, &points).await?;
         timeout(RELEASE_TIMEOUT, until_no_smbd_is_dying()).await.context("a killed smbd hangs: reboot")?;
-        match driver {
-            Driver::Ceph(ceph) => {
-                if own.state == StorageState::Fenced
-                    && let Err(error) = ceph.end_fenced_proxies(&own.receipt).await
-                {
-                    warn!(%error, "cannot restart libcephfsd, whose CephFS session is fenced; restart it by hand");
-                }
-                if ceph.fenced_clients().iter().all(|session| is_unmounted(session, &points)) {
-                    ceph.lift(&own.receipt);
-                } else if !own.receipt.is_empty() {
-                    warn!(receipt = %own.receipt, "a fenced client of CephFS is not in [storage] mounts, and stays on the blocklist; mount it again, or restart libcephfsd");
-                }
-                Ok(())
-            }
-            Driver::Gluster(_) => Ok(()),
-            Driver::Agents(agents) => agents.lift(&host_name()).await,
-        }
+        driver.lift(own, &points).await
     }
 
-    /// Ends mounts that are to be replaced, here and at the storage.
-    async fn end_mounts(&self, driver: &Driver, points: &[String]) -> Result<()> {
+    /// Ends mounts that are about to be replaced, and cleans up their sessions at the storage.
+    async fn end_mounts(&self, driver: &dyn Driver, points: &[String]) -> Result<()> {
         self.mounts.end_clients(points).await?;
-        if let Driver::Ceph(ceph) = driver
-            && let Err(error) = ceph.evict_ended(points).await
-        {
-            warn!(?points, %error, "cannot evict the MDS sessions of these former CephFS mounts; their capabilities may block other clients until session_timeout; run `holdfast doctor`");
-        }
+        driver.release_ended_mounts(points).await;
         Ok(())
     }
 
@@ -319,16 +285,19 @@ impl Storage {
     async fn until_drained(&self) {
         let replica = &self.context.replica;
         let drain = || replica.read(|state| state.node(replica.id())?.drained_at);
-        while self.service.get().is_none_or(|service| drain() != Some(service.emptied_for())) {
+        while !drain().is_some_and(|drained_at| self.context.server.has_completed_drain(drained_at)) {
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// A part of the expiry of the service lease. The fence of GlusterFS only waits, and a node without a
-    /// quorum does not learn of it. So when that fence may have begun, the node ends a client that still has
-    /// a request of its killed `smbd`.
+    /// Completes the self-fence on storage whose fence only waits, such as GlusterFS.
+    ///
+    /// A node without a quorum cannot learn that it is being fenced. Once the fence may have begun, the node
+    /// therefore ends its own mounts if they still hold a request from the killed `smbd`.
     pub(crate) async fn end_client_without_lease(&self) {
-        let Some(Driver::Gluster(_)) = self.fencer.driver else { return };
+        if !self.driver().is_some_and(Driver::only_waits) {
+            return;
+        }
         let replica = &self.context.replica;
         let mut connected_at = Instant::now();
         loop {
@@ -343,7 +312,7 @@ impl Storage {
                 && connected_at.elapsed() >= Duration::from_millis(grace.0)
                 && replica.read(is_active)
                 && has_stuck_smbd().await
-                // An election may have ended meanwhile.
+                // Check the quorum again, because a leader may have been elected during the wait.
                 && !replica.has_quorum()
                 && let Err(error) = self.mounts.end_clients(&self.mounts.points).await
             {
@@ -354,9 +323,8 @@ impl Storage {
 
     /// Notes which mounts the clients of this node use.
     pub(crate) async fn follow_demand(&self) {
-        let mut own = self.context.rehearsals.own.subscribe();
-        while own.changed().await.is_ok() {
-            let demand = &own.borrow_and_update().demand;
+        let mut demands = self.context.server.demands();
+        while let Some(demand) = demands.next().await {
             self.mounts.unused.lock().retain(|point| !demand.contains_key(&Probe::Mount(point.clone())));
         }
     }
@@ -369,14 +337,14 @@ impl Storage {
             let in_force = record.in_force.as_ref().filter(|in_force| in_force.step == Step::Remount)?;
             Some((Probe::named(&in_force.probe)?, record.last_step))
         };
-        // An order from before this start is repeated by the leader if it is still needed.
+        // Ignore an order from before this sidecar started. The leader repeats it if it is still needed.
         let mut known = replica.read(ordered);
-        while let Some(driver) = &self.fencer.driver {
+        while let Some(driver) = self.driver() {
             replica.changed(&known, ordered).await;
             known = replica.read(ordered);
             let Some((Probe::Mount(point), _)) = &known else { continue };
             let replaced = async {
-                // The order comes from another node, and must not name any other directory.
+                // The order comes from another node, so do not trust it to name the right directory.
                 ensure!(self.mounts.points.contains(point), "it is not in [storage] mounts");
                 ensure!(self.mounts.has_failed(point), "it gives no error here, so it is kept");
                 self.end_mounts(driver, std::slice::from_ref(point)).await?;
@@ -396,56 +364,23 @@ impl Storage {
         }
     }
 
-    /// Waits until no write of an `smbd` that has ended is in flight.
-    async fn release(&self, driver: &Driver) -> Result<()> {
+    /// Waits until the last writes of an ended `smbd` have reached the storage.
+    async fn release(&self, driver: &dyn Driver) -> Result<()> {
         let released = timeout(RELEASE_TIMEOUT, async {
             until_no_smbd_is_dying().await;
-            match driver.release_dead_processes().await {
-                // That only costs time.
-                Err(error) if self.context.orders_writes => {
-                    warn!(%error, "cannot evict the CephFS sessions of smbd; its files stay blocked until they time out");
-                }
-                released => released?,
-            }
-            // A volume that moves is released by hooks.
-            while matches!(driver, Driver::Agents(_)) && self.context.hooks.storage_user().await.is_some() {
-                sleep(POLL_INTERVAL).await;
-            }
-            self.mounts.sync().await?;
-            // The process of a missing mount may have been killed with a write in its socket.
-            if let Driver::Gluster(gluster) = driver
-                && self.mounts.is_any_missing().await?
-            {
-                gluster.until_ended_clients_have_sent().await?;
-            }
-            Ok(())
+            driver.release(&self.mounts, self.context.server.as_ref()).await
         });
         released.await.context("the writes of smbd have not ended")?
     }
 
     /// Cleans up after single processes of `smbd` that have crashed.
     pub(crate) async fn follow_crashes(&self) {
-        while let Some(driver) = &self.fencer.driver {
-            let crashes = &self.context.crashes;
-            let _ = crashes.subscribe().wait_for(|crashes| crashes.reported > crashes.released).await;
-            let reported = crashes.borrow().reported;
+        while let Some(driver) = self.driver() {
+            let crashes = self.context.server.unreleased_crashes().await;
             if let Err(error) = driver.release_dead_processes().await {
                 warn!(%error, "the files of a crashed smbd process stay blocked until the storage's timeout");
             }
-            crashes.send_modify(|crashes| crashes.released = reported);
+            self.context.server.note_released_crashes(crashes);
         }
-    }
-}
-
-async fn has_stuck_smbd() -> bool {
-    timeout(LAST_WRITE_TIMEOUT, until_no_smbd_is_dying()).await.is_err()
-}
-
-/// A killed process exits only when its requests to the storage have ended. This sidecar may have been
-/// started since, so it looks at all processes.
-async fn until_no_smbd_is_dying() {
-    let is_any = || processes::named(|name| name.starts_with("smbd")).any(processes::is_ending_or_killed);
-    while os::run_blocking(is_any).await {
-        sleep(POLL_INTERVAL).await;
     }
 }

@@ -4,28 +4,25 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use cluster::fence_records::FenceRecord;
-use smbd::service::Context;
-use statedb::{
-    Command, FenceTerms, FencedMachine, Millis, SESSIONS_MAX, StorageClient, StorageState, TargetChange,
-};
+use statedb::{Command, FenceTerms, FencedMachine, Millis, StorageClient, StorageState, TargetChange};
 use support::program::stdout_of;
 use tokio::time::{sleep, timeout};
 use tracing::info;
 
-use crate::config::StorageKind;
-use crate::driver::Driver;
+use crate::context::Context;
 use crate::mounts::is_in_a_unit;
 use crate::own_client::is_active;
 use crate::{POLL_INTERVAL, RELEASE_TIMEOUT, Storage, host_name};
 
-/// How often the terms are compared with the recorded ones.
+/// How often this node's fence terms are compared with those in the replicated state.
 const INTERVAL: Duration = Duration::from_millis(500);
 
 impl Storage {
-    /// Never returns.
+    /// Keeps this node's [`FenceTerms`] up to date in the replicated state. Runs forever, unless the storage
+    /// needs no fence.
     pub(crate) async fn follow_terms(&self) {
         let mut ids = self.context.storage_ids.subscribe();
-        while self.fencer.driver.is_some() {
+        while self.driver().is_some() {
             self.record_terms().await;
             let _ = timeout(INTERVAL, ids.changed()).await;
         }
@@ -43,12 +40,12 @@ impl Storage {
         let machine = self.unrecorded_machine();
         if terms != recorded || machine.is_some() {
             let change = TargetChange { terms: Some(terms), machine, ..TargetChange::of(node) };
-            // After an error, the next round finds the same difference.
+            // An error can be ignored, because the next call proposes the change again.
             let _ = replica.propose(Command::ChangeFenceTarget(change)).await;
         }
     }
 
-    /// This node's machine, unless the cluster has it.
+    /// Returns this node's host name and address if they differ from what the cluster has recorded.
     fn unrecorded_machine(&self) -> Option<FencedMachine> {
         let replica = &self.context.replica;
         let address = replica.peers().own_address().into();
@@ -59,83 +56,68 @@ impl Storage {
     }
 
     fn terms(&self, recorded: FenceTerms) -> FenceTerms {
-        let Context { replica, orders_writes, storage_ids, .. } = &self.context;
+        let Context { replica, storage_ids, .. } = &self.context;
         let Some(config) = &self.config else { return FenceTerms::default() };
-        // Only an agent cannot leave the mounts of a stopped node alone.
-        let is_stopped = self.is_stopped.load(Ordering::Relaxed) && config.kind != StorageKind::FenceAgent;
+        // The flag asks a fence to spare the mounts of a stopped node. A fence of the whole machine cannot do
+        // that.
+        let is_stopped = self.is_stopped.load(Ordering::Relaxed) && !self.fence_hits_whole_machine();
         let grace = match self.has_buffers() && !is_stopped {
             true => config.grace(replica.timeouts().now().node_down_after()),
             false => Duration::ZERO,
         };
-        // A restarted sidecar has no report yet.
+        // After a restart of the sidecar, keep the recorded value until `smbd` has reported its sessions
+        // again.
         let has_reports = !storage_ids.borrow().is_empty();
         let is_identified =
             if has_reports { self.why_unidentified().is_none() } else { recorded.is_identified };
-        FenceTerms { grace: Millis::from(grace), orders_writes: *orders_writes, is_identified, is_stopped }
+        FenceTerms {
+            grace: Millis::from(grace),
+            orders_writes: config.kind.orders_writes(),
+            is_identified,
+            is_stopped,
+        }
     }
 
-    /// Whether a fence could discard anything that outlives `smbd`. In doubt it could.
+    /// Whether a fence could discard buffered writes that outlive `smbd`. Returns true while that is unknown.
     fn has_buffers(&self) -> bool {
-        matches!(self.fencer.driver, Some(Driver::Agents(_)))
+        self.fence_hits_whole_machine()
             || !self.mounts.points.is_empty()
             || self.shares.lock().as_ref().is_none_or(|shares| {
                 shares.iter().any(|found| found.mount.is_some() || found.share.has_ceph_proxy)
             })
     }
 
-    /// Why a fence would miss a session of this node's `smbd` with CephFS.
+    /// See [`Driver::why_unidentified`](crate::driver::Driver::why_unidentified).
     pub(crate) fn why_unidentified(&self) -> Option<String> {
-        let Some(Driver::Ceph(ceph)) = &self.fencer.driver else { return None };
-        let replica = &self.context.replica;
-        let sessions =
-            replica.read(|state| state.fence_target(replica.id()).map_or(0, |own| own.sessions.len()));
-        if sessions >= SESSIONS_MAX {
-            return Some(format!("it has {SESSIONS_MAX} sessions with CephFS: use a mount, or libcephfsd"));
-        }
-        let shares = self.shares.lock();
-        let is_current = |name, point: &str| {
-            shares
-                .iter()
-                .flatten()
-                .any(|found| found.share.name == name && found.mount.is_some() != point.is_empty())
-        };
-        let reachable = ceph.fsid.lock().clone();
-        self.context.storage_ids.borrow().iter().find_map(|((share, point), found)| {
-            let why = match (found, &reachable) {
-                (None, _) => format!(
-                    "smbd cannot read the attribute ceph.client_id in share {share}: use at least Ceph 16 and Linux 5.11"
-                ),
-                (Some(found), Some(reachable)) if found != reachable => format!(
-                    "share {share} is on the Ceph cluster {found}, but /etc/ceph/ceph.conf leads to {reachable}"
-                ),
-                _ => return None,
-            };
-            is_current(share.clone(), point).then_some(why)
-        })
+        // The driver reads the replicated state, so the channel must not stay locked during the call.
+        let ids = self.context.storage_ids.borrow().clone();
+        self.driver()?.why_unidentified(self.shares.lock().as_deref().unwrap_or_default(), &ids)
     }
 
-    /// Keeps the exit of this sidecar from getting its machine fenced.
+    /// Prepares for the exit of this sidecar, so that the other nodes do not fence its machine.
     ///
-    /// A restart must not end `smbd`, and only systemd tells a restart from a stop. Without it, the terms say
-    /// that the silence is intended.
+    /// If the sidecar is being stopped, it ends `smbd` and releases the storage. If it is being restarted,
+    /// `smbd` keeps running. Only systemd can tell the two cases apart; without systemd, the sidecar records
+    /// in its fence terms that the coming silence is intended.
     pub async fn release_at_exit(&self) {
-        let Context { replica, lease, .. } = &self.context;
-        if self.fencer.driver.is_none() || !replica.has_quorum() || !replica.read(is_active) {
+        let Context { replica, lease, server, .. } = &self.context;
+        if self.driver().is_none() || !replica.has_quorum() || !replica.read(is_active) {
             return;
         }
         self.is_exiting.store(true, Ordering::Relaxed);
-        // The next sidecar needs most of the lease for its start.
+        // Be quick: after a restart, the next sidecar needs most of the service lease to start up.
         let within = replica.timeouts().now().node_down_after() / 8;
         let exit = why_exiting(within).await;
         let owner = *lease.owner().borrow();
-        if let Some((owner, service)) = owner.zip(self.service.get())
+        if let Some(owner) = owner
             && exit == Exit::Stop
-            && !service.is_ending()
+            && server.is_served()
+            && !server.is_ending()
         {
             info!("ending smbd and releasing the storage, because this sidecar is being stopped");
-            service.end(owner);
+            server.end(owner);
         }
-        let has_ended = || self.service.get().is_some_and(|service| service.is_ending()) || !lease.runs();
+        let has_ended = || server.is_ending() || !lease.runs();
         let is_unsettled = |client: StorageClient| {
             client.state == StorageState::Due || (client.state == StorageState::Attached && has_ended())
         };
@@ -151,7 +133,7 @@ impl Storage {
     }
 }
 
-/// Why this sidecar has got its SIGTERM.
+/// Why this sidecar has received SIGTERM.
 #[derive(Clone, Copy, PartialEq)]
 enum Exit {
     Stop,

@@ -1,4 +1,5 @@
-//! Volumes that no fence covers: unknown file systems, and the mounts that a container is given.
+//! Finds volumes that Holdfast cannot fence: unknown file systems, and mounts that were passed into a
+//! container.
 
 use rustix::thread::{CapabilitySet, capabilities};
 use support::mounts::Mount;
@@ -10,25 +11,21 @@ pub(crate) fn may_mount() -> bool {
     capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::SYS_ADMIN))
 }
 
-/// Why a mount with files of a share cannot be fenced, and what to do. `declared` is `[storage] kind`.
+/// Explains why a mount that holds files of a share cannot be fenced, and what to do about it. `declared` is
+/// the value of `[storage] kind`.
 ///
-/// A local disk needs no fence, because one kernel orders all writes to it. Whether all nodes have the same
-/// disk shows when they compare the roots of their shares.
+/// A local disk needs no fence, because one kernel orders all writes to it. A separate check, which compares
+/// the roots of the shares, finds out whether all nodes see the same disk.
 pub(crate) fn why(mount: &Mount, declared: Option<StorageKind>, may_mount: bool) -> Option<String> {
-    use StorageKind::{Cephfs, FenceAgent, Glusterfs, SelfFencing};
-
     let rest = match kind_of(mount) {
-        // No declaration helps. Other containers may use the same client of the storage, a fenced mount would
-        // stay dead, and no container engine fences a machine before Holdfast moves its handles.
+        // The declared kind makes no difference here. Other containers may share the storage client, and a
+        // fenced mount could not be replaced. Nor does a container engine fence the machine before Holdfast
+        // moves its handles.
         Some(kind) if kind.needs_fence() && !may_mount => {
-            let advice = match kind {
-                Cephfs => "use Samba's module ceph_new with the storage kind cephfs",
-                Glusterfs => "use Samba's module glusterfs with the storage kind glusterfs",
-                _ => "run the nodes on machines with a fence agent, or use CephFS with Samba's module ceph_new",
-            };
+            let advice = kind.alternative_to_mounting();
             format!("it may not mount here, as in an unprivileged container: {advice}")
         }
-        None if !mount.is_local_disk() && !matches!(declared, Some(FenceAgent | SelfFencing)) => {
+        None if !mount.is_local_disk() && !declared.is_some_and(StorageKind::covers_any_file_system) => {
             "it does not know that file system: run `holdfast shares unprotect` for its shares, or set the storage kind fence-agent, or self-fencing if no write of a dead node can arrive late in any share".to_owned()
         }
         _ => return None,

@@ -148,6 +148,8 @@ pub struct Mount {
     pub file_system: String,
     /// The device, or the server and the volume.
     pub source: String,
+    /// Whether this is an ordinary user's FUSE mount without `allow_other`, which not even root can enter.
+    pub is_private: bool,
 }
 
 impl Mounts {
@@ -222,6 +224,7 @@ impl Mounts {
                 point: Directory::new(&fields.next()?),
                 file_system: fields.by_ref().skip_while(|field| field != "-").nth(1).unwrap_or_default(),
                 source: fields.next().unwrap_or_default(),
+                is_private: fields.next().is_some_and(|options| is_private(&options)),
             })
         };
         Self(mounts.split(|byte| *byte == b'\n').filter_map(mount).collect())
@@ -263,6 +266,12 @@ impl Mounts {
         }
         ways.iter().map(|way| Directory::new(way)).collect()
     }
+}
+
+/// Derives [`Mount::is_private`] from the options of a file system.
+fn is_private(options: &str) -> bool {
+    let owner = options.split(',').find_map(|option| option.strip_prefix("user_id="));
+    owner.is_some_and(|uid| uid != "0") && !options.split(',').any(|option| option == "allow_other")
 }
 
 /// A directory and those above it, the nearest first.

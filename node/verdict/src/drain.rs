@@ -4,7 +4,7 @@ use proto::pb::ops::v1 as pb;
 
 use crate::majority;
 
-/// The warning before a drain towards standbys without `smbd`.
+/// The warning that is given if all nodes that could take over are standbys without a running `smbd`.
 pub const NO_RUNNING_TARGET: &str =
     "no other node has a running SMB service: the clients wait until one is started";
 

@@ -11,19 +11,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use proto::pb::ops::v1::{Cost, Facts, Finding};
 use support::health_warning::Topic;
 
-/// How the line of an account begins that is derived from its password. No message shows it.
+/// The prefix of the line in an account's facts that is derived from the password. Messages never show this
+/// line.
 const PASSWORD_LINE: &str = "password checksum";
 
 /// A fact that is not equal on the nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Difference {
+    /// The kind of fact, as `Facts.what` names it. It is empty in the finding about shares on local disks.
+    pub kind: String,
     /// The nodes that were compared.
     pub(crate) nodes: BTreeSet<u64>,
-    /// Names the fact, two nodes, their values, and the remedy. It concerns the minority, or else all nodes.
+    /// The finding names the fact, two differing nodes with their values, and the remedy. It concerns the
+    /// nodes in the minority, or all nodes if there is a tie.
     pub finding: Finding,
-    /// The subject, if it is an empty directory on all nodes that the finding concerns.
+    /// The name of the share, if its root is an empty directory on all nodes that the finding concerns.
     pub(crate) absent: Option<String>,
-    /// All subjects that differ in this way.
+    /// All subjects, such as shares or users, that differ on the same nodes.
     pub subjects: Vec<String>,
     /// Whether the subjects are shares that the nodes have configured differently.
     pub is_of_smb_conf: bool,
@@ -41,45 +45,40 @@ pub fn compare<'a>(nodes: impl IntoIterator<Item = (u64, &'a [Facts])>) -> Vec<D
 }
 
 fn compare_kind(of_nodes: &BTreeMap<u64, &Facts>) -> Vec<Difference> {
-    // An older release sends no id, and does not know which differences are harmless.
+    // Prefer a description that has an id. An older release sends none, and does not know which differences
+    // are harmless.
     let Some(kind) = of_nodes.values().max_by_key(|facts| &facts.id) else { return Vec::new() };
     let subjects: BTreeSet<_> = of_nodes.values().flat_map(|facts| facts.values.keys()).collect();
-    let (mut absences, mut others) = (Vec::new(), Vec::new());
+    let mut absences = Vec::new();
+    let mut others = Vec::new();
     let (local, shared): (Vec<_>, Vec<_>) =
         subjects.into_iter().partition(|subject| is_local(of_nodes, subject));
     let local = about_local_shares(of_nodes, &local, shared.is_empty());
     for subject in shared {
-        let mut groups = BTreeMap::<_, Vec<u64>>::new();
-        let values = of_nodes.iter().map(|(node, facts)| (*node, facts.values.get(subject)));
-        for (node, value) in values.filter(|(_, value)| kind.is_complete || value.is_some()) {
-            groups.entry(value).or_default().push(node);
-        }
-        if groups.len() < 2 {
-            continue;
-        }
-        let is_empty = |nodes: &[u64]| nodes.iter().all(|node| of_nodes[node].empty.contains(subject));
-        let weight = |nodes: &[u64]| (!is_empty(nodes), nodes.len());
-        let mut groups = Vec::from_iter(groups);
-        groups.sort_by_key(|(_, nodes)| (std::cmp::Reverse(weight(nodes)), nodes[0]));
-        let blamed = &groups[usize::from(weight(&groups[0].1) != weight(&groups[1].1))..];
+        let groups = groups_by_value(of_nodes, subject, kind.is_complete);
+        let [reference, runner_up, ..] = &groups[..] else { continue };
+        // In a tie, nothing shows which value is the right one.
+        let blamed = if reference.weight() == runner_up.weight() { &groups[..] } else { &groups[1..] };
         for (are_empty, found) in [(true, &mut absences), (false, &mut others)] {
-            let blamed = || blamed.iter().filter(|(_, nodes)| is_empty(nodes) == are_empty);
-            let Some((second, other)) = blamed().find(|group| **group != groups[0]) else { continue };
+            let blamed = || blamed.iter().filter(|group| group.is_empty == are_empty);
+            let Some(other) = blamed().find(|group| group.value != reference.value) else { continue };
             let text = format!(
                 "{} differs: node {} has {}, and node {}{} has {}; {}",
                 format!("{} {subject}", kind.what).trim_end(),
-                groups[0].1[0],
-                shown(groups[0].0, *second),
-                other[0],
+                reference.nodes[0],
+                shown(reference.value, other.value),
+                other.nodes[0],
                 if are_empty { ", which seems to lack its storage," } else { "" },
-                shown(*second, groups[0].0),
+                shown(other.value, reference.value),
                 kind.advice,
             );
-            let node_ids = blamed().flat_map(|(_, nodes)| nodes.clone()).collect();
+            let node_ids = blamed().flat_map(|group| group.nodes.clone()).collect();
             let finding = Finding { cost: kind.cost, text, id: kind.id.clone(), step: kind.step, node_ids };
-            let (nodes, absent) = (of_nodes.keys().copied().collect(), are_empty.then(|| subject.clone()));
+            let nodes = of_nodes.keys().copied().collect();
+            let absent = are_empty.then(|| subject.clone());
             let is_of_smb_conf = kind.is_complete && Topic::Share.is_of(&finding);
             found.push(Difference {
+                kind: kind.what.clone(),
                 nodes,
                 finding,
                 absent,
@@ -91,16 +90,55 @@ fn compare_kind(of_nodes: &BTreeMap<u64, &Facts>) -> Vec<Difference> {
     [absences, others].into_iter().flat_map(first_for_each_node).chain(local).collect()
 }
 
-/// Whether each node has a directory of its own for a share, on a local disk at the same mount point. A
-/// volume that moves is mounted on one node only, and a node that lacks shared storage is the only such node.
+/// The nodes that report the same value for a subject.
+struct Group<'a> {
+    value: Option<&'a String>,
+    nodes: Vec<u64>,
+    /// Whether the subject is a share whose root is empty on all of these nodes.
+    is_empty: bool,
+}
+
+impl Group<'_> {
+    /// How likely this group is to have the right value. Nodes that see files outweigh any number of nodes
+    /// that see an empty directory.
+    fn weight(&self) -> (bool, usize) {
+        (!self.is_empty, self.nodes.len())
+    }
+}
+
+/// Groups the nodes by their value for a subject, in order of decreasing weight. The nodes that have no value
+/// form a group only if `is_complete` is set.
+fn groups_by_value<'a>(
+    of_nodes: &BTreeMap<u64, &'a Facts>,
+    subject: &String,
+    is_complete: bool,
+) -> Vec<Group<'a>> {
+    let mut groups = BTreeMap::new();
+    for (node, facts) in of_nodes {
+        let value = facts.values.get(subject);
+        if is_complete || value.is_some() {
+            let group = groups.entry(value).or_insert(Group { value, nodes: Vec::new(), is_empty: true });
+            group.nodes.push(*node);
+            group.is_empty &= facts.empty.contains(subject);
+        }
+    }
+    let mut groups = Vec::from_iter(groups.into_values());
+    groups.sort_by_key(|group| (std::cmp::Reverse(group.weight()), group.nodes[0]));
+    groups
+}
+
+/// Whether each node has its own directory for a share, on a local disk with the same mount point.
+///
+/// This rules out two similar cases. A volume that moves between nodes has its mount point on only one of
+/// them. And if one node has failed to mount the shared storage, the others are not on a local disk.
 fn is_local(of_nodes: &BTreeMap<u64, &Facts>, share: &str) -> bool {
     let having = of_nodes.values().filter(|facts| facts.values.contains_key(share));
     let Some(all) = having.map(|facts| facts.local.get(share)).collect::<Option<Vec<_>>>() else {
         return false;
     };
     let directories = BTreeSet::from_iter(all.iter().map(|directory| directory.id)).len();
-    // Some nodes may be containers of one machine. If the disk of another machine has the same device and
-    // inode numbers, the comparison of the roots finds nothing.
+    // Nodes that are containers on one machine may share a directory. The comparison of the roots normally
+    // reports such a mix, but not if the disks of different machines have the same device and inode numbers.
     let look_equal =
         BTreeSet::from_iter(of_nodes.values().filter_map(|facts| facts.values.get(share))).len() == 1;
     directories > 1
@@ -108,13 +146,14 @@ fn is_local(of_nodes: &BTreeMap<u64, &Facts>, share: &str) -> bool {
         && all.iter().all(|directory| directory.mount_point == all[0].mount_point)
 }
 
-/// Such shares are not protected. That is no fault of the cluster, unless it has no other share.
+/// Reports the shares that are on local disks, and therefore unprotected. The cluster as a whole loses its
+/// protection only if it has no other share (`are_all`).
 fn about_local_shares(
     of_nodes: &BTreeMap<u64, &Facts>,
     shares: &[&String],
     are_all: bool,
 ) -> Option<Difference> {
-    /// The next ones are named when these are settled.
+    /// The maximum number of shares in the message. The others appear once these have been dealt with.
     const NAMED_MAX: usize = 8;
 
     shares.first()?;
@@ -143,7 +182,7 @@ fn about_local_shares(
     })
 }
 
-/// One cause makes many values differ, so only the first is named for the same nodes.
+/// Keeps only the first difference for each set of nodes, because one cause often makes many values differ.
 fn first_for_each_node(all: Vec<Difference>) -> impl Iterator<Item = Difference> {
     let mut firsts = BTreeMap::<_, Difference>::new();
     for mut difference in all {
@@ -202,8 +241,10 @@ mod tests {
     #[test]
     fn a_difference_names_the_fact_both_nodes_both_values_and_the_remedy() {
         let data = |value| [("data", value)];
-        let (seven, eight) = (data("7"), data("8"));
-        let (writable, read_only) = (data("path = /a\nread only = No"), data("path = /a\nread only = Yes"));
+        let seven = data("7");
+        let eight = data("8");
+        let writable = data("path = /a\nread only = No");
+        let read_only = data("path = /a\nread only = Yes");
         let cases: [(&Kind, &[Values<'_>], &str); 7] = [
             (&DEVICE, &[Some(&seven), Some(&seven), None], ""),
             (&DEVICE, &[Some(&seven), Some(&[])], ""),

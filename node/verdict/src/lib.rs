@@ -3,14 +3,16 @@
 //! Only this module computes the verdict, as a pure function of the nodes' reports. `status`, `doctor`, the
 //! check before a drain, `/readyz`, gRPC health, the metrics and `holdfast ui` all show its result.
 //!
-//! A file server counts only while each step of a takeover has a recent success there (`steps`). A
-//! *finding* says why a step has failed, or names another problem, with a `Cost` that says what it impairs.
-//! *Facts* are values that must be equal on the nodes ([`facts`]). A node without a current report proves
-//! nothing.
+//! A file server counts as able to take over only while each step of a takeover has recently succeeded on it
+//! (see `steps`). A node without a current report never counts.
+//!
+//! A *finding* describes a failed step or another problem, and its `Cost` says what the problem impairs.
+//! *Facts* are values that must be equal on all nodes (see [`facts`]).
 
 #![cfg_attr(not(test), warn(clippy::missing_errors_doc, clippy::too_many_lines))]
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test waits for its tasks"))]
 
+mod draft;
 pub mod drain;
 pub mod facts;
 mod steps;
@@ -23,7 +25,9 @@ use std::time::Duration;
 use proto::pb::ops::v1::{Condition, Cost, Finding, NodeStatus, TakeoverStep};
 use support::health_warning::Topic;
 
+use self::draft::Draft;
 use self::facts::Difference;
+pub use self::steps::StepResult;
 
 /// Warning threshold for free space in the data directory. The log takes about 300 MiB while a peer lags, and
 /// the stored copies of a large state 128 MiB.
@@ -33,14 +37,14 @@ const DISK_FREE_MIN: u64 = 512 * 1024 * 1024;
 /// the applied indexes in the reports of healthy nodes differ by less than this.
 const BEHIND_MAX: u64 = 10_000;
 
-/// A node that usually takes this long to answer delays every request that needs it. Usual are 1 to 5 ms.
+/// A node whose median response time reaches this value is reported as slow. Normal times are 1 to 5 ms.
 const SLOW_RESPONSE_MS: u64 = 250;
 
-/// How far the clocks of two file servers may differ. A change time in the future can hide a change by
-/// another program from a reclaim. Synchronised clocks differ by milliseconds.
+/// How far the clocks of two file servers may differ. If a file's change time lies in the future, a reclaim
+/// may fail to notice that another program has modified the file.
 const CLOCKS_APART_MAX_MS: u64 = 2_000;
 
-/// For how long after a real takeover a standby is no reason for a warning: 30 days.
+/// A standby causes no warning for this long (30 days) after it has successfully taken over clients.
 const DRILL_COUNTS_FOR_MS: u64 = 30 * 24 * 3_600_000;
 
 /// What one node knows of the cluster.
@@ -70,17 +74,18 @@ pub struct Evidence<'a> {
 /// The verdict on a cluster.
 #[derive(Debug)]
 pub struct Verdict {
-    /// As in the [`Evidence`].
+    /// Whether this node reaches a leader with a quorum.
     pub has_quorum: bool,
-    /// What a failure would mean now.
+    /// The overall state of the cluster, which says what would happen if a node failed now.
     pub condition: Condition,
     /// See `StatusResponse.failure_tolerance`.
     pub failure_tolerance: u32,
-    /// The shares whose handles are lost while they are dirty.
+    /// The shares without write-through. A failover loses their handles that have unsynced changes.
     pub relaxed_shares: BTreeSet<String>,
-    /// A cause comes before its consequences.
+    /// All findings, sorted so that a cause comes before its consequences.
     pub findings: Vec<Finding>,
-    /// Whether a node without a running `smbd` is useless. Otherwise a cluster manager may start one.
+    /// Whether a node needs a running `smbd` to take over. If not, a cluster manager may start `smbd` during
+    /// the failover.
     needs_smbd: bool,
     /// The nodes, each with the verdict on it.
     pub nodes: Vec<NodeStatus>,
@@ -92,39 +97,29 @@ impl Verdict {
         let mut nodes = std::mem::take(&mut evidence.nodes);
         let Evidence { has_quorum, observes, .. } = evidence;
         let moves_addresses =
-            !evidence.free_addresses.is_empty() || nodes.iter().any(|it| !it.public_addresses.is_empty());
-        // Otherwise a cluster manager may start smbd on a standby.
+            !evidence.free_addresses.is_empty() || nodes.iter().any(|node| !node.public_addresses.is_empty());
+        // In any other setup, a cluster manager such as Pacemaker may start `smbd` on a standby.
         let needs_smbd = moves_addresses || evidence.are_all_active || !nodes.iter().any(|node| node.up);
-        let mut all = steps::merged(gather(&mut nodes, &evidence, needs_smbd));
+        let mut all = draft::merged(gather(&mut nodes, &evidence, needs_smbd));
         for node in &mut nodes {
             judge_node(node, has_quorum, &all);
             node.can_take_over &= (node.up || !needs_smbd) && !node.is_sick;
         }
         // A node without a report may serve, but its handles cannot be assumed to be protected.
         let is_silent = |node: &NodeStatus| node.up && !has_reported(node);
-        let serves = nodes.iter().any(|it| it.up && it.drain.is_none() && (it.is_ready || is_silent(it)));
+        let serves =
+            nodes.iter().any(|node| node.up && node.drain.is_none() && (node.is_ready || is_silent(node)));
         let reports = nodes.iter().filter_map(|node| node.report.as_ref());
         let relaxed_shares = reports.flat_map(|report| report.relaxed_shares.iter().cloned()).collect();
-        // No client goes to an empty node that is drained or cordoned. Without public addresses, only an
-        // operator sees to that.
-        let is_out = |node: &NodeStatus| {
-            let is_empty = node.opens == 0 && (node.drain.is_some() || node.public_addresses.is_empty());
-            is_empty && if node.is_sick { moves_addresses } else { node.drain.is_some() }
-        };
-        let counts = |found: &&Finding| {
-            let is_of_service = ![TakeoverStep::Commit, TakeoverStep::Fence, TakeoverStep::Unspecified]
-                .contains(&found.step())
-                && !Topic::Smbd.is_of(found)
-                && !Topic::Clusterd.is_of(found);
-            let is_harmless = nodes.iter().filter(|it| concerns(found, it)).all(is_out)
-                && (is_of_service || Topic::Unverified.is_of(found));
-            matches!(cost(found), Cost::Protection | Cost::Service) && !is_harmless
-        };
+        let is_out = |node: &NodeStatus| is_out_of_service(node, moves_addresses);
+        let counts = |found: &&Finding| endangers_handles(found, &nodes, moves_addresses);
         steps::drop_consequences(&mut all, counts);
         steps::explain(evidence.differences, &mut all);
         let would_fail = all.iter().filter(counts).any(|found| !Topic::Unverified.is_of(found));
-        let is_sound =
-            has_quorum && !observes && !all.iter().any(|it| counts(&it)) && !nodes.iter().any(is_silent);
+        let is_sound = has_quorum
+            && !observes
+            && !all.iter().any(|found| counts(&found))
+            && !nodes.iter().any(is_silent);
         let failure_tolerance = if is_sound { tolerance(&nodes, &mut all) } else { 0 };
         let is_unproved = |found: &Finding| {
             let is_of_spare = || nodes.iter().any(|node| concerns(found, node) && !is_out(node));
@@ -140,10 +135,7 @@ impl Verdict {
         };
         steps::sort_by_cause(&mut all);
         for node in &mut nodes {
-            let own = all.iter().filter(|found| concerns(found, node) && cost(found) >= Cost::Protection);
-            node.obstacles = own.map(|found| found.text.clone()).collect();
-            node.can_take_over &= node.obstacles.is_empty();
-            node.is_ready = (node.is_ready && !node.is_sick) || (observes && has_reported(node));
+            finish_node(node, &all, observes);
         }
         let mut verdict = Self {
             has_quorum,
@@ -161,14 +153,15 @@ impl Verdict {
         verdict
     }
 
-    /// Whether a node could serve, apart from a drain and from the probes that remediation compares.
+    /// Whether a node could serve clients. This ignores a drain, and the probes that remediation evaluates
+    /// itself.
     pub fn could_serve(&self, node: &NodeStatus) -> bool {
         let is_obstacle = |found: &Finding| {
             let is_compared =
                 [Topic::Reach, Topic::Winbindd, Topic::Share].iter().any(|topic| topic.is_of(found));
             (cost(found) >= Cost::Service && !is_compared) || Topic::Unverified.is_of(found)
         };
-        // A volume that moves is of no use while its replica is outdated.
+        // A standby cannot take over a replicated volume, such as DRBD, while its replica is outdated.
         let lacks_replica = self.has(node, Topic::Standby) && has_failed(node, TakeoverStep::Fence);
         has_reported(node)
             && (node.up || !self.needs_smbd)
@@ -180,13 +173,13 @@ impl Verdict {
         self.findings.iter().any(|found| concerns(found, node) && topic.is_of(found))
     }
 
-    /// Whether a node should leave a free address to the others.
+    /// Whether a node should take an unassigned public address only if no other node does.
     pub fn is_last_resort(&self, node: &NodeStatus) -> bool {
         let is_worse = !node.can_take_over && self.nodes.iter().any(|other| other.up && other.can_take_over);
         !node.up || node.is_sick || is_worse || self.has(node, Topic::Unverified)
     }
 
-    /// The nodes that can have clients, and can fence the node that has them now.
+    /// The nodes that can accept clients, and that can also fence the node which currently serves them.
     pub fn able(&self) -> impl Iterator<Item = u64> {
         let is_able = |node: &&NodeStatus| {
             node.is_ready
@@ -246,12 +239,14 @@ impl Verdict {
                 "Durable handles are protected except while they are new or dirty, in shares without write-through{relaxed_shares}: {failures}."
             ),
         };
-        let sick = self.nodes.iter().filter(|node| node.is_sick);
-        sick.fold(verdict.to_owned(), |text, node| format!("{text} Node {} is sick.", node.node_id))
+        let unhealthy = self.nodes.iter().filter(|node| node.is_sick);
+        unhealthy.fold(verdict.to_owned(), |text, node| format!("{text} Node {} is unhealthy.", node.node_id))
     }
 
-    /// Why no new clients should be sent to a node, without names of shares or files. That is another
-    /// question than whether it could take over: a spare could, but refuses clients until it does.
+    /// Explains why no new clients should be sent to a node. The text contains no names of shares or files.
+    ///
+    /// This differs from the ability to take over: a spare node can take over, but refuses clients until it
+    /// has.
     pub fn admits_no_clients_because(&self, node_id: u64) -> Option<&'static str> {
         let Some(node) = self.nodes.iter().find(|node| node.node_id == node_id) else {
             return Some("this node is not a member of the cluster");
@@ -279,42 +274,65 @@ pub fn condition_name(condition: Condition) -> String {
     condition.as_str_name().trim_start_matches("CONDITION_").to_lowercase().replace('_', "-")
 }
 
+/// Whether a node has no clients, and will get none because it is drained or cordoned. Remediation can keep
+/// clients away only if Holdfast moves the addresses. After a manual drain, the operator is trusted to do so.
+fn is_out_of_service(node: &NodeStatus, moves_addresses: bool) -> bool {
+    let is_empty = node.opens == 0 && (node.drain.is_some() || node.public_addresses.is_empty());
+    is_empty && if node.is_sick { moves_addresses } else { node.drain.is_some() }
+}
+
+/// Whether a finding means that the cluster is not protected. A problem with serving clients is harmless if
+/// it concerns only nodes that are out of service.
+fn endangers_handles(found: &Finding, nodes: &[NodeStatus], moves_addresses: bool) -> bool {
+    let is_of_service = ![TakeoverStep::Commit, TakeoverStep::Fence, TakeoverStep::Unspecified]
+        .contains(&found.step())
+        && !Topic::Smbd.is_of(found)
+        && !Topic::Clusterd.is_of(found);
+    let mut concerned = nodes.iter().filter(|node| concerns(found, node));
+    let is_harmless = concerned.all(|node| is_out_of_service(node, moves_addresses))
+        && (is_of_service || Topic::Unverified.is_of(found));
+    matches!(cost(found), Cost::Protection | Cost::Service) && !is_harmless
+}
+
+/// Fills in the fields of a node that depend on the final list of findings.
+fn finish_node(node: &mut NodeStatus, all: &[Finding], observes: bool) {
+    let own = all.iter().filter(|found| concerns(found, node) && cost(found) >= Cost::Protection);
+    node.obstacles = own.map(|found| found.text.clone()).collect();
+    node.can_take_over &= node.obstacles.is_empty();
+    node.is_ready = (node.is_ready && !node.is_sick) || (observes && has_reported(node));
+}
+
 /// Collects all findings, and fills in the steps of each node.
-fn gather(nodes: &mut [NodeStatus], evidence: &Evidence<'_>, needs_smbd: bool) -> Vec<Finding> {
-    let mut all = Vec::from_iter((!evidence.has_quorum).then(|| without_quorum(nodes)));
+fn gather(nodes: &mut [NodeStatus], evidence: &Evidence<'_>, needs_smbd: bool) -> Vec<Draft> {
+    let mut all = Vec::from_iter((!evidence.has_quorum).then(|| Draft::complete(without_quorum(nodes))));
     let newest =
         nodes.iter().filter_map(|node| node.report.as_ref()?.applied_index).max().unwrap_or_default();
-    let about = |node: &NodeStatus, found| Finding { node_ids: vec![node.node_id], ..found };
     for node in &*nodes {
-        all.extend(
-            findings_about(node, newest, evidence.disk_sync_max).into_iter().map(|it| about(node, it)),
-        );
+        all.extend(findings_about(node, newest, evidence.disk_sync_max));
     }
     steps::add_unreached(nodes, &mut all);
     steps::add_differences(nodes, evidence, &mut all);
     for node in nodes.iter_mut().filter(|_| !evidence.observes) {
         node.steps = steps::results(node, &all);
-        let is_own = |found: &Finding| concerns(found, node) && Topic::Standby.is_of(found);
-        let standby = all.extract_if(.., |found| is_own(found)).last().map(|found| found.text);
-        let found = why_unproved(node, standby, needs_smbd, evidence.unix_ms);
-        all.extend(
-            found
-                .into_iter()
-                .chain(why_drained(node))
-                .chain(about_remediation(node))
-                .map(|it| about(node, it)),
-        );
+        let is_own_standby = |found: &Finding| concerns(found, node) && Topic::Standby.is_of(found);
+        let standby = all.extract_if(.., |draft| is_own_standby(&draft.finding)).last();
+        let unproved =
+            why_unproved(node, standby.map(|draft| draft.finding.text), needs_smbd, evidence.unix_ms);
+        all.extend(unproved.map(|found| Draft::about(node.node_id, found)));
+        all.extend(why_drained(node).map(|found| Draft::naming(node.node_id, found)));
+        all.extend(about_remediation(node));
     }
-    // No drill excuses a share that no node may have.
-    let standbys = Vec::from_iter(all.iter_mut().filter(|found| Topic::Standby.is_of(found)));
+    // If every file server is a standby, perhaps no node has the storage. That needs attention even after a
+    // recent drill.
+    let standbys = Vec::from_iter(all.iter_mut().filter(|draft| Topic::Standby.is_of(&draft.finding)));
     if standbys.len() == nodes.iter().filter(|node| is_file_server(node)).count() {
-        standbys.into_iter().for_each(|found| found.set_cost(Cost::Attention));
+        standbys.into_iter().for_each(|draft| draft.finding.set_cost(Cost::Attention));
     }
-    all.extend(clocks_apart(nodes));
+    all.extend(clocks_apart(nodes).map(Draft::complete));
     if !evidence.free_addresses.is_empty() && nodes.iter().any(|node| node.up && node.drain.is_none()) {
         let free = evidence.free_addresses.join(", ");
         let text = format!("clients cannot connect to {free}: no node has taken this public address");
-        all.push(Topic::Addresses.finding(Cost::Attention, text));
+        all.push(Draft::complete(Topic::Addresses.finding(Cost::Attention, text)));
     }
     all
 }
@@ -324,7 +342,7 @@ fn concerns(found: &Finding, node: &NodeStatus) -> bool {
 }
 
 fn has_failed(node: &NodeStatus, step: TakeoverStep) -> bool {
-    node.steps.iter().any(|it| it.step() == step && it.result == "failed")
+    node.steps.iter().any(|proof| proof.step() == step && StepResult::of(proof) == StepResult::Failed)
 }
 
 /// The cost of a finding. An unknown cost, sent by a newer release, counts as a loss of protection.
@@ -346,12 +364,13 @@ fn is_file_server(node: &NodeStatus) -> bool {
 
 fn judge_node(node: &mut NodeStatus, has_quorum: bool, all: &[Finding]) {
     let obstacles =
-        Vec::from_iter(all.iter().filter(|it| concerns(it, node) && cost(it) >= Cost::Protection));
+        Vec::from_iter(all.iter().filter(|found| concerns(found, node) && cost(found) >= Cost::Protection));
     let costs = |wanted| obstacles.iter().any(|found| cost(found) == wanted);
     let can_commit = has_reported(node) && !costs(Cost::Vote);
     node.votes =
         can_commit && !node.is_joining && node.report.as_ref().is_some_and(|report| !report.is_learner);
-    // Readiness does not depend on spares: a load balancer would take all nodes out of service.
+    // A node stays ready when the cluster has no spare. Otherwise a load balancer would take all remaining
+    // nodes out of service.
     node.is_ready = has_quorum && can_commit && !costs(Cost::Service);
     node.can_take_over = node.is_ready && obstacles.is_empty() && is_file_server(node);
 }
@@ -372,9 +391,10 @@ fn tolerance(nodes: &[NodeStatus], findings: &mut Vec<Finding>) -> u32 {
             let id = alone.node_id;
             let text =
                 format!("no node can take over from node {id}: if it fails, its clients lose their handles");
-            // Otherwise a drain or another finding says why.
-            let is_plain =
-                nodes.iter().all(|it| it.votes && it.drain.is_none() && is_file_server(it) == it.up);
+            // Warn only if no drain and no other finding already explains the missing spare.
+            let is_plain = nodes
+                .iter()
+                .all(|node| node.votes && node.drain.is_none() && is_file_server(node) == node.up);
             findings.push(Topic::Spare.finding(if is_plain { Cost::Attention } else { Cost::Nothing }, text));
             0
         }
@@ -384,51 +404,51 @@ fn tolerance(nodes: &[NodeStatus], findings: &mut Vec<Finding>) -> u32 {
 }
 
 fn without_quorum(nodes: &[NodeStatus]) -> Finding {
-    let (silent, others) = (nodes.iter().filter(|node| !node.is_reachable).count(), nodes.len() - 1);
+    let silent = nodes.iter().filter(|node| !node.is_reachable).count();
+    let others = nodes.len() - 1;
     let text = format!(
         "no leader with a quorum is reachable ({silent} of {others} other nodes are unreachable): no handle is granted, and the data here may be stale; the service resumes by itself when a majority is back, which can take a minute"
     );
     Topic::Quorum.finding(Cost::Service, text)
 }
 
-/// The finding for a file server with a step that it has not tried. `standby` says which storage it lacks.
+/// Explains why a file server has an unverified step. If the node is a standby, `standby` says which storage
+/// it lacks.
 fn why_unproved(
     node: &NodeStatus,
     standby: Option<String>,
     needs_smbd: bool,
     unix_ms: u64,
 ) -> Option<Finding> {
-    let id = node.node_id;
-    if !node.steps.iter().any(|step| step.result == "unverified") {
+    if !node.steps.iter().any(|proof| StepResult::of(proof) == StepResult::Unverified) {
         return None;
     }
     let standby = match standby {
         None if node.up && node.report.as_ref()?.proofs.is_empty() => {
-            format!("node {id}: its release does not rehearse")
+            "its release does not rehearse".to_owned()
         }
-        None if node.up && node.steps.iter().any(|it| it.faults > 0 && it.step() <= TakeoverStep::Share) => {
+        None if node.up
+            && node.steps.iter().any(|proof| proof.faults > 0 && proof.step() <= TakeoverStep::Share) =>
+        {
             return None;
         }
         None if node.up => {
-            let text = format!(
-                "node {id}: it has not rehearsed a takeover yet: if that lasts, see `journalctl -u holdfast`"
-            );
+            let text = "it has not rehearsed a takeover yet: if that lasts, see `journalctl -u holdfast`";
             return Some(Topic::Unverified.finding(Cost::Protection, text));
         }
         _ if node.drain.is_some() => return None,
         None if needs_smbd => {
-            let text = format!(
-                "node {id}: it cannot take clients over, because no smbd is connected to its sidecar: see `systemctl status smbd`"
-            );
+            let text = "it cannot take clients over, because no smbd is connected to its sidecar: see `systemctl status smbd`";
             return Some(Topic::Stopped.finding(Cost::Attention, text));
         }
-        standby => standby.unwrap_or_else(|| format!("node {id}: its smbd is stopped")),
+        standby => standby.unwrap_or_else(|| "its smbd is stopped".to_owned()),
     };
     let is_recent = node.took_over_unix_ms.is_some_and(|at| unix_ms.saturating_sub(at) < DRILL_COUNTS_FOR_MS);
     let date =
         node.took_over_unix_ms.and_then(|at| chrono::DateTime::from_timestamp_millis(at.cast_signed()));
-    let last = date
-        .map_or("is not known to have worked".to_owned(), |it| format!("last worked on {}", it.date_naive()));
+    let last = date.map_or("is not known to have worked".to_owned(), |time| {
+        format!("last worked on {}", time.date_naive())
+    });
     let text =
         format!("{standby}, so it counts as a standby, whose takeover {last}: `holdfast drill` proves it");
     Some(Topic::Standby.finding(if is_recent { Cost::Nothing } else { Cost::Attention }, text))
@@ -440,35 +460,34 @@ fn why_drained(node: &NodeStatus) -> Option<Finding> {
     (node.drain.is_some() && !node.is_sick).then(|| Topic::Drained.finding(Cost::Nothing, text))
 }
 
-/// What remediation has done, and what it holds back. The fault itself has a finding of its own.
-fn about_remediation(node: &NodeStatus) -> Vec<Finding> {
+/// Describes the step that remediation has taken for a node, and any step that it is holding back. The
+/// underlying fault is reported separately.
+fn about_remediation(node: &NodeStatus) -> Vec<Draft> {
     let id = node.node_id;
     let done = proto::convert::remediation_step(node.remedy()).map(|step| {
         let reason = &node.remedy_reason;
         format!("node {id} gets no clients until it has been healthy for a while. Holdfast has taken the step \"{step}\", because {reason}")
     });
-    let held_back = (!node.held_back.is_empty()).then(|| format!("node {id}: {}", node.held_back));
-    done.into_iter().chain(held_back).map(|text| Topic::Remediation.finding(Cost::Nothing, text)).collect()
+    let note = |text: String| Topic::Remediation.finding(Cost::Nothing, text);
+    let held_back = (!node.held_back.is_empty()).then(|| Draft::about(id, note(node.held_back.clone())));
+    done.map(|text| Draft::naming(id, note(text))).into_iter().chain(held_back).collect()
 }
 
 /// The findings that a node reports, plus findings about its lag, sync time and free space. `newest` is the
 /// highest applied index of any node.
-fn findings_about(node: &NodeStatus, newest: u64, disk_sync_max: Duration) -> Vec<Finding> {
+fn findings_about(node: &NodeStatus, newest: u64, disk_sync_max: Duration) -> Vec<Draft> {
     let id = node.node_id;
     let Some(report) = node.report.as_ref().filter(|_| has_reported(node)) else {
         let is_planned = node.drain.is_some() && !node.is_sick && !node.is_reachable;
-        return vec![
-            Topic::Sidecar.finding(if is_planned { Cost::Nothing } else { Cost::Vote }, why_unreported(node)),
-        ];
+        let cost = if is_planned { Cost::Nothing } else { Cost::Vote };
+        return vec![Draft::naming(id, Topic::Sidecar.finding(cost, why_unreported(node)))];
     };
-    let named = |found: &Finding| {
-        Topic::Sidecar.mark(Finding { text: format!("node {id}: {}", found.text), ..found.clone() })
-    };
-    let mut findings: Vec<_> = report.findings.iter().map(named).collect();
-    // A drain has stopped its Samba, so winbindd and the registry do not answer.
-    if !node.up && findings.iter().any(|it| Topic::Clusterd.is_of(it) && cost(it) == Cost::Nothing) {
-        findings.retain(|it| ![Topic::SmbConf, Topic::Winbindd].iter().any(|topic| topic.is_of(it)));
+    let mut reported = Vec::from_iter(report.findings.iter().map(|found| Topic::Sidecar.mark(found.clone())));
+    // If a drain has stopped the node's Samba, winbindd and the registry are not expected to answer.
+    if !node.up && reported.iter().any(|found| Topic::Clusterd.is_of(found) && cost(found) == Cost::Nothing) {
+        reported.retain(|found| !Topic::SmbConf.is_of(found) && !Topic::Winbindd.is_of(found));
     }
+    let mut findings = Vec::new();
     if !report.is_recovering && newest - report.applied_index.unwrap_or_default() > BEHIND_MAX {
         let text = format!("node {id} is still catching up: wait before you stop another node");
         findings.push(Topic::Commit.finding(Cost::Vote, text));
@@ -496,7 +515,8 @@ fn findings_about(node: &NodeStatus, newest: u64, disk_sync_max: Duration) -> Ve
         );
         findings.push(Topic::Disk.finding(Cost::Attention, text));
     }
-    findings
+    let reported = reported.into_iter().map(|found| Draft::about(id, found));
+    reported.chain(findings.into_iter().map(|found| Draft::naming(id, found))).collect()
 }
 
 fn why_unreported(node: &NodeStatus) -> String {
@@ -520,7 +540,7 @@ fn why_unreported(node: &NodeStatus) -> String {
     format!("the sidecar of node {id} {since}: check that its machine is up and the port is reachable")
 }
 
-/// The two file servers whose clocks differ most, if they differ too much. Both can still take over.
+/// Warns if the clocks of two file servers are too far apart. This does not keep either from taking over.
 fn clocks_apart(nodes: &[NodeStatus]) -> Option<Finding> {
     let servers = || nodes.iter().filter(|node| has_reported(node) && is_file_server(node));
     let behind = servers().min_by_key(|node| node.clock_ahead_ms)?;

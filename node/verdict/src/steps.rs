@@ -1,43 +1,77 @@
-//! What the steps of a takeover say about each node.
+//! Evaluates the steps of a takeover for each node, and separates causes from their consequences.
 
 use proto::pb::ops::v1::{Cost, Finding, NodeStatus, Proof, TakeoverStep as Step};
 use support::health_warning::Topic;
 
+use crate::draft::Draft;
 use crate::facts::Difference;
 use crate::{Evidence, concerns, cost};
 
 /// A step that was not tried for this long is unverified. The slowest probe runs once a minute.
 const COUNTS_FOR_MS: u64 = 180_000;
 
+/// Whether one step of a takeover works on a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StepResult {
+    /// The step has worked recently.
+    Ok,
+    /// A finding says that the step would fail.
+    Failed,
+    /// The step has not been tried recently, or cannot be tried now.
+    Unverified,
+}
+
+impl StepResult {
+    /// Decodes the result of a step in a `NodeStatus`. An unknown value proves nothing, so it counts as
+    /// unverified.
+    pub fn of(proof: &Proof) -> Self {
+        [Self::Ok, Self::Failed]
+            .into_iter()
+            .find(|result| result.wire_name() == proof.result)
+            .unwrap_or(Self::Unverified)
+    }
+
+    /// The value of `Proof.result` in gRPC and JSON.
+    fn wire_name(self) -> &'static str {
+        match self {
+            Self::Ok => "ok",
+            Self::Failed => "failed",
+            Self::Unverified => "unverified",
+        }
+    }
+}
+
 fn proof(node: &NodeStatus, step: Step) -> Option<&Proof> {
     node.report.as_ref()?.proofs.iter().find(|proof| proof.step() == step)
 }
 
 /// The steps that apply to a node, with their results. Without a recent attempt, a step is unverified.
-pub(crate) fn results(node: &NodeStatus, findings: &[Finding]) -> Vec<Proof> {
+pub(crate) fn results(node: &NodeStatus, drafts: &[Draft]) -> Vec<Proof> {
     let has_samba = node.report.as_ref().is_some_and(|report| report.has_samba);
-    let own = || findings.iter().filter(|found| concerns(found, node));
+    let own = || drafts.iter().map(|draft| &draft.finding).filter(|found| concerns(found, node));
     let is_standby = own().any(|found| Topic::Standby.is_of(found));
+    // The steps depend on each other. Once one is blocked, old successes of the later steps no longer count.
     let mut is_blocked = !node.up;
     let result = |step: Step| {
         let is_rehearsed = has_samba && step != Step::Logon && step <= Step::Reclaim;
         let has_failed = own().any(|found| found.step() == step && cost(found) >= Cost::Protection);
-        // The share's options are checked when it is entered.
+        // `Durable` has no attempt of its own: a share's options are checked when the rehearsal enters the
+        // share.
         let tried = proof(node, if step == Step::Durable { Step::Share } else { step });
-        let is_recent = tried.is_some_and(|it| it.tried_ms_ago < COUNTS_FOR_MS);
+        let is_recent = tried.is_some_and(|proof| proof.tried_ms_ago < COUNTS_FOR_MS);
         is_blocked |= is_standby && step >= Step::Share;
         let works = is_recent && !(is_rehearsed && is_blocked);
-        is_blocked |= has_failed && is_rehearsed && tried.is_some_and(|it| it.faults > 0);
+        is_blocked |= has_failed && is_rehearsed && tried.is_some_and(|proof| proof.faults > 0);
         let result = if has_failed {
-            "failed"
+            StepResult::Failed
         } else if works {
-            "ok"
+            StepResult::Ok
         } else {
-            "unverified"
+            StepResult::Unverified
         };
         (is_rehearsed || has_failed || tried.is_some()).then(|| Proof {
             step: step.into(),
-            result: result.into(),
+            result: result.wire_name().into(),
             ..tried.cloned().unwrap_or_default()
         })
     };
@@ -45,7 +79,7 @@ pub(crate) fn results(node: &NodeStatus, findings: &[Finding]) -> Vec<Proof> {
 }
 
 /// Adds a finding for each node that none of its peers reaches.
-pub(crate) fn add_unreached(nodes: &[NodeStatus], all: &mut Vec<Finding>) {
+pub(crate) fn add_unreached(nodes: &[NodeStatus], all: &mut Vec<Draft>) {
     let listening = || {
         let reports = nodes.iter().filter_map(|node| Some((node.node_id, node.report.as_ref()?)));
         reports.filter(|(_, report)| !report.smb_address.is_empty())
@@ -53,17 +87,17 @@ pub(crate) fn add_unreached(nodes: &[NodeStatus], all: &mut Vec<Finding>) {
     for (id, report) in listening() {
         if listening().filter_map(|(_, peer)| peer.reaches.get(&id)).max() == Some(&false) {
             let text = format!(
-                "node {id}: no other node can connect to {}: check its firewall, its MTU, and its port of the switch",
+                "no other node can connect to {}: check its firewall, its MTU, and its port of the switch",
                 report.smb_address
             );
-            all.push(Finding { node_ids: vec![id], ..Topic::Network.finding(Cost::Protection, text) });
+            all.push(Draft::about(id, Topic::Network.finding(Cost::Protection, text)));
         }
     }
 }
 
-/// Turns differences into findings. If the storage moves, a node with an empty directory in the place of the
-/// others' storage is a standby.
-pub(crate) fn add_differences(nodes: &[NodeStatus], evidence: &Evidence<'_>, all: &mut Vec<Finding>) {
+/// Turns differences into findings. If the storage moves between the nodes, a node that sees only an empty
+/// directory is reported as a standby rather than as faulty.
+pub(crate) fn add_differences(nodes: &[NodeStatus], evidence: &Evidence<'_>, all: &mut Vec<Draft>) {
     for difference in evidence.differences.iter().filter(|found| cost(&found.finding) != Cost::Nothing) {
         let mut finding = difference.finding.clone();
         if difference.is_of_smb_conf && evidence.awaits_readings {
@@ -76,16 +110,19 @@ pub(crate) fn add_differences(nodes: &[NodeStatus], evidence: &Evidence<'_>, all
                 && node.opens == 0
                 && node.report.as_ref().is_some_and(|report| report.storage_moves)
             {
-                let text = format!("node {id}: it lacks the storage of share {share}");
-                all.push(Finding { node_ids: vec![id], ..Topic::Standby.finding(Cost::Attention, text) });
+                let text = format!("it lacks the storage of share {share}");
+                all.push(Draft::about(id, Topic::Standby.finding(Cost::Attention, text)));
                 finding.node_ids.retain(|other| *other != id);
             }
         }
-        all.extend((!finding.node_ids.is_empty()).then_some(finding));
+        if !finding.node_ids.is_empty() {
+            all.push(Draft::complete(finding));
+        }
     }
 }
 
-/// The position of a finding's topic. `None`, and so first, for a topic of a newer release.
+/// The sort position of a finding's topic. An unknown topic from a newer release gives `None`, which sorts
+/// first.
 fn rank(found: &Finding) -> Option<usize> {
     Topic::ALL.iter().position(|topic| topic.is_of(found))
 }
@@ -93,17 +130,20 @@ fn rank(found: &Finding) -> Option<usize> {
 /// Puts failures before what only needs attention, and in each group causes before their consequences,
 /// whichever node has reported them.
 pub(crate) fn sort_by_cause(all: &mut [Finding]) {
-    // Within a topic, a lost vote is the consequence: a node cannot commit because its links are broken.
+    // Within a topic, a lost vote comes last, because it is usually caused by another finding such as a
+    // broken link.
     all.sort_by_key(|found| (cost(found) < Cost::Protection, rank(found), cost(found) == Cost::Vote));
 }
 
+/// Whether a finding is a failure of one of the takeover steps that depend on each other.
 fn is_in_chain(found: &Finding) -> bool {
     (Step::Reach..=Step::Reclaim).contains(&found.step()) && cost(found) >= Cost::Protection
 }
 
-/// Keeps, for each node, only the first kind of failure among the steps that depend on each other. A
-/// failure that `counts` for the condition is never dropped for one that does not. Nor does a share that
-/// fails on many nodes hide one that fails on fewer.
+/// Removes the findings that merely follow from a failure of an earlier step on the same node.
+///
+/// There are two exceptions. A failure for which `counts` is true is never dropped in favour of a harmless
+/// one. And a share that fails on many nodes does not hide another share that fails on fewer nodes.
 pub(crate) fn drop_consequences(all: &mut Vec<Finding>, counts: impl Fn(&&Finding) -> bool) {
     let causes = all.clone();
     let cause = |node: &u64| {
@@ -111,19 +151,24 @@ pub(crate) fn drop_consequences(all: &mut Vec<Finding>, counts: impl Fn(&&Findin
         own.min_by_key(|found| (!counts(found), rank(found)))
     };
     all.retain(|found| {
-        let is_apart = |it: &Finding| !Topic::Share.is_of(it) || it.node_ids.len() > found.node_ids.len();
-        let is_cause = |node| cause(node).is_none_or(|it| it == found || (it.id == found.id && is_apart(it)));
-        !(is_in_chain(found)
-            || [Topic::Unverified, Topic::Untried, Topic::Stopped].iter().any(|it| it.is_of(found)))
-            || found.node_ids.iter().any(is_cause)
+        let may_be_consequence = is_in_chain(found)
+            || [Topic::Unverified, Topic::Untried, Topic::Stopped].iter().any(|topic| topic.is_of(found));
+        let is_independent_of = |first: &Finding| {
+            first.id == found.id
+                && (!Topic::Share.is_of(first) || first.node_ids.len() > found.node_ids.len())
+        };
+        let is_cause = |node| cause(node).is_none_or(|first| first == found || is_independent_of(first));
+        !may_be_consequence || found.node_ids.iter().any(is_cause)
     });
 }
 
-/// Adds each difference of settings to a failure that it may explain. Otherwise it is a note, unless a
-/// standby has nothing else to go by.
+/// Appends each difference in settings to a failure that it may explain.
+///
+/// Without such a failure, the difference is only a note. If a standby is involved, however, it costs
+/// protection, because a standby cannot show by a rehearsal that the difference is harmless.
 pub(crate) fn explain(differences: &[Difference], all: &mut Vec<Finding>) {
     for Difference { finding, nodes, .. } in
-        differences.iter().filter(|it| cost(&it.finding) == Cost::Nothing)
+        differences.iter().filter(|difference| cost(&difference.finding) == Cost::Nothing)
     {
         let is_near = |found: &Finding| found.node_ids.iter().any(|node| nodes.contains(node));
         let has_standby = all.iter().any(|found| is_near(found) && Topic::Standby.is_of(found));
@@ -133,24 +178,4 @@ pub(crate) fn explain(differences: &[Difference], all: &mut Vec<Finding>) {
             None => all.push(Finding { cost: cost.into(), ..finding.clone() }),
         }
     }
-}
-
-/// Makes one finding of those that several nodes report in the same words.
-pub(crate) fn merged(all: Vec<Finding>) -> Vec<Finding> {
-    let words = |found: &Finding| {
-        Some((found.cost, found.text.split_once(&format!("node {}: ", found.node_ids.last()?))?.1.to_owned()))
-    };
-    let mut merged = Vec::<Finding>::new();
-    for found in all {
-        match words(&found).and_then(|own| merged.iter_mut().find(|it| words(it).as_ref() == Some(&own))) {
-            Some(known) if known.node_ids.ends_with(&found.node_ids) => {}
-            Some(known) => {
-                let earlier: String = known.node_ids.iter().map(|id| format!("node {id}, ")).collect();
-                known.text = earlier + &found.text;
-                known.node_ids.extend(found.node_ids);
-            }
-            None => merged.push(found),
-        }
-    }
-    merged
 }

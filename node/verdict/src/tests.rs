@@ -68,8 +68,9 @@ fn a_healthy_cluster_survives_the_failure_of_a_minority() {
 }
 
 #[test]
-fn each_cost_takes_what_it_names() {
-    // The tolerance of three nodes and of five, then whether node 2 votes, is ready and can take over.
+fn a_finding_impairs_exactly_what_its_cost_says() {
+    // Each row has the failure tolerance with three and with five nodes, and then whether node 2 votes, is
+    // ready and can take over.
     for (cost, tolerances, node_2) in [
         (Cost::Nothing, [1, 2], [true, true, true]),
         (Cost::Attention, [1, 2], [true, true, true]),
@@ -95,7 +96,7 @@ fn each_cost_takes_what_it_names() {
 }
 
 #[test]
-fn what_is_not_established_is_not_green() {
+fn a_silent_or_lagging_node_costs_protection_but_a_slow_one_only_warns() {
     let full = NodeReport { disk_bytes: 1 << 40, disk_free_bytes: 1 << 20, ..NodeReport::default() };
     let ahead = NodeReport { applied_index: Some(BEHIND_MAX + 1), ..NodeReport::default() };
     let refusing = NodeStatus { refusal_reason: Some("it differs".to_owned()), ..dead(2) };
@@ -221,19 +222,24 @@ fn a_cause_comes_before_its_consequences_whichever_node_has_it() {
     }
 }
 
-/// A node on which so many parts of these steps fail.
+/// A node with a failure in each of these topics. The number is the value of `Proof.faults`.
 fn failing(node_id: u64, faults: &[(Topic, u32)]) -> NodeStatus {
     let mut report = node(node_id).report.expect("it has one");
     for (topic, faults) in faults {
         report.findings.push(topic.finding(Cost::Protection, topic.id()));
-        report.proofs.iter_mut().filter(|it| it.step() == topic.step()).for_each(|it| it.faults = *faults);
+        report
+            .proofs
+            .iter_mut()
+            .filter(|proof| proof.step() == topic.step())
+            .for_each(|proof| proof.faults = *faults);
     }
     NodeStatus { report: Some(report), ..node(node_id) }
 }
 
-/// A node that reaches these peers through the network of the clients, or does not.
+/// A node that reports, for each of these peers, whether it can reach the peer over the client network.
 fn reaching(node_id: u64, peers: &[(u64, bool)]) -> NodeStatus {
-    let (smb_address, reaches) = (format!("192.0.2.{node_id}:445"), peers.iter().copied().collect());
+    let smb_address = format!("192.0.2.{node_id}:445");
+    let reaches = peers.iter().copied().collect();
     reporting(node_id, NodeReport { smb_address, reaches, ..NodeReport::default() })
 }
 
@@ -269,7 +275,7 @@ fn the_condition_follows_from_the_proofs_and_each_cause_has_one_finding() {
             WouldFail,
             "reach share",
         ),
-        // A node is cut off from the clients. Two nodes cannot tell which one is.
+        // In the next two cases, node 2 is cut off from the client network.
         (
             [reaching(1, &[(2, false), (3, true)]), reaching(2, &[]), reaching(3, &[(1, true), (2, false)])],
             WouldFail,
@@ -285,7 +291,7 @@ fn the_condition_follows_from_the_proofs_and_each_cause_has_one_finding() {
         ([failing(1, &[(Topic::Monitor, 1)]), node(2), voter(3)], WouldFail, "monitor"),
     ] {
         let verdict = judge(&nodes);
-        let found = Vec::from_iter(verdict.warnings().map(|it| &*it.id)).join(" ");
+        let found = Vec::from_iter(verdict.warnings().map(|found| &*found.id)).join(" ");
         assert_eq!((verdict.condition, &*found), (condition, ids), "{verdict:#?}");
     }
 }

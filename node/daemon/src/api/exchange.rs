@@ -25,19 +25,27 @@ use verdict::facts::Difference;
 use verdict::{Evidence, Verdict};
 
 use super::parts::Parts;
-use super::reports::Received;
+use super::reports::{Current, Received};
 
 /// The pause between two exchanges.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// The same in an idle cluster whose handles are protected.
+/// The pause between two exchanges while the cluster is idle and its handles are protected.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The minimum pause between two exchanges, so that frequent status requests cannot overload the nodes.
 const INTERVAL_MIN: Duration = Duration::from_millis(200);
 
-/// How often one of its peers connects to a node's `smbd`, which then forks.
+/// How often, on average, each node's `smbd` gets a test connection from a peer. Every connection makes
+/// `smbd` fork.
 const REACH_INTERVAL: Duration = Duration::from_secs(7);
+
+/// The address at which another node's `smbd` accepts clients.
+#[derive(Clone, Copy, PartialEq)]
+struct SmbPeer {
+    node_id: u64,
+    address: SocketAddr,
+}
 
 /// Keeps the reports current. Never returns.
 pub(crate) async fn run(parts: Arc<Parts>) {
@@ -61,7 +69,8 @@ impl Parts {
         if exchanged_at.is_some_and(|at| at.elapsed() < INTERVAL_MIN) {
             return;
         }
-        let (here, asked_at) = (NodeId(self.config.node.id), Instant::now());
+        let here = NodeId(self.config.node.id);
+        let asked_at = Instant::now();
         let peers = self.raft.peer_client();
         let asked = peers.reachable().map(async |node| {
             let report = self.report_of(node).await;
@@ -74,38 +83,50 @@ impl Parts {
         *exchanged_at = Some(Instant::now());
     }
 
-    /// Connects to the peers through the network of the clients, which no node can try for itself. A firewall
-    /// may keep servers apart, so a way can fail only if it has worked, or another one works within one site.
+    /// Periodically connects to the other file servers over the client network, because no node can test its
+    /// own reachability from outside.
+    ///
+    /// A firewall may separate the servers on purpose. A failed connection therefore counts only if it has
+    /// worked before, or if other connections within the same site work.
     ///
     /// All peers are tried at once, so a report also shows whether this node's own link has worked.
     async fn reach_peers(&self) {
         let mut have_worked = BTreeSet::new();
         loop {
-            let (peers, failures) = (self.peer_addresses(), self.failures_of_peers());
+            let peers = self.peer_addresses();
+            let failures = self.failures_of_peers();
             let began_at = Instant::now();
-            let tried = peers.iter().map(async |peer| (*peer, rehearsal::is_reachable(peer.1).await));
+            let tried = peers.iter().map(async |peer| (*peer, rehearsal::is_reachable(peer.address).await));
             let results = futures::future::join_all(tried).await;
-            have_worked.extend(results.iter().filter(|(_, works)| *works).map(|((_, address), _)| *address));
+            have_worked.extend(results.iter().filter(|(_, works)| *works).map(|(peer, _)| peer.address));
             if results.iter().any(|(_, works)| !works) {
-                // By then, the peer has reported an smbd that has stopped.
+                // Wait for fresh reports. If the peer's `smbd` has simply stopped, the network is not to
+                // blame.
                 sleep(2 * INTERVAL).await;
                 self.exchange_reports().await;
             }
-            // An old failure must not move clients.
+            // Retry soon after a failure, so that clients are never moved because of an outdated result.
             let has_failed =
-                results.iter().any(|((_, address), works)| !works && have_worked.contains(address));
+                results.iter().any(|(peer, works)| !works && have_worked.contains(&peer.address));
             let pause = if has_failed { INTERVAL } else { REACH_INTERVAL * peers.len().max(1) as u32 };
             let works_anywhere = results.iter().any(|(_, works)| *works)
-                || self.reports.current().0.values().any(|it| it.report.reaches.values().any(|it| *it));
-            let is_one_site = self.config.samba.as_ref().is_some_and(|it| it.dfs.is_none());
+                || self
+                    .reports
+                    .current()
+                    .of_nodes
+                    .values()
+                    .any(|received| received.report.reaches.values().any(|works| *works));
+            let is_one_site = self.config.samba.as_ref().is_some_and(|samba| samba.dfs.is_none());
             let current = self.peer_addresses();
             let results = results.into_iter().filter(|(peer, _)| {
-                current.contains(peer) && ((works_anywhere && is_one_site) || have_worked.contains(&peer.1))
+                current.contains(peer)
+                    && ((works_anywhere && is_one_site) || have_worked.contains(&peer.address))
             });
-            let reaches = results.map(|((node, _), works)| (node, works)).collect();
+            let reaches = results.map(|(peer, works)| (peer.node_id, works)).collect();
             self.note_network(began_at, &reaches);
             self.smbd.rehearsals.own.send_modify(|own| own.reaches = reaches);
-            // A failure counts only when all peers have confirmed it, so it is tried at once.
+            // End the pause early if a peer reports a new failure, because it counts only once all peers have
+            // confirmed it.
             let due_at = Instant::now() + pause;
             loop {
                 sleep(INTERVAL).await;
@@ -117,11 +138,11 @@ impl Parts {
         }
     }
 
-    /// The network has failed only if nothing passes in either direction. A firewall that admits only clients
-    /// still lets this node connect to others.
+    /// Records the result of the network probe. The probe fails only if connections fail in both directions,
+    /// because a firewall that admits only clients blocks just the inbound direction.
     fn note_network(&self, began_at: Instant, reaches: &BTreeMap<u64, bool>) {
         let here = self.raft.id();
-        let (reports, _) = self.reports.current();
+        let reports = self.reports.current().of_nodes;
         let inbound = reports.values().filter_map(|received| received.report.reaches.get(&here.0)).max();
         let (result, reason) = match (reaches.values().max(), inbound) {
             (Some(true), _) => (CheckResult::Works, ""),
@@ -134,19 +155,27 @@ impl Parts {
         self.smbd.checks.note(Probe::Network, began_at, result, reason);
     }
 
-    /// Where the `smbd` of each peer answers. Empty while this node's own does not.
-    fn peer_addresses(&self) -> Vec<(u64, SocketAddr)> {
+    /// The address of each peer's `smbd`. The list is empty while this node's own `smbd` does not answer.
+    fn peer_addresses(&self) -> Vec<SmbPeer> {
         let answers = self.smbd.rehearsals.own.borrow().smb_address.is_some();
-        let peers =
-            self.reports.current().0.into_iter().filter(|(node, _)| answers && *node != self.raft.id());
-        peers.filter_map(|(node, it)| Some((node.0, it.report.smb_address.parse().ok()?))).collect()
+        let peers = self
+            .reports
+            .current()
+            .of_nodes
+            .into_iter()
+            .filter(|(node, _)| answers && *node != self.raft.id());
+        peers
+            .filter_map(|(node, received)| {
+                Some(SmbPeer { node_id: node.0, address: received.report.smb_address.parse().ok()? })
+            })
+            .collect()
     }
 
     /// The nodes that a peer has failed to reach.
     fn failures_of_peers(&self) -> BTreeSet<u64> {
-        let peers = self.reports.current().0.into_iter().filter(|(node, _)| *node != self.raft.id());
+        let peers = self.reports.current().of_nodes.into_iter().filter(|(node, _)| *node != self.raft.id());
         peers
-            .flat_map(|(_, it)| it.report.reaches)
+            .flat_map(|(_, received)| received.report.reaches)
             .filter(|(_, works)| !works)
             .map(|(node, _)| node)
             .collect()
@@ -157,7 +186,7 @@ impl Parts {
         let here = self.raft.id().0;
         let Some(own) = verdict.nodes.iter().find(|node| node.node_id == here) else { return };
         self.own_addresses.set_last_resort(self.config.samba.is_some() && verdict.is_last_resort(own));
-        let (_, differences) = self.reports.current();
+        let differences = self.reports.current().differences;
         let shares_of = |topic: Topic| {
             let of_topic = differences.iter().filter(|difference| topic.is_of(&difference.finding));
             of_topic.flat_map(|difference| &difference.subjects).map(|share| ShareName::new(share)).collect()
@@ -194,16 +223,18 @@ impl Parts {
         }
     }
 
-    /// Whether a node has a `clusterd`, running or not, or may still have one.
+    /// Whether any node is configured with `clusterd`. A node without a report is assumed to be if the
+    /// cluster has ever used it.
     pub(super) fn has_clusterd(&self) -> bool {
-        let (verdict, was_used) =
-            (self.verdict(), self.raft.read(|state| state.databases().cluster().view > 0));
-        let reports_it = |report: &pb::NodeReport| report.findings.iter().any(|it| Topic::Clusterd.is_of(it));
+        let verdict = self.verdict();
+        let was_used = self.raft.read(|state| state.databases().cluster().view > 0);
+        let reports_it =
+            |report: &pb::NodeReport| report.findings.iter().any(|found| Topic::Clusterd.is_of(found));
         self.smbd.clusterd.is_some()
             || verdict
                 .nodes
                 .iter()
-                .any(|it| it.shares_databases || it.report.as_ref().map_or(was_used, reports_it))
+                .any(|node| node.shares_databases || node.report.as_ref().map_or(was_used, reports_it))
     }
 
     /// The nodes that could take over clients now.
@@ -213,19 +244,21 @@ impl Parts {
 
     /// Computes the verdict from the newest reports, without waiting for any node.
     pub(super) fn verdict(&self) -> Verdict {
-        let (reports, differences) = self.reports.current();
+        let Current { of_nodes: reports, differences } = self.reports.current();
         self.verdict_of(reports, &differences)
     }
 
-    /// The verdict for a caller with the certificate of a node, which may be a voter.
+    /// The verdict without details about user accounts. It is given to callers with a node's certificate,
+    /// because such a caller may be a mere voter.
     pub(super) fn verdict_without_accounts(&self) -> Verdict {
-        let (reports, differences) = self.reports.current();
+        let Current { of_nodes: reports, differences } = self.reports.current();
         self.verdict_of(reports, &Vec::from_iter(differences.iter().map(super::privacy::without_accounts)))
     }
 
     fn verdict_of(&self, mut reports: BTreeMap<NodeId, Received>, differences: &[Difference]) -> Verdict {
         let liveness = self.raft.liveness();
-        let (members, peers) = (self.raft.members(), liveness.peers());
+        let members = self.raft.members();
+        let peers = liveness.peers();
         let (mut nodes, free_addresses) = self.raft.read(|state| {
             let status = |(id, member): (u64, &Member)| {
                 let id = NodeId(id);
@@ -237,16 +270,7 @@ impl Parts {
         if let Some(own) = nodes.iter_mut().find(|node| node.node_id == self.config.node.id) {
             own.report = Some(self.report(None));
         }
-        let has_worked = |failover: &pb::Failover| {
-            [failover.waiting, failover.lost, failover.refused, failover.not_durable] == [0; 4]
-        };
-        for failover in self.raft.applied.history().failovers().filter(has_worked) {
-            let from = failover.died.unwrap_or_default().node_id;
-            for step in failover.steps.iter().filter(|it| it.kind() == pb::FailoverStepKind::LastReclaimed) {
-                let to = nodes.iter_mut().filter(|it| Some(it.node_id) == step.node_id && it.node_id != from);
-                to.for_each(|to| to.took_over_unix_ms = to.took_over_unix_ms.max(Some(step.unix_ms)));
-            }
-        }
+        self.fill_in_takeovers(&mut nodes);
         Verdict::of(Evidence {
             nodes,
             has_quorum: liveness.has_quorum(),
@@ -258,6 +282,24 @@ impl Parts {
             free_addresses,
             unix_ms: os::unix_ms(),
         })
+    }
+
+    /// Sets the time at which each node last took over clients without losing a handle.
+    fn fill_in_takeovers(&self, nodes: &mut [pb::NodeStatus]) {
+        let has_worked = |failover: &pb::Failover| {
+            [failover.waiting, failover.lost, failover.refused, failover.not_durable] == [0; 4]
+        };
+        for failover in self.raft.applied.history().failovers().filter(has_worked) {
+            let from = failover.died.unwrap_or_default().node_id;
+            for step in
+                failover.steps.iter().filter(|step| step.kind() == pb::FailoverStepKind::LastReclaimed)
+            {
+                let to = nodes
+                    .iter_mut()
+                    .filter(|node| Some(node.node_id) == step.node_id && node.node_id != from);
+                to.for_each(|to| to.took_over_unix_ms = to.took_over_unix_ms.max(Some(step.unix_ms)));
+            }
+        }
     }
 
     /// The status of the node `member`. `peer` is `None` if `member` is the local node.
@@ -295,7 +337,8 @@ impl Parts {
             report: received.filter(|_| is_reachable).map(|received| received.report),
             reclaimed: self.smbd.history.reclaims.reclaimed_through(id),
             drain: node.and_then(|node| node.drained_at),
-            // An operator's drain stays the operator's, even if it has needed the end of `smbd`.
+            // A node that an operator has drained is not unhealthy, even if remediation had to end `smbd` to
+            // finish the drain.
             is_sick: node
                 .is_some_and(|node| node.is_sick || (in_force.is_some() && node.drained_at.is_none())),
             remedy: in_force.map_or(0, |in_force| RemediationStep::from(in_force.step).into()),

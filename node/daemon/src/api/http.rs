@@ -54,19 +54,23 @@ pub trait Site: Send + Sync + 'static {
 /// Serves the requests of all connections until `stop` is cancelled.
 pub async fn serve(listener: TcpListener, site: impl Site, stop: CancellationToken) {
     let is_loopback = listener.local_addr().is_ok_and(|address| address.ip().to_canonical().is_loopback());
-    let (site, limits) = (Arc::new(site), ConnectionLimits::default());
+    let site = Arc::new(site);
+    let limits = ConnectionLimits::default();
     let accept = async {
         loop {
             let accepted = listener.accept().await;
-            let (stream, remote) = match accepted.and_then(|it| check_reserve(&it.0).map(|()| it)) {
-                Ok(accepted) => accepted,
-                Err(error) => {
-                    debug!(%error, "failed to accept an HTTP connection");
-                    tokio::time::sleep(ACCEPT_AGAIN_AFTER).await;
-                    continue;
-                }
-            };
-            let (site, stop, permit) = (Arc::clone(&site), stop.clone(), limits.admit(remote.ip()));
+            let (stream, remote) =
+                match accepted.and_then(|connection| check_reserve(&connection.0).map(|()| connection)) {
+                    Ok(accepted) => accepted,
+                    Err(error) => {
+                        debug!(%error, "failed to accept an HTTP connection");
+                        tokio::time::sleep(ACCEPT_AGAIN_AFTER).await;
+                        continue;
+                    }
+                };
+            let site = Arc::clone(&site);
+            let stop = stop.clone();
+            let permit = limits.admit(remote.ip());
             tasks::spawn_reader(async move {
                 tokio::select! {
                     _ = tokio::time::timeout(CONNECTION_TIMEOUT, converse(stream, site, is_loopback)) => {}

@@ -1,8 +1,8 @@
 //! Gives the file servers' key to this node's [`Authenticator`], and reports what is wrong with it.
 //!
-//! A cluster from release 0.2.0 has records without tags, and perhaps no key. Each of its file servers
-//! requires tags as soon as that costs no handle, and notes it in a file. This is no setting of the cluster,
-//! because a voter could change such a setting.
+//! A cluster that was upgraded from release 0.2.0 has records without authentication tags, and may have no
+//! key. Each file server starts to require tags as soon as no handle would be lost by it, and records this in
+//! a local marker file. A cluster setting would not be safe, because a voter could change it.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use cluster::authentication::Authenticator;
 use proto::pb::ops::v1::{Cost, Finding};
-use statedb::{ClusterVersion, State};
+use statedb::{ClusterVersion, OpenDescription, State};
 use support::health_warning::{Topic, finding};
 use support::survey::Found;
 use tokio_util::sync::CancellationToken;
@@ -22,12 +22,17 @@ use crate::config::Config;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The wait between the last untagged record and requiring tags. Another one may not be committed yet.
+/// How long to wait after the last untagged record has gone before tags are required. Another untagged record
+/// may still be on its way into the log.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
+
+/// After a search for untagged opens, the next search waits this long for each open in the cluster. This
+/// keeps the searches cheap when there are very many opens.
+const SCAN_PAUSE_PER_OPEN: Duration = Duration::from_micros(100);
 
 const HOW_TO_GET_KEY: &str = "run `holdfast token create file-server` on the machine with the certificate authority, and `holdfast join` on each other file server";
 
-/// The authenticator of this node. Without its key, the sidecar still starts and votes.
+/// Creates this node's authenticator. A missing key does not keep the sidecar from starting and voting.
 pub(crate) fn authenticator(config: &Config) -> Arc<Authenticator> {
     let authenticator = Arc::<Authenticator>::default();
     if config.samba.is_some() {
@@ -37,7 +42,7 @@ pub(crate) fn authenticator(config: &Config) -> Arc<Authenticator> {
     authenticator
 }
 
-/// After an error, the authenticator keeps the key that it has.
+/// Reads the key and the marker file. If the key cannot be read, the authenticator keeps its previous key.
 fn load(config: &Config, authenticator: &Authenticator) -> anyhow::Result<()> {
     let key =
         clusterd::Key::load(&config.key_file()).map(|key| authenticator.set_key(&key.secret_for_tags()));
@@ -50,7 +55,7 @@ fn load(config: &Config, authenticator: &Authenticator) -> anyhow::Result<()> {
 /// On a file server, starts the probe of the key.
 pub(crate) fn watch(parts: &Arc<Parts>, stop: &CancellationToken) {
     if parts.config.samba.is_some() {
-        let mut probe = KeyProbe { parts: Arc::clone(parts), ready_since: None };
+        let mut probe = KeyProbe { parts: Arc::clone(parts), ready_since: None, last_scan: None };
         let run = move || Found { findings: probe.run(), ..Found::default() };
         parts.smbd.survey.start(Topic::Key, CHECK_INTERVAL, stop, run);
     }
@@ -58,8 +63,15 @@ pub(crate) fn watch(parts: &Arc<Parts>, stop: &CancellationToken) {
 
 struct KeyProbe {
     parts: Arc<Parts>,
-    /// Since when nothing has kept this node from requiring tags.
+    /// When the last obstacle to requiring tags went away.
     ready_since: Option<Instant>,
+    last_scan: Option<Scan>,
+}
+
+/// The result of a search for untagged opens.
+struct Scan {
+    expires_at: Instant,
+    finding: Option<Finding>,
 }
 
 impl KeyProbe {
@@ -81,6 +93,8 @@ impl KeyProbe {
                 self.parts.config.key_file().display()
             );
             findings.push(finding(Cost::Protection, text));
+        } else {
+            findings.extend(self.scan_opens());
         }
         findings.extend(self.authenticator().skipped().into_iter().map(|what| {
             let text = format!(
@@ -89,6 +103,18 @@ impl KeyProbe {
             finding(Cost::Attention, text)
         }));
         findings
+    }
+
+    fn scan_opens(&mut self) -> Option<Finding> {
+        if self.last_scan.as_ref().is_none_or(|scan| scan.expires_at <= Instant::now()) {
+            let opens = self.parts.raft.read(State::copy_opens);
+            let count = u32::try_from(self.parts.raft.read(State::opens_len)).unwrap_or(u32::MAX);
+            self.last_scan = Some(Scan {
+                finding: about_untagged(opens.iter().map(|open| &open.description)),
+                expires_at: Instant::now() + SCAN_PAUSE_PER_OPEN * count,
+            });
+        }
+        self.last_scan.as_ref()?.finding.clone()
     }
 
     /// Requires tags if that is possible now. Otherwise returns the finding that says why it is not.
@@ -103,14 +129,14 @@ impl KeyProbe {
             }
             None => format!("{:#}", self.require().err()?),
         };
-        // This is a warning even if all nodes report a Samba, because a voter could lie.
+        // Warn even if all nodes claim to be file servers, because a voter could make that claim too.
         Some(finding(
             Cost::Attention,
             format!("it still accepts records that a voter could have forged: {obstacle}"),
         ))
     }
 
-    /// Why requiring tags could cost handles.
+    /// Explains why tags cannot be required yet without risking handles.
     fn obstacle(&self) -> Option<String> {
         let Parts { raft, reports, .. } = &*self.parts;
         if raft.timeouts().version() < ClusterVersion::REMEDIATION {
@@ -119,7 +145,8 @@ impl KeyProbe {
         if self.authenticator().key_id().is_none() || self.file_server_without_this_key().is_some() {
             return Some(format!("the file servers need a common key; {HOW_TO_GET_KEY}"));
         }
-        if reports.current().0.len() < raft.members().regular().len() || !raft.liveness().has_quorum() {
+        if reports.current().of_nodes.len() < raft.members().regular().len() || !raft.liveness().has_quorum()
+        {
             return Some("that ends when all nodes are reachable".to_owned());
         }
         let has_old_records = raft.read(has_untagged_records)
@@ -144,16 +171,26 @@ impl KeyProbe {
 
     fn file_server_without_this_key(&self) -> Option<u64> {
         let own = self.authenticator().key_id();
-        let (mut reports, _) = self.parts.reports.current();
+        let mut reports = self.parts.reports.current().of_nodes;
         reports.remove(&self.parts.raft.id());
         reports.retain(|_, received| received.report.has_samba && received.report.key_id != own);
         reports.keys().next().map(|node| node.0)
     }
 }
 
-/// Looks at all records that need a tag, except the opens, which may be too many for the lock of the state.
+/// Reports the opens that a node which requires tags would refuse to take over. Such opens exist if an
+/// administrator has ended the upgrade early by creating the marker file.
+fn about_untagged<'a>(mut opens: impl Iterator<Item = &'a OpenDescription>) -> Option<Finding> {
+    let text = "it cannot take over the handles that are older than the file servers' key, because it accepts only authenticated records: let the clients close those files and open them again; see docs/operating/security.md";
+    // An open without an image needs no tag: see `Authenticator::verified`.
+    opens.any(|open| open.tag.is_empty() && !open.image.is_empty()).then(|| finding(Cost::Protection, text))
+}
+
+/// Whether any record other than an open lacks its tag. The opens are checked separately, because there may
+/// be too many to scan while the state is locked.
 fn has_untagged_records(state: &State) -> bool {
-    // The records of a removed node stay for ever. One that returns renews its own before it serves.
+    // Consider only nodes that may write. A removed node's records stay forever, and a returning node renews
+    // its records before it serves.
     let may_write = |client: &statedb::StorageClient| {
         client.state == statedb::StorageState::Attached || client.awaits_fence()
     };
@@ -168,4 +205,26 @@ fn has_untagged_records(state: &State) -> bool {
         node.storage.as_ref().is_some_and(may_write) && state.fence_target(id).is_none_or(would_fence_fail)
     }) || state.deletes_pending().any(|(_, pending)| pending.tag.is_empty())
         || state.address_list().is_some_and(|list| list.tag.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use statedb::fixtures::description;
+
+    use super::*;
+
+    #[test]
+    fn an_open_that_is_refused_for_its_missing_tag_costs_protection() {
+        let authenticator = Authenticator::default();
+        authenticator.set_key(b"key");
+        authenticator.require();
+        let untagged = OpenDescription { image: vec![1].into(), tag: Vec::new(), ..description(1) };
+        let tagged = OpenDescription { tag: vec![7; 32], ..untagged.clone() };
+        let without_image = OpenDescription { image: Arc::default(), ..untagged.clone() };
+        assert!(authenticator.verified(untagged.clone()).image.is_empty(), "no reclaim could succeed");
+
+        let found = about_untagged([&tagged, &untagged].into_iter());
+        assert_eq!(found.map(|found| found.cost()), Some(Cost::Protection));
+        assert_eq!(about_untagged([&tagged, &without_image].into_iter()), None);
+    }
 }

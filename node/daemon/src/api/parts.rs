@@ -44,9 +44,15 @@ pub(crate) struct Parts {
     pub(crate) addresses: Arc<ClusterAddresses>,
     pub(crate) own_addresses: Arc<OwnAddresses>,
     pub(crate) dfs_warning: HealthWarning,
-    /// The size and the free space of the file system with the data directory, in bytes. 0 if unknown.
-    pub(crate) disk_space: Arc<Mutex<(u64, u64)>>,
+    pub(crate) disk_space: Arc<Mutex<DiskSpace>>,
     pub(crate) reports: Reports,
+}
+
+/// The size and the free space of the file system that holds the data directory. Both are 0 if unknown.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct DiskSpace {
+    pub(crate) total_bytes: u64,
+    pub(crate) free_bytes: u64,
 }
 
 impl Parts {
@@ -93,16 +99,18 @@ impl Parts {
         registry.register("failure_tolerance", help, gauge(verdict.failure_tolerance));
         let help = "The number of warnings in `holdfast status`";
         registry.register("warnings", help, gauge(verdict.warnings().count()));
-        let has = |topic: &Topic| (topic.id(), verdict.warnings().any(|it| topic.is_of(it)));
+        let has = |topic: &Topic| (topic.id(), verdict.warnings().any(|found| topic.is_of(found)));
         registry.register(
             "finding",
             "Whether a warning has this id",
             gauges("id", Topic::ALL.iter().map(has)),
         );
         let conditions = (1..).map_while(|number| Condition::try_from(number).ok());
-        let conditions = conditions.map(|it| (condition_name(it), it == verdict.condition));
+        let conditions =
+            conditions.map(|condition| (condition_name(condition), condition == verdict.condition));
         registry.register("condition", "1 for the verdict on the cluster", gauges("condition", conditions));
-        let (help, nodes) = ("Whether remediation keeps clients away from a node", verdict.nodes.iter());
+        let help = "Whether remediation keeps clients away from a node";
+        let nodes = verdict.nodes.iter();
         registry.register("sick", help, gauges("node", nodes.map(|node| (node.node_id, node.is_sick))));
         let names = Family::<[(&str, String); 2], Gauge>::default();
         for node in &verdict.nodes {

@@ -1,8 +1,8 @@
-//! Keeps the users' accounts among the file servers.
+//! Keeps information about user accounts away from nodes that only vote.
 //!
 //! Separate servers compare their accounts through their reports. Both sides of such an exchange prove that
-//! they have the file servers' key. Any other node learns only that the accounts differ. Its own facts about
-//! accounts are dropped, because it could otherwise guess one, and see whether a difference is reported.
+//! they have the file servers' key. A node without the key learns only that the accounts differ. Any accounts
+//! that it reports are ignored; otherwise it could test guesses by watching for a reported difference.
 
 use cluster::authentication::Authenticator;
 use proto::pb::ops::v1::{Cost, Facts, Finding, NodeReport};
@@ -19,7 +19,8 @@ const PURPOSE: &str = "the proof of a file server";
 const ACCOUNTS_DIFFER: &str =
     "the users or passwords of the file servers differ: `holdfast status` on a file server names them";
 
-/// A message from one node to another. TLS authenticates the sender, so nobody else can use its proof.
+/// The sender and the receiver of a message. A proof is valid for only one route, and TLS authenticates the
+/// sender, so no other node can replay the proof.
 #[derive(Clone, Copy)]
 struct Route {
     from: NodeId,
@@ -41,7 +42,8 @@ impl Route {
 }
 
 impl Parts {
-    /// This node's report, as the sender of a request may see it. Its envelope must have been checked.
+    /// Returns this node's report, reduced to what the requesting node may see. The caller must have verified
+    /// the request's envelope.
     pub(crate) fn report_for(&self, request: &ReportRequest) -> NodeReport {
         let authenticator = self.smbd.replica.authenticator();
         let here = self.raft.id();
@@ -51,11 +53,12 @@ impl Parts {
             let key_proof = Route { from: here, to: peer }.proof(authenticator);
             return NodeReport { key_proof, ..self.report(request.facts_version) };
         }
-        // These facts have another version, so that a peer gets all of them as soon as it has the key.
+        // Give the reduced facts a different version number, so that the peer fetches the full facts as soon
+        // as it has the key.
         let mut report = self.report(request.facts_version.map(|known| !known));
         report.facts_version = !report.facts_version;
         drop_accounts(&mut report.facts);
-        let (_, differences) = self.reports.current();
+        let differences = self.reports.current().differences;
         let concerns_this_node = |Difference { finding, .. }: &Difference| {
             Topic::Users.is_of(finding) && finding.node_ids.contains(&here.0)
         };
@@ -65,7 +68,7 @@ impl Parts {
         report
     }
 
-    /// Asks a peer for its report. `None` if it does not respond in time.
+    /// Asks a peer for its report. Returns `None` if it does not respond in time.
     pub(super) async fn report_of(&self, peer: NodeId) -> Option<NodeReport> {
         let authenticator = self.smbd.replica.authenticator();
         let here = self.raft.id();
@@ -84,10 +87,10 @@ fn drop_accounts(facts: &mut Vec<Facts>) {
     facts.retain(|kind| !is_about_accounts(&kind.what));
 }
 
-/// A difference as a node without the key may see it.
+/// Removes the details about accounts from a difference, for a node that does not have the key.
 pub(super) fn without_accounts(difference: &Difference) -> Difference {
     let mut difference = difference.clone();
-    if is_about_accounts(&difference.finding.text) {
+    if is_about_accounts(&difference.kind) {
         difference.finding = Finding { text: ACCOUNTS_DIFFER.to_owned(), ..difference.finding };
     }
     difference

@@ -1,5 +1,6 @@
-//! Gives the reports to [`remediation::decide`], proposes its remedies, and carries out those for this node
-//! that no other part reads from the replicated state.
+//! Passes the nodes' reports to [`remediation::decide`], and proposes the resulting remedies. This module
+//! also carries out the step that ends this node's `smbd`. Other parts of the sidecar carry out the remaining
+//! steps.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,10 +18,10 @@ use super::parts::Parts;
 /// The pause between two decisions while no remedy is due.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// The same while clients wait for a node to release the storage, or for its fence.
+/// The pause between two decisions while clients wait for a node to release the storage or to be fenced.
 const SHORT_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Never returns.
+/// Runs remediation on this node. Never returns.
 pub(crate) async fn run(parts: Arc<Parts>) {
     tokio::join!(parts.decide_repeatedly(), parts.follow_own_steps());
 }
@@ -44,13 +45,14 @@ impl Parts {
         }
     }
 
-    /// Every node runs this, because each may be the next leader.
+    /// Returns the next remedy that this node should propose. Followers call this too, so that their `ages`
+    /// are up to date if they become the leader.
     fn decide(&self, ages: &mut Ages) -> Option<Remedy> {
         let replica = &self.smbd.replica;
         let verdict = self.verdict();
         let reports = self.reports_for_remediation(&verdict);
         let known = replica.read(|state| Vec::from_iter(state.nodes().map(|(id, _)| id)));
-        // Without a quorum, it may be this node that is cut off.
+        // Without a quorum, no node counts as silent, because this node may be the one that is cut off.
         let silent =
             known.into_iter().filter(|id| verdict.has_quorum && self.is_silent(*id, &verdict)).collect();
         let working = verdict.nodes.iter().filter(|node| node.votes).map(|node| NodeId(node.node_id));
@@ -61,7 +63,8 @@ impl Parts {
         self.smbd.checks.suspects.send_replace(suspects);
         replica.read(|state| {
             ages.advance(state, &reports, &silent, self.started_at.elapsed());
-            // During an upgrade, the leader may be of a release that does not decide for others.
+            // Normally only the leader decides. During an upgrade every node does, because the leader may run
+            // a release without remediation.
             if !verdict.has_quorum || (state.has_remediation() && !is_leader) {
                 return None;
             }
@@ -91,7 +94,8 @@ impl Parts {
         reports
     }
 
-    /// A sidecar that only restarts is not silent.
+    /// Whether a node has been unreachable for the whole cluster timeout. A quick restart of its sidecar does
+    /// not count.
     fn is_silent(&self, id: NodeId, verdict: &Verdict) -> bool {
         let silent_for_ms =
             verdict.nodes.iter().find(|node| node.node_id == id.0).and_then(|node| node.silent_for_ms);
@@ -99,8 +103,8 @@ impl Parts {
         !self.smbd.replica.is_reachable(id) && silent_for >= self.raft.timeouts().now().node_down_after()
     }
 
-    /// Returns whether the remedy is applied here. Otherwise a later decision finds the same, or a better
-    /// one.
+    /// Proposes a remedy, and returns whether it was committed and applied. A failed proposal is not retried,
+    /// because the next decision starts from the current state.
     async fn propose(&self, remedy: Remedy) -> bool {
         let replica = &self.smbd.replica;
         let Some(command) = replica.read(|state| command_for(state, replica.id(), &remedy)) else {
@@ -126,7 +130,7 @@ impl Parts {
         }
     }
 
-    /// Logs the steps against this node, and ends its `smbd` if one says so.
+    /// Logs each step that remediation takes for this node, and ends `smbd` if the step calls for it.
     async fn follow_own_steps(&self) {
         let replica = &self.smbd.replica;
         let node = replica.id();
@@ -134,7 +138,7 @@ impl Parts {
         let mut known = None;
         loop {
             replica.changed(&known, in_force).await;
-            // After a restart, the log is replayed from an older state.
+            // Catch up first, so as not to act on an outdated step while the log is replayed after a restart.
             replica.caught_up().await;
             known = replica.read(in_force);
             let Some(taken) = &known else { continue };
@@ -149,7 +153,8 @@ impl Parts {
     }
 }
 
-/// Until all nodes know remedies, a fence and the end of a drain use the commands of release 0.2.0.
+/// Translates a remedy into a log command. Until all nodes support remediation, only a fence and the end of a
+/// drain are possible, using the commands of release 0.2.0.
 fn command_for(state: &State, here: NodeId, remedy: &Remedy) -> Option<Command> {
     let node = remedy.owner.node;
     match remedy.step {

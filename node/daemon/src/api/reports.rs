@@ -19,14 +19,14 @@ const AGE_MAX: Duration = Duration::from_secs(3);
 /// How many response times of each peer are kept. Their median ignores a single pause.
 const RESPONSE_TIMES: usize = 9;
 
-/// How long a difference waits for all nodes to read `smb.conf` again.
+/// How long a difference between shares is tolerated while the nodes read `smb.conf` again.
 const READING_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The newest report that this node has received from each node.
 #[derive(Debug, Default)]
 pub(crate) struct Reports {
     known: Mutex<Known>,
-    /// The newest last.
+    /// The recent response times of each peer, from oldest to newest.
     response_times: Mutex<BTreeMap<NodeId, VecDeque<Duration>>>,
     /// When the last exchange of reports ended. Locked during an exchange.
     pub(super) exchanged_at: tokio::sync::Mutex<Option<Instant>>,
@@ -40,7 +40,7 @@ struct Known {
     differing_since: BTreeMap<String, Instant>,
 }
 
-/// A report, without its facts.
+/// A report from a node. Its facts are stored separately, so that they can be reused for later reports.
 #[derive(Clone, Debug)]
 pub(super) struct Received {
     pub(super) report: NodeReport,
@@ -48,6 +48,12 @@ pub(super) struct Received {
     pub(super) clock_ahead_ms: i64,
     asked_at: Instant,
     facts: Arc<[Facts]>,
+}
+
+/// The result of [`Reports::current`].
+pub(super) struct Current {
+    pub(super) of_nodes: BTreeMap<NodeId, Received>,
+    pub(super) differences: Arc<[Difference]>,
 }
 
 impl Reports {
@@ -74,7 +80,8 @@ impl Reports {
         });
         let of_nodes: BTreeMap<_, _> = received.collect();
         if is_changed {
-            let all: Vec<_> = of_nodes.iter().map(|(node, it)| (node.0, Arc::clone(&it.facts))).collect();
+            let all: Vec<_> =
+                of_nodes.iter().map(|(node, received)| (node.0, Arc::clone(&received.facts))).collect();
             // Compare on a blocking thread, because there may be thousands of shares.
             let compare = move || facts::compare(all.iter().map(|(node, facts)| (*node, &facts[..])));
             differences = os::run_blocking(compare).await.into();
@@ -118,10 +125,10 @@ impl Reports {
     }
 
     /// The reports that have not expired, and the differences between them.
-    pub(super) fn current(&self) -> (BTreeMap<NodeId, Received>, Arc<[Difference]>) {
+    pub(super) fn current(&self) -> Current {
         let Known { mut of_nodes, differences, .. } = self.known.lock().clone();
         of_nodes.retain(|_, received| received.asked_at.elapsed() < AGE_MAX);
-        (of_nodes, differences)
+        Current { of_nodes, differences }
     }
 }
 
@@ -149,18 +156,19 @@ mod tests {
             reports
                 .replace([(NodeId(1), report(1, Some("a"))), (NodeId(2), second)].into(), Instant::now())
                 .await;
-            assert_eq!(reports.current().1.len(), differences);
+            assert_eq!(reports.current().differences.len(), differences);
         }
     }
 
     #[tokio::test]
     async fn an_old_or_missing_report_does_not_count() {
-        let (reports, one) = (Reports::default(), || BTreeMap::from([(NodeId(1), report(1, None))]));
+        let reports = Reports::default();
+        let one = || BTreeMap::from([(NodeId(1), report(1, None))]);
         for (received, age, current) in
             [(one(), Duration::ZERO, 1), (BTreeMap::new(), Duration::ZERO, 0), (one(), AGE_MAX, 0)]
         {
             reports.replace(received, Instant::now() - age).await;
-            assert_eq!(reports.current().0.len(), current);
+            assert_eq!(reports.current().of_nodes.len(), current);
         }
     }
 
@@ -173,7 +181,7 @@ mod tests {
                 NodeReport { unix_ms: os::unix_ms().saturating_add_signed(ahead_ms), ..report(1, None) };
             reports.replace([(NodeId(1), report)].into(), Instant::now() - Duration::from_secs(2)).await;
             let measured = reports.known.lock().of_nodes[&NodeId(1)].clock_ahead_ms;
-            // The clocks run on between their readings, and these are rounded.
+            // Allow for the time that passes between the clock readings, and for rounding.
             let error_max = began.elapsed().as_millis() + 2;
             assert!(u128::from(measured.abs_diff(expected)) <= error_max, "{ahead_ms}: {measured}");
         }

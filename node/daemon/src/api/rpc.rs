@@ -21,7 +21,7 @@ pub(crate) const REQUEST_LEN_MAX: usize = 16 * 1024;
 ///
 /// # Panics
 ///
-/// Never: the descriptors are compiled in.
+/// Panics only if the compiled-in descriptors are invalid, which would be a bug.
 #[must_use]
 pub fn reflection() -> ServerReflectionServer<impl ServerReflection> {
     let described = Builder::configure()

@@ -43,15 +43,16 @@ struct Admission {
     config: Arc<Config>,
     raft: Arc<RaftNode>,
     addresses: Arc<ClusterAddresses>,
-    /// Whether this node would form a second cluster if it lost its data. Nobody may join until that ends.
+    /// Whether `node.toml` still lacks the cluster id. No machine may join until then, because this node
+    /// would form a second cluster if it lost its data.
     is_founding: bool,
     /// The nodes that were last written to `node.toml`.
     recorded: Vec<Peer>,
-    /// Why that has last failed.
+    /// The error from the last attempt to update `node.toml`, if it failed.
     failure: Option<String>,
 }
 
-/// Decides one request after the other. Never returns.
+/// Handles join requests one at a time. Never returns.
 pub(crate) async fn run(parts: Arc<Parts>, mut calls: mpsc::Receiver<Call>) {
     let mut admission = Admission {
         config: Arc::clone(&parts.config),
@@ -65,7 +66,7 @@ pub(crate) async fn run(parts: Arc<Parts>, mut calls: mpsc::Receiver<Call>) {
         let call = tokio::select! {
             Some(call) = calls.recv() => Some(call),
             () = sleep(POLL_INTERVAL), if admission.config.node_file.is_some() => None,
-            // The listener has stopped, and so does the sidecar.
+            // The listener has stopped, which means that the sidecar is shutting down.
             else => std::future::pending().await,
         };
         let failure = admission.record().await.err().map(|error| format!("{error:#}"));
@@ -77,7 +78,7 @@ pub(crate) async fn run(parts: Arc<Parts>, mut calls: mpsc::Receiver<Call>) {
             let refusal = |error: anyhow::Error| {
                 error.downcast().unwrap_or_else(|error| Refusal::Final(format!("{error:#}")))
             };
-            // A machine that has left repeats its request.
+            // If the machine has disconnected, it will repeat its request.
             let _ = respond.send(Response(admission.admit(request).await.map_err(refusal)));
         }
     }
@@ -139,7 +140,8 @@ impl Admission {
             let why = self.failure.as_deref().unwrap_or("see `holdfast status` there");
             bail!(Refusal::Temporary(format!("the cluster is not formed yet: {why}")));
         }
-        // What can fail is read first, so that a failure adds no member.
+        // Read all files before changing the membership, so that a read error does not leave a new member
+        // behind.
         let site = Site {
             observes: self.raft.read(State::mode) == Mode::Observe,
             has_public_addresses: !self.addresses.get().is_empty(),
@@ -158,7 +160,8 @@ impl Admission {
         let certificate = self.blocking(move |config| {
             let authority = Authority::beside(&config.node.tls);
             let certificate = authority.certify(&node_certificate(node_id), public_key)?;
-            // Last, because a repetition needs the certificate's record. Nothing is sent if this fails.
+            // Spend the token last, because a repeated request relies on the CA's record of the certificate.
+            // If this fails, the certificate is not sent.
             Tokens::of(config)?.spend(&request, Some(node_id), &key)?;
             Ok(certificate)
         });
@@ -173,7 +176,8 @@ impl Admission {
         Ok(Grant { welcome: Some(welcome), ..grant })
     }
 
-    /// Checks that a machine still has the id which its request has got before.
+    /// Handles a repeated request: checks that the id which was granted earlier still belongs to this
+    /// machine.
     async fn repeat(&self, id: u64, applicant: &Applicant) -> anyhow::Result<u64> {
         let is_member = self.raft.members().get(id).is_some();
         ensure!(
@@ -183,7 +187,8 @@ impl Admission {
         Ok(id)
     }
 
-    /// The id for a new machine: that of its earlier attempt, one that waits for its address, or a new one.
+    /// Chooses the id for a new machine. If its address is already listed, because of a reservation or an
+    /// earlier attempt, that id is used. Otherwise a member is added.
     async fn add(&self, applicant: &Applicant, is_file_server: bool) -> anyhow::Result<u64> {
         let Applicant { name, address, .. } = applicant.clone();
         let members = self.raft.members();
@@ -212,7 +217,7 @@ impl Admission {
         }
     }
 
-    /// Checks that a machine may take over the id of a lost one. That needs no quorum.
+    /// Checks that a machine may take over the id of a lost node. This works without a quorum.
     async fn replace(&self, id: u64, applicant: &Applicant) -> anyhow::Result<u64> {
         ensure!(self.raft.members().get(id).is_some(), "the token replaces node {id}, which is not a member");
         let answers = self.raft.peer_client().reachable().any(|peer| peer.0 == id);
@@ -237,8 +242,8 @@ impl Admission {
     }
 }
 
-/// Whether the replicated state has all that the first node brings. That includes the cluster version, which
-/// could not rise while an expected node is missing.
+/// Whether all initial settings have reached the replicated state. This includes the cluster version, which
+/// can no longer be raised once an absent node has been added as expected.
 fn has_initial_settings(state: &State, config: &Config) -> bool {
     let proposes_addresses = config.samba.is_some() && !config.cluster.public_addresses.is_empty();
     state.has_remediation() && (!proposes_addresses || state.address_list().is_some())
@@ -251,7 +256,7 @@ fn refusal_of(status: Status) -> Refusal {
     }
 }
 
-/// The list for the `node.toml` of `own`. Fails if no sidecar would start with it.
+/// Builds the list of nodes for the `node.toml` of `own`. Fails if a sidecar would reject that list.
 fn nodes_with(members: &Members, own: Peer) -> anyhow::Result<Vec<Peer>> {
     let mut nodes = Vec::from_iter(members.entries().filter(|node| node.id != own.id));
     nodes.push(own);
@@ -293,7 +298,8 @@ fn common_welcome(config: &Config, mut site: Site, is_file_server: bool) -> anyh
     })
 }
 
-/// Removes what belongs to one node from a configuration. A text without such values keeps its comments.
+/// Removes the node-specific values from a configuration. If there are none, the text is returned unchanged,
+/// with its comments.
 fn for_all_nodes(text: String) -> anyhow::Result<String> {
     toml::from_str::<Config>(&text)?;
     let written: Table = text.parse()?;

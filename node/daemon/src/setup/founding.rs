@@ -46,9 +46,10 @@ impl Topology {
 pub struct Template {
     /// The name of the cluster.
     pub name: Option<String>,
-    /// Decides which sections there are.
+    /// The topology, which determines the sections of the configuration.
     pub topology: Topology,
-    /// The lines of `[storage]`, with that header. Empty if no storage is fenced.
+    /// The lines of the `[storage]` section, including its header. The list is empty if no storage is
+    /// declared.
     pub storage: Vec<String>,
     /// The shares on local disks.
     pub unprotected_shares: Vec<String>,
@@ -86,10 +87,11 @@ impl Template {
 pub struct Founding {
     /// The configuration of its first node.
     pub config: Config,
-    /// `None` if the administrator has provided the file.
+    /// The configuration to write. It is `None` if the administrator has provided the file.
     text: Option<String>,
     node_file: NodeFile,
-    /// What an interrupted attempt has written. It is moved away, because a key is never deleted.
+    /// Files left by an interrupted attempt. They are moved aside rather than deleted, because they may
+    /// contain keys.
     leftovers: Vec<PathBuf>,
 }
 
@@ -99,7 +101,7 @@ impl Founding {
     ///
     /// # Errors
     ///
-    /// If the configuration would not be valid, or this machine has files of a cluster.
+    /// Fails if the configuration would not be valid, or this machine has files of a cluster.
     pub fn plan(path: &Path, template: &Template, own: Peer, initial: Initial) -> anyhow::Result<Self> {
         ensure!(
             !joining::is_member(path)?,
@@ -155,7 +157,7 @@ impl Founding {
     ///
     /// # Errors
     ///
-    /// If a file cannot be written.
+    /// Fails if a file cannot be written.
     pub fn write(&self) -> anyhow::Result<()> {
         let config = &self.config;
         if let Some(text) = &self.text {
@@ -175,30 +177,33 @@ impl Founding {
         fs::rename(files, tls).with_context(|| format!("cannot create {}", tls.display()))?;
         make_key(&config.key_file())?;
         write(&config.key_required_file(), "", Readers::All)?;
-        // Last, because no sidecar starts without it.
+        // Write `node.toml` last. No sidecar starts without it, so none can see an incomplete setup.
         self.node_file.save(&config.path)
     }
 }
 
-/// The file that reserves an id for a file server. It is with the CA, because the leader may be a voter.
+/// The path of the file that reserves a node id for a file server. It is kept with the CA rather than in the
+/// Raft log, where a voter could forge it.
 pub(super) fn reservation(config: &Config, id: u64) -> PathBuf {
     Authority::beside(&config.node.tls).dir().join(format!("reserved/{id}"))
 }
 
-/// Notes that the first node, with its configuration at `path`, has still to be put into service.
+/// Writes a marker that says that the setup of the first node is not finished. `path` is the node's
+/// configuration file.
 ///
 /// # Errors
 ///
-/// If the note cannot be written.
+/// Fails if the marker file cannot be written.
 pub fn begin(path: &Path, site: &Site) -> anyhow::Result<()> {
     write(&note(path), site.encode_to_vec(), Readers::Owner)
 }
 
-/// What was given to [`begin`], until [`finish`].
+/// Returns the site that was passed to [`begin`], if the node's files are written but [`finish`] has not been
+/// called.
 ///
 /// # Errors
 ///
-/// If the note cannot be read.
+/// Fails if the marker file cannot be read.
 pub fn unfinished(path: &Path) -> anyhow::Result<Option<Site>> {
     let note = note(path);
     if !note.exists() || !joining::is_member(path)? {
@@ -208,11 +213,11 @@ pub fn unfinished(path: &Path) -> anyhow::Result<Option<Site>> {
     Site::decode(&*bytes).map(Some).with_context(|| format!("{} is damaged: delete it", note.display()))
 }
 
-/// Notes that the first node has started.
+/// Removes the marker that [`begin`] has written. Call this once the first node has started.
 ///
 /// # Errors
 ///
-/// If the note cannot be removed.
+/// Fails if the marker file cannot be removed.
 pub fn finish(path: &Path) -> anyhow::Result<()> {
     let note = note(path);
     fs::remove_file(&note).with_context(|| format!("cannot remove {}", note.display()))

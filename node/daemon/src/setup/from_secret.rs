@@ -1,4 +1,4 @@
-//! The files of a node that has only the cluster's secret and a volume.
+//! Creates the files of a node that is given only the cluster's secret and a volume, as in a container.
 //!
 //! The key of the CA and the key of the file servers are derived from the secret. So each node issues and
 //! renews its own certificate, and needs no other node for that. The functions block.
@@ -23,7 +23,8 @@ use crate::config::Config;
 use crate::files::{Readers, read_if_there, write};
 use crate::node_file::NodeFile;
 
-/// The fewest characters of a secret. Everybody who reaches a node's port can test guesses offline.
+/// The minimum length of a secret, in characters. Anybody who can reach a node's port can test guesses
+/// offline.
 const SECRET_LEN_MIN: usize = 32;
 
 /// The inputs of HKDF (RFC 5869). Existing clusters depend on them, so they must never change.
@@ -35,11 +36,11 @@ const FOR_FILE_SERVERS: &str = "key of the file servers";
 pub struct Secret(Prk);
 
 impl Secret {
-    /// Ignores white space around the text, such as the last newline of a file.
+    /// Parses a secret. Surrounding white space, such as the final newline of a file, is ignored.
     ///
     /// # Errors
     ///
-    /// If it is too short.
+    /// Fails if the secret is too short.
     pub fn new(text: &str) -> anyhow::Result<Self> {
         let text = text.trim();
         ensure!(
@@ -57,14 +58,16 @@ impl Secret {
     }
 }
 
-/// The values that each start writes into the configuration. Its other values stay.
+/// The values that are written into the configuration file at each start. All other values in the file are
+/// preserved.
 #[derive(Debug)]
 pub struct Settings {
     /// `[cluster] name`
     pub cluster: String,
-    /// Decides whether there is a `[samba.clusterd]`.
+    /// The topology, which determines whether there is a `[samba.clusterd]` section.
     pub topology: Topology,
-    /// `[storage] kind`. `None` keeps the section, because the shares may only be unknown yet.
+    /// The value for `[storage] kind`. `None` leaves an existing section unchanged, because the shares may
+    /// not be known yet.
     pub storage: Option<StorageKind>,
     /// `[node] listen`
     pub listen: SocketAddr,
@@ -88,7 +91,7 @@ impl Volume {
     ///
     /// # Errors
     ///
-    /// If the directory is in use, cannot be written, or belongs to a cluster with another secret.
+    /// Fails if the directory is in use, cannot be written, or belongs to a cluster with another secret.
     pub fn open(dir: &Path, secret: &Secret) -> anyhow::Result<Self> {
         let name = dir.display();
         let lock = fs::create_dir_all(dir).and_then(|()| File::create(dir.join("lock")));
@@ -103,7 +106,8 @@ impl Volume {
                 authority.has_seed(&seed)?,
                 "{name} belongs to a cluster with another secret: set the earlier secret again, or empty the volume if that cluster is gone"
             );
-            // Kubernetes' `fsGroup` opens all files of a volume to the group, and such a key is refused.
+            // Kubernetes' `fsGroup` makes all files of a volume accessible to the group, and the sidecar
+            // refuses a key with such permissions.
             fs::set_permissions(this.key_file(), fs::Permissions::from_mode(0o600))
                 .with_context(|| format!("cannot protect {}", this.key_file().display()))?;
         } else {
@@ -121,42 +125,44 @@ impl Volume {
         self.dir.join("config/holdfast.toml")
     }
 
-    /// Which node this is. `None` until it knows the id of its cluster.
+    /// Returns this node's `node.toml`, or `None` if the node does not know the id of its cluster yet.
     ///
     /// # Errors
     ///
-    /// If `node.toml` is damaged.
+    /// Fails if `node.toml` is damaged.
     pub fn member(&self) -> anyhow::Result<Option<NodeFile>> {
         Ok(NodeFile::load(&self.config_file())?.filter(|file| file.cluster_id.is_some()))
     }
 
-    /// Issues the certificate with which a node without an id asks for one, and returns its directory.
+    /// Issues the certificate that a new node uses to request its id, and returns the certificate's
+    /// directory.
     ///
     /// # Errors
     ///
-    /// If it cannot be written.
+    /// Fails if the file cannot be written.
     pub fn issue_for_joining(&self) -> anyhow::Result<PathBuf> {
         let name = CertificateName { role: Role::Operator, which: "entry-point".to_owned() };
         self.authority().issue(&name, SystemTime::now() + VALID_FOR)
     }
 
-    /// Writes the configuration and the certificate of this node. No sidecar may run.
+    /// Writes this node's configuration and certificate. The sidecar must not be running.
     ///
     /// # Errors
     ///
-    /// If the configuration would not be valid, or a file cannot be written.
+    /// Fails if the configuration would not be valid, or a file cannot be written.
     pub fn install(&self, settings: &Settings, node: &NodeFile) -> anyhow::Result<Config> {
         let path = self.config_file();
         let text =
             self.configuration(settings).with_context(|| format!("cannot update {}", path.display()))?;
         let config = Config::parse(&path, &text, Some(node.clone()))?;
-        // A founder has waited under an id that the cluster does not have.
+        // The node was waiting to found a cluster under a different id, so its old data is useless.
         if NodeFile::load(&path)?.is_some_and(|old| old.cluster_id.is_none() && old.id != node.id) {
             remove_dir(&config.node.data_dir)?;
         }
         let name = node_certificate(node.id);
         let tls = self.tls();
-        // The certificate may also have expired while the node was stopped.
+        // Issue a new certificate if the old one is missing, is for another id, or has expired while the node
+        // was stopped.
         if !Tls::load(&tls).is_ok_and(|loaded| loaded.name() == name) {
             let files = self.authority().issue(&name, SystemTime::now() + VALID_FOR)?;
             remove_dir(&tls)?;
@@ -197,21 +203,21 @@ impl Volume {
         Ok(toml::to_string(&all)?)
     }
 
-    /// The drain that this node has begun at its last stop, and has not undone yet.
+    /// The drain that this node started when it was last stopped, unless it has been undone since.
     ///
     /// # Errors
     ///
-    /// If the note cannot be read.
+    /// Fails if the marker file cannot be read.
     pub fn own_drain(&self) -> anyhow::Result<Option<OwnDrain>> {
         let note = read_if_there(&self.drain_file())?;
         Ok(note.map(|note| note.parse().map_or(OwnDrain::Requested, OwnDrain::Committed)))
     }
 
-    /// Stores the next result of [`Self::own_drain`].
+    /// Stores the value that [`Self::own_drain`] will return.
     ///
     /// # Errors
     ///
-    /// If the note cannot be written.
+    /// Fails if the marker file cannot be written.
     pub fn note_drain(&self, drain: Option<OwnDrain>) -> anyhow::Result<()> {
         let path = self.drain_file();
         match drain {
@@ -243,7 +249,7 @@ impl Volume {
 pub enum OwnDrain {
     /// The request may or may not have been committed.
     Requested,
-    /// The id of the drain.
+    /// The drain was committed with this id.
     Committed(u64),
 }
 

@@ -25,14 +25,14 @@ use crate::node_file::{NodeFile, Role};
 const RETRY_FOR: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A machine whose sidecar can start.
+/// The result of a successful join. The machine's sidecar can now start.
 #[derive(Debug)]
 pub struct Joined {
-    /// Its configuration.
+    /// The configuration of the new node.
     pub config: Config,
-    /// What its Samba has to fit.
+    /// The properties of the cluster that this node's `smb.conf` has to match.
     pub site: Site,
-    /// Whether it has kept a configuration that differs from that of the admitting node.
+    /// Whether the machine has kept an existing configuration that differs from the admitting node's.
     pub has_other_configuration: bool,
 }
 
@@ -40,7 +40,7 @@ pub struct Joined {
 ///
 /// # Errors
 ///
-/// If it exists, and cannot be read or parsed.
+/// Fails if the configuration exists but cannot be read or parsed.
 pub fn is_member(path: &Path) -> anyhow::Result<bool> {
     let written = read_if_there(path)?.map(|text| toml::from_str::<Config>(&text)).transpose();
     let written =
@@ -58,7 +58,7 @@ pub fn is_unfinished(path: &Path) -> bool {
 ///
 /// # Errors
 ///
-/// If a file cannot be removed.
+/// Fails if a file cannot be removed.
 pub fn finish(path: &Path) -> anyhow::Result<()> {
     let key = pending_key(path);
     fs::remove_file(&key).with_context(|| format!("cannot remove {}", key.display()))
@@ -72,7 +72,7 @@ fn pending_key(path: &Path) -> PathBuf {
 ///
 /// # Errors
 ///
-/// If there is no route.
+/// Fails if there is no route.
 pub fn own_address(token: &Token) -> anyhow::Result<IpAddr> {
     let source = |server: SocketAddr| {
         let any =
@@ -91,7 +91,8 @@ pub fn own_address(token: &Token) -> anyhow::Result<IpAddr> {
 ///
 /// # Errors
 ///
-/// If the cluster is not that of the token or refuses, or if the files are not usable.
+/// Fails if the server does not match the token, if it refuses the join, or if the resulting files are
+/// unusable.
 pub async fn join(path: &Path, token: &Token, name: String, address: String) -> anyhow::Result<Joined> {
     if is_member(path)? {
         ensure!(is_unfinished(path), "this machine is a node already");
@@ -134,17 +135,17 @@ pub async fn join(path: &Path, token: &Token, name: String, address: String) -> 
     write(&tls.join(CA_FILE), welcome.authority, Readers::All)?;
     write(&tls.join(REVOKED_FILE), welcome.revoked, Readers::All)?;
     Tls::load(tls).context("the new certificate is refused; check the clock of this machine")?;
-    // Last, because no sidecar starts without it.
+    // Write `node.toml` last. No sidecar starts without it, so none can see an incomplete setup.
     node_file.save(path)?;
     let has_other_configuration = text != welcome.configuration;
     Ok(Joined { config, site: welcome.site.unwrap_or_default(), has_other_configuration })
 }
 
-/// Gives a member the key of the file servers. Returns whether it has lacked the key.
+/// Fetches the file servers' key for an existing member that lacks it. Returns whether a key was fetched.
 ///
 /// # Errors
 ///
-/// If the token is of another cluster or for another role, or if the cluster refuses it.
+/// Fails if the token is of another cluster or for another role, or if the cluster refuses it.
 pub async fn fetch_missing_key(config: &Config, token: &Token) -> anyhow::Result<bool> {
     require_own_cluster(config, token)?;
     let role = config.role();
@@ -177,7 +178,8 @@ async fn ask(token: &Token, private_key: &str, applicant: Option<Applicant>) -> 
         match join::ask(token, &(&request).into()).await?.0 {
             Ok(grant) => return Ok(grant),
             Err(Refusal::Temporary(_)) if began_at.elapsed() < RETRY_FOR => sleep(RETRY_INTERVAL).await,
-            // The text may come from the leader, and goes to a terminal.
+            // Strip control characters, because the text may come from an untrusted leader and is printed to
+            // a terminal.
             Err(why) => {
                 bail!("{} refuses: {}", token.address, why.to_string().replace(char::is_control, " "))
             }
@@ -187,7 +189,7 @@ async fn ask(token: &Token, private_key: &str, applicant: Option<Applicant>) -> 
 
 fn store_key(config: &Config, grant: &Grant) -> anyhow::Result<()> {
     let path = config.key_file();
-    // Another key may be the only one for old databases.
+    // Never overwrite a different key, because old databases may still depend on it.
     ensure!(
         !path.exists() || grant.key.starts_with(&fs::read(&path)?),
         "{} is not the key of this cluster: move it away, and repeat the command",

@@ -1,4 +1,4 @@
-//! The lines that `smb.conf` needs on a new file server, and what they cost.
+//! The lines that `smb.conf` needs on a new file server, and their side effects.
 
 use std::fmt;
 
@@ -24,7 +24,7 @@ pub struct Line {
     /// The name of the option.
     pub option: String,
     value: String,
-    /// What changes for the site, as a sentence.
+    /// A sentence that tells the administrator what this line changes.
     pub cost: &'static str,
 }
 
@@ -44,7 +44,7 @@ impl fmt::Display for Line {
     }
 }
 
-/// The lines that `conf` lacks. While `ctdb_serves`, the clustering stays as it is.
+/// Returns the lines that `conf` lacks. If `ctdb_serves` is set, the clustering options are left as they are.
 #[must_use]
 pub fn missing(
     samba: &SambaConfig,
@@ -86,7 +86,7 @@ pub fn missing(
     lines
 }
 
-/// The text of an `smb.conf` with these lines. Other global values of their options become comments.
+/// Adds lines to the text of an `smb.conf`. Existing global settings of the same options are commented out.
 ///
 /// The lines come before all shares and includes, because a share inherits only the values above it.
 #[must_use]
@@ -112,7 +112,7 @@ pub fn with_lines(text: &str, lines: &[Line]) -> String {
     rows.join("\n") + "\n"
 }
 
-/// Samba ignores case and spaces in names.
+/// Normalises a name for comparison. Samba ignores case and spaces in names.
 fn folded(name: &str) -> String {
     name.replace(char::is_whitespace, "").to_lowercase()
 }

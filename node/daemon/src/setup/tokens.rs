@@ -1,7 +1,8 @@
 //! The join tokens of a cluster: files in the directory of the CA.
 //!
-//! They are not in the Raft log, where a voter could forge one. Only the hash of a secret is stored. A
-//! revocation is a file of its own, so that the sidecar cannot overwrite it while it records a use.
+//! Tokens are kept out of the Raft log, where a voter could forge one. Only the hash of each secret is
+//! stored. A revocation is a separate file, so that the sidecar cannot overwrite it while recording a use of
+//! the token.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -25,10 +26,10 @@ use crate::node_file::Role;
 /// How long a token is valid by default.
 pub const VALID_FOR: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// The directory of the tokens, in that of the CA.
+/// The name of the subdirectory of the CA that holds the tokens.
 pub const DIR: &str = "tokens";
 
-/// The id of a token is this many digits of the hash of its secret.
+/// The length of a token's id, which is a prefix of the hash of its secret.
 const ID_LEN: usize = 12;
 
 pub(super) const ADVICE: &str = "make a new one with `holdfast token create`";
@@ -43,21 +44,21 @@ pub struct Tokens<'a> {
 /// What a token allows.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
 pub struct Terms {
-    /// What its holder becomes.
+    /// The role of a machine that joins with the token.
     pub role: Role,
-    /// How many machines may use it.
+    /// How many machines may use the token.
     pub uses: u32,
-    /// The node whose id its holder takes over.
+    /// The id of the lost node that the joining machine replaces, if any.
     pub replaces: Option<u64>,
 }
 
-/// What is stored of a token.
+/// The stored form of a token.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct Record {
     secret_hash: String,
-    /// Unix time in milliseconds.
+    /// When the token expires, as Unix time in milliseconds.
     pub expires_at_ms: u64,
-    /// By the hash of the request.
+    /// The requests that were granted with this token, keyed by their hash.
     granted: BTreeMap<String, Granted>,
     /// What the token allows.
     pub terms: Terms,
@@ -65,10 +66,10 @@ pub struct Record {
     is_revoked: bool,
 }
 
-/// What a request has got. Its repetition gets nothing else.
+/// What a request was granted. A repeated request must get the same result.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 struct Granted {
-    /// `None` if it has only asked for the key.
+    /// The assigned node id. It is `None` if the request asked only for the file servers' key.
     node_id: Option<u64>,
     key_hash: String,
 }
@@ -77,18 +78,18 @@ struct Granted {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 #[display(rename_all = "kebab-case")]
 pub enum TokenState {
-    /// It can.
+    /// The token can still be used.
     Valid,
-    /// Only the machines that have used it can repeat their join.
+    /// The token is used up. Only the machines that have used it can repeat their join.
     Used,
-    /// Its time has passed.
+    /// The token has expired.
     Expired,
-    /// An administrator has revoked it.
+    /// An administrator has revoked the token.
     Revoked,
 }
 
 impl Record {
-    /// Names the token in commands and logs. It is no secret.
+    /// The id that identifies the token in commands and logs. It is not secret.
     #[must_use]
     pub fn id(&self) -> &str {
         self.secret_hash.get(..ID_LEN).unwrap_or_default()
@@ -100,7 +101,8 @@ impl Record {
         self.granted.len()
     }
 
-    /// The id that this request has got before. Fails if it has got another key than `key` then.
+    /// Returns the node id that an identical request was granted earlier. Fails if the file servers' key has
+    /// changed since then.
     pub(super) fn earlier_id(&self, request: &Request, key: &[u8]) -> anyhow::Result<Option<u64>> {
         let Some(granted) = self.granted.get(&hash_of_request(request)) else { return Ok(None) };
         ensure!(
@@ -111,7 +113,7 @@ impl Record {
         Ok(granted.node_id)
     }
 
-    /// Its state now.
+    /// The current state of the token.
     #[must_use]
     pub fn state(&self) -> TokenState {
         if self.is_revoked {
@@ -131,7 +133,7 @@ impl<'a> Tokens<'a> {
     ///
     /// # Errors
     ///
-    /// If this node does not have the key of the CA.
+    /// Fails if this node does not have the key of the CA.
     pub fn of(config: &'a Config) -> anyhow::Result<Self> {
         let authority = Authority::beside(&config.node.tls);
         ensure!(
@@ -147,7 +149,7 @@ impl<'a> Tokens<'a> {
     ///
     /// # Errors
     ///
-    /// If this node cannot keep what the token promises, or a file cannot be written.
+    /// Fails if this node could not honour the token, or if a file cannot be written.
     pub fn create(&self, terms: Terms, valid_for: Duration) -> anyhow::Result<(Token, Record)> {
         let own = self.config.own_entry().context("the configuration has no entry for this node")?;
         ensure!(terms.replaces != Some(own.id), "a node cannot admit its own replacement");
@@ -178,7 +180,8 @@ impl<'a> Tokens<'a> {
             "this node only votes, so it cannot give out the key of the file servers: move {} to a file server",
             self.authority.dir().display()
         );
-        // A key that is lost must not be replaced by another one.
+        // Generate a key only if there has never been one. A replacement for a lost key would differ from
+        // that of the other file servers.
         let had_key = config.clusterd().is_ok() || config.key_required_file().exists();
         if !had_key && !config.key_file().exists() {
             make_key(&config.key_file())?;
@@ -186,11 +189,11 @@ impl<'a> Tokens<'a> {
         clusterd::Key::load(&config.key_file()).map(drop)
     }
 
-    /// All tokens, by their expiry.
+    /// Lists all tokens, sorted by their expiry time.
     ///
     /// # Errors
     ///
-    /// If a file cannot be read.
+    /// Fails if a file cannot be read.
     pub fn list(&self) -> anyhow::Result<Vec<Record>> {
         let dir = self.dir();
         let mut records = Vec::new();
@@ -209,15 +212,15 @@ impl<'a> Tokens<'a> {
     ///
     /// # Errors
     ///
-    /// If there is no such token, or the file cannot be written.
+    /// Fails if there is no such token, or the file cannot be written.
     pub fn revoke(&self, id: &str) -> anyhow::Result<()> {
         ensure!(self.load(id)?.is_some(), "there is no token with this id: see `holdfast token list`");
         write(&self.file(id, "revoked"), "", Readers::Owner)
     }
 
-    /// The token of a request, if it allows that request.
+    /// Checks that the token in a request allows that request, and returns the token's record.
     pub(super) fn verify(&self, request: &Request) -> anyhow::Result<Record> {
-        // The time that the comparison of two hashes takes reveals nothing about a secret.
+        // The comparison need not take constant time, because it compares hashes rather than secrets.
         let secret_hash = hash(&request.secret.0);
         let record = self.load(&secret_hash[..ID_LEN])?.filter(|record| record.secret_hash == secret_hash);
         let record = record.with_context(|| format!("the cluster does not know this token: {ADVICE}"))?;

@@ -15,7 +15,8 @@ use crate::Ages;
 
 const FIRST: NodeId = NodeId(1);
 
-/// The longest pause of a probe. So much later, a step may still rest on a fault that has ended.
+/// The longest pause between two attempts of a probe. A step may be based on a fault that ended this long
+/// ago.
 const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(5);
 
 type Fault = (Probe, CheckResult);
@@ -25,11 +26,11 @@ struct Run {
     random: StdRng,
     /// When each node last had a fault for which its clients may be moved.
     had_cause_at: BTreeMap<NodeId, Duration>,
-    /// For how long in all each node has refused newcomers.
+    /// The total time for which each node has refused new clients.
     has_refused_for: BTreeMap<NodeId, Duration>,
     /// When clients were moved.
     moves: Vec<Duration>,
-    /// All steps but reports.
+    /// All steps that were taken, except [`Step::Report`].
     steps: Vec<Step>,
 }
 
@@ -75,7 +76,7 @@ fn a_fault_of_all_nodes_gets_no_remedy() {
     for_each_seed(|run| {
         for _ in 0..3 {
             let (probe, result) = run.choose(&run.faults());
-            // It reaches the nodes within two seconds, and leaves them within ten.
+            // The fault reaches all nodes within two seconds, and they all recover within ten seconds.
             for id in run.world.servers() {
                 run.world.machine(id).faults.insert(probe.clone(), result);
                 run.tick();
@@ -112,7 +113,7 @@ fn the_moves_for_a_fault_that_follows_the_clients_die_down() {
     });
 }
 
-/// [`Run::tick`] judges each step.
+/// The assertions of this test are in [`Run::tick`], which checks every step.
 #[test]
 fn no_mixture_of_faults_costs_the_quorum_or_moves_clients_without_cause() {
     for_each_seed(|run| {
@@ -124,7 +125,7 @@ fn no_mixture_of_faults_costs_the_quorum_or_moves_clients_without_cause() {
                 5 | 6 => run.world.machine(server).faults.clear(),
                 7 => run.world.end_smbd(server),
                 8 => run.kill_a_machine(),
-                // A leader whose sidecar has just started.
+                // Simulate a leader whose sidecar has just started.
                 9 => run.world.ages = Ages::default(),
                 10 if run.world.state.is_service_up(server) && !run.world.state.is_drained(server) => {
                     run.world.machine(server).clients += 1;
@@ -168,7 +169,8 @@ impl Run {
         self.world.machine(id).faults.insert(probe, result);
     }
 
-    /// The faults themselves never cost the quorum, so only a remedy can.
+    /// Powers off a machine, but only if the quorum survives. Any loss of the quorum must then be due to a
+    /// remedy.
     fn kill_a_machine(&mut self) {
         let running = Vec::from_iter(self.world.running());
         let fenced =
@@ -180,7 +182,7 @@ impl Run {
         }
     }
 
-    /// Without faults, each node comes back by itself, and then nothing happens any more.
+    /// Removes all faults, and checks that every node returns to service and that no further steps follow.
     fn mend_all(&mut self) {
         self.world.following = None;
         self.world.set_limit(RemediationLimit::Fence);

@@ -42,16 +42,16 @@ pub(super) fn mount() -> Probe {
 #[derive(Default)]
 pub(super) struct Machine {
     pub(super) is_file_server: bool,
-    /// What is wrong with it in truth.
+    /// The machine's actual faults, whether or not a probe has noticed them.
     pub(super) faults: BTreeMap<Probe, CheckResult>,
     pub(super) clients: u64,
     /// Whether only a cluster manager would start its `smbd`.
     pub(super) is_standby: bool,
     /// Whether the writes of its `smbd` do not end, although its probes work.
     pub(super) has_slow_writes: bool,
-    /// The pause between two attempts of a probe that is no suspect.
+    /// The pause between two attempts of a probe that is not suspected of a fault.
     pub(super) probe_interval: Duration,
-    /// Whether it is too busy for any probe.
+    /// Whether the machine is too busy to run any probe.
     pub(super) is_busy: bool,
     pub(super) off_since: Option<Duration>,
     pub(super) boots_at: Option<Duration>,
@@ -62,7 +62,8 @@ pub(super) struct Machine {
     tried_at: BTreeMap<Probe, Duration>,
 }
 
-/// A fault that each node has from some time after it has got clients, until they leave.
+/// A fault that follows the clients. It appears on a node some time after they arrive, and ends when they
+/// leave.
 pub(super) struct Following {
     pub(super) probe: Probe,
     pub(super) result: CheckResult,
@@ -75,7 +76,7 @@ pub(super) struct World {
     pub(super) machines: BTreeMap<NodeId, Machine>,
     pub(super) fence: Fence,
     pub(super) following: Option<Following>,
-    /// Those of the leader.
+    /// The leader's timers.
     pub(super) ages: Ages,
     origin: Instant,
     cluster_time: Duration,
@@ -296,7 +297,8 @@ impl World {
         probes.extend(self.machines[&id].tried_at.keys().cloned());
         for probe in probes {
             let machine = &self.machines[&id];
-            // As in a sidecar, whose rounds are at most two seconds apart while any node has a fault.
+            // This mirrors a real sidecar, whose rounds are at most two seconds apart while any node has a
+            // fault.
             let interval = match &*machine.checks.suspects.borrow() {
                 suspects if suspects.new.contains(&probe) => Duration::ZERO,
                 suspects if suspects.all.contains(&probe) => machine.probe_interval.min(4 * TICK),
@@ -311,7 +313,8 @@ impl World {
         }
     }
 
-    /// As the public addresses do, clients go to a cordoned node only if there is no other.
+    /// Connects the waiting clients. Like public addresses, they go to a cordoned node only if no other node
+    /// is available.
     fn connect_clients(&mut self) {
         let serving = self.state.nodes().filter(|(_, node)| node.can_serve() && node.drained_at.is_none());
         let best = serving.map(|(id, _)| id).min_by_key(|id| self.state.step_in_force(*id).is_some());

@@ -1,6 +1,7 @@
-//! Probes of what no rehearsal can try: a logon needs a password, and an installed `smbd` does not run yet.
+//! Probes for the things that a rehearsal cannot try. For example, a real logon would need a password, and a
+//! newly installed `smbd` is not running yet.
 //!
-//! The other settings are compared only to explain a failed step.
+//! Most other settings are compared between the nodes only to suggest a cause when a rehearsal fails.
 
 mod domain;
 mod empty_server;
@@ -89,28 +90,31 @@ const CACHED_FOR: Duration = Duration::from_secs(300);
 const SPACE_MIN: u64 = 256 * 1024;
 const SPACE_PER_OPEN: u64 = 2 * 1024;
 
-/// Whether the name of a kind of facts, or the text of a difference, is about the users' accounts.
-pub fn is_about_accounts(text: &str) -> bool {
-    [USER.what, UID.what].into_iter().any(|what| text.starts_with(what))
+/// Whether a kind of facts, as `Facts.what` names it, describes the users' accounts.
+pub fn is_about_accounts(kind: &str) -> bool {
+    [USER.what, UID.what].contains(&kind)
 }
 
 /// Starts the probe of the installed version. Unlike the others, it needs no `smb.conf`.
 pub(crate) fn start_for_version(samba: &SambaConfig, context: &Context, stop: &CancellationToken) {
-    let mut installed = Installed { smbd: samba.smbd.clone(), known_at: None };
+    let mut installed = Installed { smbd: samba.smbd.clone(), last_success: None };
     context.survey.start(Topic::InstalledSamba, INTERVAL, stop, move || installed.probe().into());
 }
 
-/// Starts all other probes.
+/// Starts the probes that need `smb.conf`.
 pub(crate) fn start(samba: &SambaConfig, shares: &Arc<Shares>, context: &Context, stop: &CancellationToken) {
-    let (survey, tools) = (&context.survey, Tools::beside(&samba.testparm, &samba.smb_conf));
-    let (of_options, has_dfs) = (Arc::clone(shares), samba.dfs.is_some());
+    let survey = &context.survey;
+    let tools = Tools::beside(&samba.testparm, &samba.smb_conf);
+    let of_options = Arc::clone(shares);
+    let has_dfs = samba.dfs.is_some();
     let daemon = if samba.clusterd.is_some() { "clusterd" } else { "ctdbd" };
     let at_start = shares.config();
-    let (smb_conf, run_dir) = (samba.smb_conf.clone(), samba.run_dir.clone());
+    let smb_conf = samba.smb_conf.clone();
+    let run_dir = samba.run_dir.clone();
     let replica = context.replica.clone();
     survey.start(Topic::SmbConf, INTERVAL, stop, move || {
         let mut found = options(&of_options, has_dfs, daemon, &at_start, replica.authenticator());
-        // A restarted sidecar begins with the options that its predecessor has saved.
+        // A restarted sidecar begins with saved options, so it can get here even if `smb.conf` is missing.
         if !of_options.is_complete() {
             found.findings.extend(startup::why_missing(&smb_conf, &run_dir));
         }
@@ -134,8 +138,8 @@ pub(crate) fn start(samba: &SambaConfig, shares: &Arc<Shares>, context: &Context
         found
     });
 
-    let (replica, directories) =
-        (context.replica.clone(), [&samba.run_dir, &shares.config().lock_directory].map(PathBuf::clone));
+    let replica = context.replica.clone();
+    let directories = [&samba.run_dir, &shares.config().lock_directory].map(PathBuf::clone);
     survey.start(Topic::Space, INTERVAL, stop, move || {
         let needed = SPACE_MIN + SPACE_PER_OPEN * replica.read(State::opens_len) as u64;
         directories.iter().find_map(|directory| lack_of_space(directory, needed)).into()
@@ -143,13 +147,15 @@ pub(crate) fn start(samba: &SambaConfig, shares: &Arc<Shares>, context: &Context
 
     empty_server::start(samba, shares, context, stop);
 
-    let (shares, mut member) = (Arc::clone(shares), Member::new(tools, has_dfs));
+    let shares = Arc::clone(shares);
+    let mut member = Member::new(tools, has_dfs);
     let checks = Arc::clone(&context.checks);
     survey.start(Topic::Winbindd, LOGON_INTERVAL, stop, move || member.probe(&shares.config(), &checks));
 }
 
-/// Replaces the commands in lines of `smb.conf` by a keyed hash. They may contain a password, and voters get
-/// the facts too. During an upgrade they stay, because all nodes must give the same text.
+/// Replaces the `preexec` commands in lines of `smb.conf` with a keyed hash, because they may contain a
+/// password and voters receive the facts too. During an upgrade from 0.2.0, the commands are left as they
+/// are, so that all nodes report the same text.
 fn without_commands(lines: &str, authenticator: &Authenticator) -> String {
     let hide = |line: &str| match line.split_once("preexec = ").filter(|_| authenticator.is_required()) {
         Some((prefix, command)) => {
@@ -184,10 +190,12 @@ fn options(
                 (&share.name, format!("\n{}", without_commands(&share.refusals, authenticator)))
             }))
         });
-    let opens = config.clustering.as_ref().map(|it| match (it.shares_opens, it.has_persistent_handles) {
-        (false, _) => "separate",
-        (true, false) => "shared",
-        (true, true) => "shared and persistent",
+    let opens = config.clustering.as_ref().map(|clustering| {
+        match (clustering.shares_opens, clustering.has_persistent_handles) {
+            (false, _) => "separate",
+            (true, false) => "shared",
+            (true, true) => "shared and persistent",
+        }
     });
     let topology = opens.map_or_else(|| "none".to_owned(), |opens| format!("{daemon} with {opens} opens"));
     let changed = (config.clustering != at_start.clustering).then(|| {
@@ -199,7 +207,8 @@ fn options(
     });
     let unusable = shares.error().map(|error| finding(Cost::Protection, chain(&*error).to_string()));
     let in_database = ["acl_tdb", "xattr_tdb"].into_iter().filter_map(|module| {
-        let share = &config.shares.iter().find(|it| shares.is_offered(it) && it.has_module(module))?.name;
+        let share =
+            &config.shares.iter().find(|share| shares.is_offered(share) && share.has_module(module))?.name;
         let text = format!(
             "[{share}] has the module {module}, whose database only CTDB can share: use extended attributes"
         );
@@ -228,7 +237,7 @@ fn options(
 /// The account rules of PAM, if Samba obeys them. Calling PAM would leave traces, such as cleared failed
 /// logons, so the rules are compared instead.
 fn pam_rules(config: &samba::config::SambaConfig) -> Option<Facts> {
-    /// Files may include each other in a circle.
+    /// Limits how many files are read, because their includes may form a cycle.
     const FILES_MAX: usize = 16;
 
     config
@@ -242,7 +251,7 @@ fn pam_rules(config: &samba::config::SambaConfig) -> Option<Facts> {
         for line in fs::read_to_string(Path::new("/etc/pam.d").join(file)).unwrap_or_default().lines() {
             match Vec::from_iter(line.split_whitespace())[..] {
                 ["@include", file] | ["account", "include" | "substack", file] => files.push(file.to_owned()),
-                // The arguments of a module may contain a password.
+                // Leave out the module's arguments, which may contain a password.
                 ref words @ ["account", ..] => {
                     rules.extend(
                         words.split_inclusive(|word| word.ends_with(".so")).next().map(|rule| rule.join(" ")),
@@ -269,22 +278,40 @@ fn lack_of_space(directory: &Path, needed: u64) -> Option<Finding> {
     })
 }
 
-/// The installed `smbd`, which may be newer than the running one. On a standby, none runs before a failover.
+/// Checks that the installed `smbd` has a supported version. It may be newer than the running `smbd`, and a
+/// standby runs no `smbd` at all before a failover.
 struct Installed {
     smbd: PathBuf,
-    /// When its version was last found to be known, and the inode and change time of its file then.
-    known_at: Option<(Instant, Option<(u64, i64)>)>,
+    last_success: Option<SupportedBinary>,
+}
+
+/// Remembers that a binary had a supported version, so that it is not run again every second.
+struct SupportedBinary {
+    checked_at: Instant,
+    file: Option<FileStamp>,
+}
+
+#[derive(PartialEq)]
+struct FileStamp {
+    inode: u64,
+    change_time: i64,
 }
 
 impl Installed {
     fn probe(&mut self) -> Option<Finding> {
-        let file = fs::metadata(&self.smbd).ok().map(|file| (file.ino(), file.ctime()));
-        if self.known_at.is_some_and(|(at, then)| then == file && at.elapsed() < CACHED_FOR) {
+        let file = fs::metadata(&self.smbd)
+            .ok()
+            .map(|file| FileStamp { inode: file.ino(), change_time: file.ctime() });
+        if self
+            .last_success
+            .as_ref()
+            .is_some_and(|last| last.file == file && last.checked_at.elapsed() < CACHED_FOR)
+        {
             return None;
         }
         let shim = PathBuf::from(std::env::var_os("HOLDFAST_SHIM").unwrap_or_else(|| SHIM.into()));
         let error = samba::version::installed(&self.smbd, shim.exists().then_some(&shim)).err();
-        self.known_at = error.is_none().then(|| (Instant::now(), file));
+        self.last_success = error.is_none().then(|| SupportedBinary { checked_at: Instant::now(), file });
         let text = match error? {
             error @ (VersionError::Command(_) | VersionError::Malformed { .. }) => chain(&error).to_string(),
             error => format!("its installed smbd cannot take over handles: {error}; {VERSION_ADVICE}"),
@@ -297,7 +324,13 @@ impl Installed {
 struct Sids {
     tools: Tools,
     smb_conf: PathBuf,
-    read: Option<(Instant, [Option<SystemTime>; 4], Found)>,
+    read: Option<SidReading>,
+}
+
+struct SidReading {
+    read_at: Instant,
+    files_changed_at: [Option<SystemTime>; 4],
+    found: Found,
 }
 
 impl Sids {
@@ -308,14 +341,17 @@ impl Sids {
             config.private_dir.join("passdb.tdb"),
             "/etc/passwd".into(),
         ];
-        let changed_at = || files.each_ref().map(|file| fs::metadata(file).and_then(|it| it.modified()).ok());
+        let changed_at =
+            || files.each_ref().map(|file| fs::metadata(file).and_then(|metadata| metadata.modified()).ok());
         let now @ [smb_conf, secrets, ..] = changed_at();
         // The SIDs are not read under CTDB, where all nodes share one database. Nor are they read if a file
         // is missing: its storage may be on another node, and Samba's tools would create the file with a new
         // SID.
         let is_absent = config.clustering.is_some() || smb_conf.is_none() || secrets.is_none();
-        let is_current = |(read_at, then, found): &(Instant, _, Found)| {
-            *then == now && read_at.elapsed() < CACHED_FOR && found.findings.is_empty()
+        let is_current = |last: &SidReading| {
+            last.files_changed_at == now
+                && last.read_at.elapsed() < CACHED_FOR
+                && last.found.findings.is_empty()
         };
         if is_absent {
             self.read = None;
@@ -328,9 +364,9 @@ impl Sids {
                     Some(finding(Cost::Protection, text)).into()
                 }
             };
-            self.read = Some((Instant::now(), changed_at(), found));
+            self.read = Some(SidReading { read_at: Instant::now(), files_changed_at: changed_at(), found });
         }
-        self.read.as_ref().map(|(_, _, found)| found.clone()).unwrap_or_default()
+        self.read.as_ref().map(|last| last.found.clone()).unwrap_or_default()
     }
 
     fn facts(&self, config: &samba::config::SambaConfig) -> Result<Vec<Facts>, CommandError> {

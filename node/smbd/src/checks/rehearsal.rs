@@ -1,12 +1,14 @@
-//! Does the steps of a takeover again and again, so that the verdict rests on what has just worked.
+//! Periodically rehearses the steps of a takeover, so that the verdict is based on what has recently worked.
 //!
-//! In each round the sidecar connects to its own `smbd` and negotiates. The process that `smbd` has forked
-//! for that connection then enters shares, and tries to reclaim handles of other nodes up to the grant.
+//! In each round, the sidecar connects to its own `smbd` and sends a NEGOTIATE. The process that `smbd` forks
+//! for this connection is then given *jobs*. A job either enters a share, or tries to reclaim another node's
+//! handle and stops just before the grant.
 //!
-//! A process that hangs is not killed: it may be unable to exit, and with libcephfs it would leave a session
-//! behind. Its job counts as failed until it answers, and the other jobs go on in new processes.
+//! A process that hangs is not killed, because it may be unable to exit, and with libcephfs it would leave a
+//! session behind. Its job counts as failed until the process answers. The other jobs continue in new
+//! processes.
 //!
-//! Limit: users and `[homes]` are tried only through their handles.
+//! Users and `[homes]` shares are rehearsed only while they have open handles.
 
 mod handles;
 mod job;
@@ -53,28 +55,32 @@ const NEGOTIATE: Kind = Kind {
     is_complete: false,
 };
 
-/// The pause between two rounds while any node has a fault, and the longest round.
+/// The pause between two rounds while any node has a fault. A round also starts no further job after this
+/// time.
 const INTERVAL: Duration = Duration::from_secs(2);
 
-/// The pauses while no node has a fault, on a node with clients and on one without. A round costs about 30
-/// ms, mostly for the new process of `smbd`.
+/// The pause between two rounds on a node with clients, while no node has a fault. A round costs about 30 ms,
+/// mostly for the new `smbd` process.
 const SERVING_INTERVAL: Duration = Duration::from_secs(5);
+/// The pause between two rounds on a node without clients, while no node has a fault.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How often a pause looks at the links and the mounts. That is cheap, and a change ends the pause.
+/// How often the network links and the mounts are checked between rounds. A change can start the next round
+/// early.
 const MACHINE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often a pause looks for urgent jobs.
+/// How often to look for urgent jobs between rounds.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A step that takes this long has failed.
 const HANGS_AFTER: Duration = Duration::from_secs(10);
 
-/// How many processes may hang. As many again are reserved for the shares that have clients here.
+/// No job is started while this many processes hang. The limit is doubled for shares that have clients on
+/// this node.
 const HANGING_MAX: usize = 4;
 
-/// After a routine job, wait this many times as long as it took, up to the maximum. That limits shares and
-/// handles to 0.25 % of a core each.
+/// After a routine job, wait this many times its CPU time, but at most [`PAUSE_MAX`]. This limits the
+/// rehearsals of shares and of handles to 0.25 % of a core each.
 const PAUSE_FACTOR: u32 = 400;
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
@@ -86,16 +92,16 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 pub struct Site {
     /// The addresses at which `smbd` must be able to listen.
     pub public_addresses: Arc<ClusterAddresses>,
-    /// With DFS, the servers may have different names.
+    /// Whether clients are steered by DFS, in which case the servers may have different names.
     pub has_dfs: bool,
     /// Whether `[storage]` says that all nodes have the storage at once.
     pub shares_storage: bool,
-    /// The file for `Roots`.
+    /// The file in which the last known root of each share is saved.
     pub roots: PathBuf,
 }
 
 impl Site {
-    /// Whether something may bring the storage only at a takeover: a hook, or a cluster manager.
+    /// Whether a hook or a cluster manager may mount the storage only when this node takes over.
     fn storage_moves(&self, context: &Context, shares_opens: bool) -> bool {
         !self.shares_storage
             && !shares_opens
@@ -103,19 +109,21 @@ impl Site {
     }
 }
 
-/// Rehearses with each incarnation. Never returns.
+/// Runs rehearsals against each successive incarnation of `smbd`. Never returns.
 pub(crate) async fn run(registrar: Arc<Registrar>, site: Site) {
-    let (context, mut phase) = (&registrar.context, registrar.phase());
+    let context = &registrar.context;
+    let mut phase = registrar.phase();
     loop {
         if !context.replica.read(State::protects) {
             context.replica.until(State::protects).await;
-            // The clients from before pass the gate again, and one that is at the wrong node waits there.
+            // After observe mode ends, existing clients have to pass the gate, where a client at the wrong
+            // node is held. Let those requests finish first.
             sleep(INTERVAL / 2).await;
             while context.requests.age() > POLL_INTERVAL {
                 sleep(POLL_INTERVAL).await;
             }
         }
-        let Some(smbd) = registrar.running().filter(|it| !it.ended().is_cancelled()) else {
+        let Some(smbd) = registrar.running().filter(|incarnation| !incarnation.ended().is_cancelled()) else {
             let _ = timeout(POLL_INTERVAL, phase.changed()).await;
             continue;
         };
@@ -159,22 +167,33 @@ struct Rehearser<'a> {
     /// When the next routine job of each kind may begin.
     shares_due_at: Instant,
     handles_due_at: Instant,
-    /// Whether shares have used up the last round, so that handles get the next. Some modules take seconds to
-    /// leave a share.
+    /// Whether the share jobs used up the last round, in which case the next round skips routine share jobs
+    /// in favour of handles. Some VFS modules take seconds to leave a share.
     was_cut_short: bool,
-    /// Since when each unreachable node has been so.
+    /// When each node was first found to be unreachable.
     silent: BTreeMap<statedb::NodeId, Instant>,
-    /// Whether this sidecar could open the databases, as it must to place orphans.
+    /// Whether this sidecar has been able to open Samba's databases, which it needs in order to place
+    /// orphans.
     has_databases: bool,
+}
+
+/// A job's place in a round. Jobs are sorted by these fields, from the first to the last.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Position {
+    is_handle: bool,
+    can_wait: bool,
+    urgency: job::Urgency,
+    tried_at: Instant,
 }
 
 /// The processes whose jobs have not returned.
 #[derive(Default)]
 struct Hanging {
     processes: BTreeMap<Key, Process>,
-    /// How often such processes were given up, when that last happened, and the mounts of `smbd` then.
+    /// How many times the hung processes were abandoned in order to retry their jobs.
     retries: u32,
     retried_at: Option<Instant>,
+    /// The mounts that `smbd` had when the processes began to hang.
     mounts: Mounts,
 }
 
@@ -184,8 +203,9 @@ impl Hanging {
         self.processes.contains_key(key) || self.processes.len() >= max
     }
 
-    /// The jobs that can be tried again: their processes have answered, or their mounts may be new ones. Each
-    /// attempt of the second kind may leave another process hanging, so it has a backoff.
+    /// Removes and returns the jobs that can be retried, because their process has answered or the mounts
+    /// have changed. A retry after a change of mounts may leave yet another process hanging, so it uses
+    /// exponential backoff.
     fn take_retries(&mut self, mounts: &Mounts) -> Vec<Key> {
         let backoff = HANGS_AFTER.saturating_mul(2_u32.saturating_pow(self.retries));
         let has_new_mounts = !self.processes.is_empty()
@@ -212,7 +232,7 @@ struct Process {
 }
 
 impl Process {
-    /// Its next request. `None` if it has exited.
+    /// Waits for the next request from the process. Returns `None` if the process has exited.
     async fn next(&mut self) -> Option<RehearsalRequest> {
         tokio::select! {
             biased;
@@ -223,9 +243,10 @@ impl Process {
 }
 
 impl Rehearser<'_> {
-    /// Returns when `smbd` is being stopped, which is no fault.
+    /// Runs one round after another. Returns when `smbd` is being stopped, so that the stop is not reported
+    /// as a fault.
     async fn repeat(&mut self) {
-        // A new `smbd` registers before it listens.
+        // Ignore failures at first, because a new `smbd` registers with the sidecar before it listens.
         let mut counts_at = Instant::now() + HANGS_AFTER / 2;
         let mut has_failed = false;
         loop {
@@ -249,7 +270,11 @@ impl Rehearser<'_> {
                 Err(why) => {
                     self.reach.has_failed();
                     let hangs = matches!(why, Unreached::Silent);
-                    if (std::mem::replace(&mut has_failed, true) || hangs) && Instant::now() >= counts_at {
+                    // A quick failure counts only the second time, when another source address has been
+                    // tried.
+                    let is_confirmed = has_failed || hangs;
+                    has_failed = true;
+                    if is_confirmed && Instant::now() >= counts_at {
                         let is_excused = hangs && (may_wait || self.may_wait());
                         self.report_unreached(began_at, &why, is_excused);
                         self.pause(false).await;
@@ -267,14 +292,15 @@ impl Rehearser<'_> {
         let Context { checks, survey, rehearsals, .. } = self.context;
         let (link, negotiate) = match why {
             Unreached::LinkDown(_) | Unreached::NoInterface(..) => (Fails, Unspecified),
-            // These say nothing about clients.
+            // These failures concern only the sidecar's own connection. Real clients may well be served.
             Unreached::Denied(_) | Unreached::Untried(_) => (Works, Unspecified),
             Unreached::Silent if is_excused => (Works, Unspecified),
-            // This is how every limit shows: that of processes, of descriptors, of memory or of time.
+            // These are the symptoms of running out of processes, file descriptors, memory or CPU time.
             Unreached::Silent | Unreached::Closed(_) => (Works, Overloaded),
-            // A firewall may block only the connections of this machine.
+            // Another node can connect, so a firewall may be blocking only local connections.
             Unreached::Blocked(..) if rehearsals.of_cluster.borrow().is_reached => (Works, Unspecified),
-            // Processes of clients that were stopped too have been killed by their timers.
+            // If all of `smbd` was stopped, the self-fence has killed the clients' processes, and nobody is
+            // served.
             Unreached::Stopped if !self.plan.has_clients() => (Works, Fails),
             Unreached::Stopped | Unreached::Blocked(..) | Unreached::Other(_) => (Works, RefusesNewcomers),
         };
@@ -282,7 +308,8 @@ impl Rehearser<'_> {
         checks.note(Probe::Link, began_at, link, if link == Works { "" } else { &reason });
         checks.note(Probe::Negotiate, began_at, negotiate, &reason);
         if matches!(why, Unreached::LinkDown(_)) {
-            // A missing carrier is no mistake in the setup, even if this sidecar has never seen one.
+            // A link without a carrier is a real fault, not a setup mistake, even if it has been down since
+            // this sidecar started.
             checks.note_has_worked(&Probe::Link, 0);
         }
         if !matches!(why, Unreached::Blocked(..)) {
@@ -298,7 +325,7 @@ impl Rehearser<'_> {
         );
     }
 
-    /// Waits for the next round. If `smbd` takes jobs, an urgent one ends the wait.
+    /// Waits until the next round is due. If `smbd` accepts jobs, an urgent job ends the wait early.
     async fn pause(&mut self, takes_jobs: bool) {
         let began_at = Instant::now();
         let mut looked_at = began_at;
@@ -341,7 +368,8 @@ impl Rehearser<'_> {
         }
     }
 
-    /// Whether a step may hang because another node has died, and not because of this one.
+    /// Whether another node has died recently. Its locks may then make a step hang through no fault of this
+    /// node.
     fn may_wait(&mut self) -> bool {
         let replica = &self.context.replica;
         let others = replica.read(|state| Vec::from_iter(state.nodes().map(|(node, _)| node)));
@@ -352,7 +380,8 @@ impl Rehearser<'_> {
         self.silent.values().any(|since| since.elapsed() < RECOVERY_TIMEOUT)
     }
 
-    /// Returns the new process, and what a client compares in its response.
+    /// Connects to `smbd` and negotiates. Returns the forked process, and the fields of the response that a
+    /// reconnecting client compares.
     async fn connect(&mut self) -> Result<(Process, String), Unreached> {
         let rehearsals = &self.context.rehearsals;
         let (socket, to) =
@@ -368,6 +397,7 @@ impl Rehearser<'_> {
         rehearsals.admit(source);
         rehearsals.own.send_modify(|own| own.smb_address = Some(to).filter(|to| !to.ip().is_loopback()));
         lines.extend(self.reach.port());
+        // With DFS, the servers may have different ServerGuids, so the first line is left out.
         Ok((Process { stream, requests }, lines[usize::from(self.site.has_dfs)..].join("\n")))
     }
 
@@ -414,9 +444,11 @@ impl Rehearser<'_> {
         takes_jobs
     }
 
-    /// What a reclaim needs besides `smbd`.
+    /// Checks what a reclaim needs apart from `smbd`, such as a route to the client, and describes the first
+    /// problem.
     fn other_failure(&mut self) -> Option<String> {
-        // The serving node rehearses no handle, but needs the link of its clients, too.
+        // Also use the client of an arbitrary open. The serving node has no handles to rehearse, but it still
+        // has to learn which link leads to the clients.
         let first = |state: &State| state.opens().next().map(|open| open.description.client_address.clone());
         let any = self.context.replica.read(first);
         let sampled =
@@ -426,7 +458,8 @@ impl Rehearser<'_> {
             .filter_map(|client| Some(client.parse::<IpAddr>().ok()?.to_canonical()));
         let mut clients =
             clients.filter(|client| !matches!(client, IpAddr::V6(ip) if ip.is_unicast_link_local()));
-        // The route to such a subnet comes with the public address.
+        // A missing route to the subnet of a public address is fine, because adding the address adds the
+        // route.
         let subnets =
             Vec::from_iter(self.site.public_addresses.get().iter().filter_map(PublicAddressConfig::subnet));
         let lacks_route = |client: &IpAddr| {
@@ -444,7 +477,7 @@ impl Rehearser<'_> {
         })
     }
 
-    /// The jobs of a round in their order, each with whether it is urgent.
+    /// Returns the jobs for a round in the order in which they run. The flag says whether a job is urgent.
     fn order(&self) -> Vec<(Key, bool)> {
         let suspects = self.context.checks.suspects.borrow();
         let mut due = Vec::new();
@@ -453,7 +486,8 @@ impl Rehearser<'_> {
                 Key::Share(share) => Some(Probe::Share(share.clone())),
                 Key::Handle(_) => None,
             };
-            // Remediation needs a new result of each suspect, however many shares take turns.
+            // Remediation is waiting for a fresh result for a suspected share, so that share must not wait
+            // for its turn.
             let is_awaited = probe.as_ref().is_some_and(|probe| {
                 suspects.new.contains(probe)
                     || (suspects.all.contains(probe) && job.tried_at.elapsed() > PAUSE_MAX)
@@ -462,7 +496,9 @@ impl Rehearser<'_> {
             let is_handle = probe.is_none();
             if is_urgent || is_handle || !self.was_cut_short {
                 let is_first = is_awaited || (is_urgent && self.plan.is_in_use(&key));
-                due.push(((is_handle, !is_first, job.urgency, job.tried_at), (key, is_urgent)));
+                let position =
+                    Position { is_handle, can_wait: !is_first, urgency: job.urgency, tried_at: job.tried_at };
+                due.push((position, (key, is_urgent)));
             }
         }
         due.sort();
@@ -482,9 +518,10 @@ impl Rehearser<'_> {
             if !is_urgent && *due_at > next_round_at {
                 continue;
             }
-            // The process may still be leaving the previous share.
+            // Wait only briefly between jobs, because the process may be slow to leave the previous share.
             let request = timeout(if is_first { HANGS_AFTER } else { POLL_INTERVAL }, process.next()).await;
-            let (Ok(Some((None, reply))), true) = (request, is_first || round_at.elapsed() < INTERVAL) else {
+            let has_time = is_first || round_at.elapsed() < INTERVAL;
+            let Some((None, reply)) = request.ok().flatten().filter(|_| has_time) else {
                 self.unanswered += u32::from(is_first);
                 self.was_cut_short = has_begun_with_share;
                 return;
@@ -510,7 +547,8 @@ impl Rehearser<'_> {
                     }
                 }
                 Ok(_) => {
-                    // Each panic may write a core and send a mail.
+                    // Slow down if the job keeps crashing `smbd`, because each panic may write a core dump
+                    // and send a mail.
                     if has_failed_before {
                         *due_at = round_at + PAUSE_MAX;
                     }

@@ -1,4 +1,4 @@
-//! Waits until the Samba of this node can be served. The sidecar votes meanwhile.
+//! Waits until the sidecar can serve this node's Samba. The node already votes during the wait.
 //!
 //! `smb.conf` may be on the storage that moves with the service, so a standby does not have it. If the
 //! sidecar exited for that reason, the cluster would lose a voter.
@@ -36,7 +36,7 @@ const LEASE_KEPT_FOR: Duration = Duration::from_secs(3);
 ///
 /// # Errors
 ///
-/// The first permanent error.
+/// Returns the first error that a retry cannot fix.
 pub(crate) async fn retry<T, F: Future<Output = Result<T, SmbServiceError>>>(
     samba: &SambaConfig,
     context: &Context,
@@ -58,7 +58,8 @@ pub(crate) async fn retry<T, F: Future<Output = Result<T, SmbServiceError>>>(
                 );
                 context.lease.end(owner);
             }
-            let (smb_conf, run_dir) = (samba.smb_conf.clone(), samba.run_dir.clone());
+            let smb_conf = samba.smb_conf.clone();
+            let run_dir = samba.run_dir.clone();
             let missing = os::run_blocking(move || why_missing(&smb_conf, &run_dir)).await;
             match missing.filter(|_| is_of_smb_conf(&error)) {
                 Some(missing) => context.survey.set(Topic::SmbConf, Some(missing).into()),
@@ -76,7 +77,8 @@ pub(crate) async fn retry<T, F: Future<Output = Result<T, SmbServiceError>>>(
     }
 }
 
-/// Whether an error may be transient. All that concerns Samba is: it may be missing, or being updated.
+/// Whether an error may be transient. Errors about Samba's installation are, because Samba may be in the
+/// middle of being installed or updated.
 fn may_pass(error: &SmbServiceError) -> bool {
     let causes = iter::successors(Some(error as &(dyn Error + 'static)), |&cause| cause.source());
     match error {
@@ -85,11 +87,11 @@ fn may_pass(error: &SmbServiceError) -> bool {
         }
         _ => causes
             .filter_map(|cause| cause.downcast_ref::<io::Error>())
-            .any(|it| it.kind() == ErrorKind::StorageFull),
+            .any(|cause| cause.kind() == ErrorKind::StorageFull),
     }
 }
 
-/// Whether a missing `smb.conf` explains an error. It does not explain a missing Samba.
+/// Whether a missing `smb.conf` could have caused this error, as opposed to a missing Samba installation.
 fn is_of_smb_conf(error: &SmbServiceError) -> bool {
     match error {
         SmbServiceError::Configuration(ConfigError::Testparm(CommandError::Spawn { .. })) => false,
@@ -97,7 +99,8 @@ fn is_of_smb_conf(error: &SmbServiceError) -> bool {
     }
 }
 
-/// The finding if `smb.conf` does not exist. That is an error only if an `smbd` is waiting for this sidecar.
+/// Returns a finding if `smb.conf` does not exist. It is only a note unless an `smbd` is waiting for this
+/// sidecar.
 pub(super) fn why_missing(smb_conf: &Path, run_dir: &Path) -> Option<Finding> {
     if smb_conf.try_exists().unwrap_or(true) {
         return None;

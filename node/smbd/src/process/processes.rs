@@ -6,8 +6,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::MetadataExt;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -22,6 +20,7 @@ use samba::tdb::Tdb;
 use samba::{Layout, LocalDatabases, Location, StoreError};
 use socket2::{SockRef, Socket};
 use support::os;
+pub use support::processes::{is_ending, is_ending_or_killed, named, signal};
 use support::tcp_table::{TcpTable, sockets_of};
 use tokio::io::unix::AsyncFd;
 use tokio::sync::watch;
@@ -204,51 +203,6 @@ impl Process for OwnedFd {
     }
 }
 
-/// Sends a signal to the process with this id and start time ([`ProcStat::started_at`]), never to a later
-/// process that reuses the id.
-///
-/// # Errors
-///
-/// If it has exited, or belongs to another user.
-pub fn signal(pid: u32, started_at: u64, signal: Signal) -> io::Result<()> {
-    let raw = i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or(io::ErrorKind::NotFound)?;
-    let pidfd = pidfd_open(raw, PidfdFlags::empty())?;
-    // The pid may have been reused, so check the start time of the process behind the pidfd.
-    if ProcStat::of(pid.into())?.is_none_or(|stat| stat.started_at != started_at) {
-        return Err(io::ErrorKind::NotFound.into());
-    }
-    Ok(pidfd_send_signal(&pidfd, signal)?)
-}
-
-/// The processes with such a name that have a thread in this network namespace. So those of containers are
-/// left out, and zombies whose threads have all exited. Blocks.
-pub fn named(is_wanted: impl Fn(&str) -> bool) -> impl Iterator<Item = u32> {
-    // Each network namespace has its own inode for this file. Reading the link `ns/net` of a process that has
-    // changed its uid would need CAP_SYS_PTRACE, which containers lack.
-    let network = |task: &Path| fs::metadata(task.join("net/dev")).ok().map(|file| file.ino());
-    let own = network(Path::new("/proc/self"));
-    let entries = |dir: &str| fs::read_dir(dir).into_iter().flatten().flatten();
-    entries("/proc").filter_map(|entry| entry.file_name().to_str()?.parse().ok()).filter(move |pid| {
-        fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| is_wanted(name.trim_end()))
-            && entries(&format!("/proc/{pid}/task")).any(|task| network(&task.path()) == own)
-    })
-}
-
-/// Whether a process is exiting or has exited. The kernel sets this state before it closes the descriptors of
-/// the process. So if a connection has closed because its process is dying, this is already true.
-pub fn is_ending(pid: u32) -> bool {
-    match ProcStat::of(pid.into()) {
-        Ok(stat) => stat.is_none_or(|stat| stat.has_ended || stat.is_exiting),
-        // An error here, such as EMFILE in the sidecar, does not show that the process is exiting.
-        Err(_) => false,
-    }
-}
-
-/// Whether a process is exiting, has exited, or has a SIGKILL pending.
-pub fn is_ending_or_killed(pid: u32) -> bool {
-    is_ending(pid) || has_kill_pending(pid)
-}
-
 /// Whether a process still serves a client, that is, has a live connection on a port on which its parent
 /// listens. Returns true if this cannot be determined.
 pub(crate) async fn has_client(pid: u32) -> bool {
@@ -316,19 +270,6 @@ fn is_shut_down(socket: &Socket) -> bool {
     let ended = PollFlags::RDHUP | PollFlags::HUP | PollFlags::ERR;
     let mut polled = [PollFd::new(socket, PollFlags::RDHUP)];
     poll(&mut polled, Some(&Timespec::default())).is_ok() && polled[0].revents().intersects(ended)
-}
-
-/// Whether a process has a SIGKILL pending: it still exists, but will do nothing more.
-fn has_kill_pending(pid: u32) -> bool {
-    /// SIGKILL is signal 9, and the lowest bit is that of signal 1.
-    const KILL: u64 = 1 << 8;
-
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let pending = |name| {
-        let line = status.lines().find_map(|line| line.strip_prefix(name));
-        line.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or_default()
-    };
-    (pending("SigPnd:") | pending("ShdPnd:")) & KILL != 0
 }
 
 #[cfg(test)]
@@ -408,10 +349,7 @@ mod tests {
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
         assert!(!is_ending(child.id()));
         child.kill().unwrap();
-        wait::blocking_until!(
-            is_ending(child.id()) || has_kill_pending(child.id()),
-            "the effect of the kill"
-        );
+        wait::blocking_until!(is_ending_or_killed(child.id()), "the effect of the kill");
         child.wait().unwrap();
         assert!(is_ending(child.id()));
     }

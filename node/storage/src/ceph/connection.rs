@@ -1,7 +1,8 @@
 //! Commands for Ceph's monitors and metadata servers.
 //!
-//! The program `ceph` takes a third of a second to start, and runs one command. A node with Samba's module
-//! has a session for each client, so one helper process runs all commands of a fence.
+//! The `ceph` program takes a third of a second to start, and runs only one command. That is too slow with
+//! Samba's VFS module, where each SMB client has its own session to fence. A single Python helper process
+//! therefore runs all commands of a fence.
 
 use std::process::Stdio;
 
@@ -17,7 +18,8 @@ use crate::PROGRAM_TIMEOUT;
 /// The interpreter for which the distributions install Ceph's libraries.
 const PYTHON: &str = "/usr/bin/python3";
 
-/// The states in which an MDS has loaded its sessions. In `reconnect`, it waits for the dead one.
+/// The states in which an MDS has loaded its sessions. This includes `reconnect`, in which the MDS may be
+/// waiting for the very client that has to be fenced.
 const STATES_WITH_SESSIONS: [&str; 5] =
     ["up:reconnect", "up:rejoin", "up:clientreplay", "up:active", "up:stopping"];
 
@@ -34,9 +36,9 @@ pub(super) struct Connection {
 #[derive(Debug)]
 pub(super) struct Listed {
     pub(super) id: u64,
-    /// `IP:0/NONCE`
+    /// The client's address, in the form `IP:0/NONCE`.
     pub(super) address: String,
-    /// Its process, in that process's own PID namespace. `None` for the kernel's client.
+    /// The client's process id, as seen in its own PID namespace. It is `None` for the kernel client.
     pub(super) process: Option<u32>,
     /// The mount point of ceph-fuse.
     pub(super) mount_point: Option<String>,
@@ -74,8 +76,8 @@ impl Connection {
         Ok(self.ask(json!({"prefix": "fsid"})).await?["fsid"].as_str().context(UNKNOWN_FORMAT)?.to_owned())
     }
 
-    /// The MDS of each rank of each file system, named by its global id: a successor that has not loaded the
-    /// sessions yet must not answer in its place.
+    /// Returns the global id of the MDS that holds each rank of each file system. Addressing an MDS by this
+    /// id ensures that no successor answers before it has loaded the sessions.
     pub(super) async fn servers(&mut self) -> Result<Vec<String>> {
         let dump = self.ask(json!({"prefix": "fs dump"})).await?;
         let mut servers = Vec::new();
@@ -92,7 +94,7 @@ impl Connection {
         Ok(servers)
     }
 
-    /// The sessions of all ranks. Any other session has ended.
+    /// Lists the open sessions of all ranks. A session that is not in this list has ended.
     pub(super) async fn sessions(&mut self) -> Result<Vec<Listed>> {
         let mut sessions = Vec::new();
         for mds in self.servers().await? {
@@ -114,7 +116,8 @@ impl Connection {
     pub(super) async fn run(&mut self, commands: &[Value]) -> Result<Vec<String>> {
         let mut line = String::new();
         let exchange = async {
-            // A helper that has exited has printed the reason.
+            // The write fails if the helper has exited. Its output, which is read next, then gives the
+            // reason.
             let _ = self.requests.write_all(format!("{}\n", json!(commands)).as_bytes()).await;
             self.responses.read_line(&mut line).await
         };
@@ -142,7 +145,7 @@ impl Listed {
         let (_, address) = session["inst"].as_str()?.split_once(' ')?;
         Some(Self {
             id: session["id"].as_u64()?,
-            // The monitors reject some addresses with their type.
+            // Strip the protocol prefix, because the monitors reject some addresses that have one.
             address: ["v1:", "v2:", "any:"].into_iter().fold(address, str::trim_start_matches).to_owned(),
             process: client["pid"].as_str().and_then(|pid| pid.parse().ok()),
             mount_point: client["mount_point"].as_str().map(str::to_owned),

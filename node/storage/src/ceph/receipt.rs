@@ -1,6 +1,7 @@
-//! The receipt of a fence: the entries of the blocklist that the fenced node removes when it is back.
+//! The receipt of a CephFS fence lists the blocklist entries that the fenced node removes when it returns.
 //!
-//! Its words are the addresses, and then the tag, unless a node of release 0.2.0 may read it.
+//! A receipt consists of addresses separated by spaces, followed by an authentication tag. The tag is omitted
+//! while the cluster may still have a node of release 0.2.0.
 
 use std::net::SocketAddr;
 
@@ -11,7 +12,7 @@ use statedb::NodeId;
 
 const PURPOSE: &str = "the receipt of a fence";
 
-/// What precedes the tag, which is hexadecimal.
+/// The separator between the addresses and the hexadecimal tag.
 const BEFORE_TAG: &str = " tag=";
 
 /// The address of one client of Ceph.
@@ -28,20 +29,20 @@ impl ClientAddress {
         Some(Self { socket: socket.parse().ok()?, nonce: nonce.parse().ok()? })
     }
 
-    /// Whether the client at `other` has the same IP address. True in doubt.
+    /// Whether the client at `other` has the same IP address. Returns true if `other` cannot be parsed.
     pub(super) fn may_share_host_with(&self, other: &str) -> bool {
         Self::parse(other).is_none_or(|other| other.socket.ip() == self.socket.ip())
     }
 }
 
-/// Appends the tag to the addresses of a node.
+/// Builds the receipt for a node by appending an authentication tag to its blocklisted addresses.
 pub(super) fn with_tag(addresses: &str, node: NodeId, authenticator: &Authenticator) -> String {
     let tag = authenticator.tag(PURPOSE, &covered(addresses, node));
     let digits = Vec::from_iter(tag.iter().map(|byte| format!("{byte:02x}"))).concat();
     format!("{addresses}{BEFORE_TAG}{digits}")
 }
 
-/// The addresses in the receipt for a node.
+/// Verifies that a receipt was made for this node, and returns the addresses in it.
 pub(super) fn read(receipt: &str, node: NodeId, authenticator: &Authenticator) -> Result<Vec<ClientAddress>> {
     let (addresses, digits) = receipt.split_once(BEFORE_TAG).unwrap_or((receipt, ""));
     let byte = |pair| u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok();

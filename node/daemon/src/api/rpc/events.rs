@@ -1,4 +1,5 @@
-//! The event service: streams all events to operators, and to an SMB server those on which it must act.
+//! The event service. Operators receive all events, while an SMB server receives only the events that it must
+//! act on.
 
 use std::sync::Arc;
 

@@ -96,14 +96,15 @@ impl HandleService {
     ///
     /// # Errors
     ///
-    /// If the stream must end.
+    /// Fails if the stream must end.
     async fn begin(
         &self,
         request: pb::HandleRequest,
         under_way: &UnderWay,
         responses: &Responses,
     ) -> Result<Option<Begun>, Status> {
-        let (request_id, len) = (request.request_id, request.encoded_len());
+        let request_id = request.request_id;
+        let len = request.encoded_len();
         let attached = self.point.attached(request.incarnation)?;
         let request = match statedb::Request::try_from(request) {
             Ok(request) => request,
@@ -177,7 +178,7 @@ struct Entry {
 }
 
 impl UnderWay {
-    /// Marks a request id as used. `None` if it is already in use.
+    /// Marks a request id as used. Returns `None` if it is already in use.
     fn begin(&self, request_id: u64) -> Option<Entry> {
         let is_new = self.0.lock().insert(request_id);
         is_new.then(|| Entry { request_id, under_way: self.clone() })

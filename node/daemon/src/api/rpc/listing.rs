@@ -58,7 +58,7 @@ impl Listings {
     ///
     /// # Errors
     ///
-    /// If too many listings are running.
+    /// Fails if too many listings are running.
     pub(super) fn begin(&self, is_viewer: bool, request: pb::HandlesRequest) -> Result<Messages, Status> {
         let place_in = |room: &Arc<Semaphore>| {
             Arc::clone(room).try_acquire_owned().map_err(|_| {
@@ -72,12 +72,13 @@ impl Listings {
     }
 }
 
-/// Whether a request asks for an open.
+/// Builds the predicate that selects the opens which a request asks for.
 fn filter(request: pb::HandlesRequest) -> impl Fn(&Open) -> bool + Clone + Send + Sync + 'static {
     let pb::HandlesRequest {
         share, node_id, disconnected, after, path, durable_owner, client_address, ..
     } = request;
-    let (share, path) = (share.as_deref().map(ShareName::new), path.map(|path| path.to_lowercase()));
+    let share = share.as_deref().map(ShareName::new);
+    let path = path.map(|path| path.to_lowercase());
     move |open: &Open| {
         let description = &open.description;
         after.is_none_or(|after| description.durable_file_id.0 > after)
@@ -97,11 +98,13 @@ async fn list(
     room: (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>),
 ) {
     let limit = usize::try_from(request.limit).ok().filter(|limit| *limit != 0).unwrap_or(usize::MAX);
-    let (only, is_meant) = (request.durable_file_id, filter(request));
+    let only = request.durable_file_id;
+    let is_meant = filter(request);
     let ids = match only {
         Some(id) => vec![DurableFileId(id)],
         None => {
-            let (opens, is_meant) = (raft.read(State::copy_opens), is_meant.clone());
+            let opens = raft.read(State::copy_opens);
+            let is_meant = is_meant.clone();
             let find = move || {
                 let found = opens.iter().filter(|open| is_meant(open));
                 let mut ids: Vec<_> = found.map(|open| open.description.durable_file_id).collect();
@@ -115,7 +118,8 @@ async fn list(
     let mut left = ids.iter();
     while !left.as_slice().is_empty() {
         let (now, opens) = raft.read(|state| {
-            let (mut opens, mut len) = (Vec::new(), 0);
+            let mut opens = Vec::new();
+            let mut len = 0;
             for id in left.by_ref().take(OPENS_PER_MESSAGE) {
                 let Some(open) = state.open(*id).filter(|open| is_meant(open)) else { continue };
                 let open = smb::Open::from(&without_image(open));
@@ -133,7 +137,8 @@ async fn list(
         else {
             debug!("aborting a listing: the caller stopped reading");
             drop((room, ids));
-            // Without an error, the listing would look complete.
+            // End the stream with an error, so that the caller does not mistake the listing for a complete
+            // one.
             let why = format!("the listing is incomplete: it was not read for {read_within:?}");
             // The caller may have disconnected.
             let _ = messages.send(Err(Status::aborted(why))).await;

@@ -58,7 +58,7 @@ impl OpsService {
         OpsServer::new(service).max_decoding_message_size(REQUEST_LEN_MAX)
     }
 
-    /// The opens of a node that are not durable. `None` if they are unknown.
+    /// The opens of a node that are not durable. Returns `None` if they are unknown.
     async fn non_durable_opens(&self, node: NodeId) -> Option<pb::NonDurableOpens> {
         if node.0 != self.parts.config.node.id {
             return self.raft.peer_client().non_durable_opens(node).await;
@@ -71,7 +71,8 @@ impl OpsService {
         let Some(settings) = state.settings() else { return Vec::new() };
         let cluster = &self.parts.config.cluster;
         let here = Values {
-            // A value that is not in the file is no difference: the cluster may be older than its default.
+            // Values that the file omits are not compared, because their defaults may have changed since the
+            // cluster was created.
             timing: cluster.timing.or(settings.timing.into()),
             limits: cluster.limits.or(settings.limits.into()),
             observe: cluster.observe.unwrap_or(settings.mode == statedb::Mode::Observe).into(),
@@ -94,7 +95,7 @@ impl OpsService {
         difference.into_iter().chain(earlier).chain(limit).chain(self.outdated_addresses()).collect()
     }
 
-    /// A note on the nodes that still need the upgrade. `None` if no upgrade is in progress.
+    /// A note on the nodes that still need the upgrade. Returns `None` if no upgrade is in progress.
     fn upgrade_in_progress(&self, nodes: &[pb::NodeStatus]) -> Option<String> {
         let report = |id: NodeId| nodes.iter().find(|node| node.node_id == id.0)?.report.as_ref();
         let nodes =
@@ -115,7 +116,7 @@ impl OpsService {
     /// The command must be idempotent.
     async fn commit(&self, command: Command) -> Result<Outcome, Status> {
         let proposed = match self.raft.propose(command.clone()).await {
-            // The leader may have changed, as it does after each drain of a leader.
+            // Retry once, because the leader may have changed. That happens whenever the leader is drained.
             Err(ProposeError::Unknown) => self.raft.propose(command).await.or(Err(ProposeError::Unknown)),
             proposed => proposed,
         };
@@ -187,15 +188,16 @@ impl Ops for OpsService {
             self.parts.exchange_reports().await;
         }
         let verdict = if is_node { self.parts.verdict_without_accounts() } else { self.parts.verdict() };
-        let (is_protected, summary, has_quorum) =
-            (verdict.is_protected(), verdict.summary(), verdict.has_quorum);
+        let is_protected = verdict.is_protected();
+        let summary = verdict.summary();
+        let has_quorum = verdict.has_quorum;
         let upgrade = self.upgrade_in_progress(&verdict.nodes);
         let warnings = verdict.warnings().map(|found| found.text.clone()).collect();
         let notes = self.raft.read(|state| self.notes(state)).into_iter().chain(upgrade);
         let notes = notes.map(|text| Topic::Settings.finding(pb::Cost::Nothing, text));
         let findings = Vec::from_iter(notes.chain(verdict.findings));
-        let notes = findings.iter().filter(|it| it.cost() == pb::Cost::Nothing);
-        let notes = notes.map(|it| it.text.clone()).collect();
+        let notes = findings.iter().filter(|found| found.cost() == pb::Cost::Nothing);
+        let notes = notes.map(|found| found.text.clone()).collect();
         let raft = self.raft.status();
         let quorum_age_ms = self.raft.last_quorum_acked().map(|acked| Millis::from(acked.elapsed()).0);
         let troubles = self.raft.applied.events().troubles();
@@ -321,7 +323,7 @@ impl Ops for OpsService {
         // Finding the non-durable opens takes seconds on a busy node, so a forced drain skips it.
         let looks_for_opens = !force && !opens_are_checked;
         let search = async { if looks_for_opens { self.non_durable_opens(id).await } else { None } };
-        // A slow node uses up the timeouts of both.
+        // Run both requests concurrently, because a slow node makes each of them wait for its full timeout.
         let (non_durable_opens, ()) = tokio::join!(search, self.parts.exchange_reports());
         let nodes = self.parts.verdict().nodes;
         let checked_opens =
@@ -395,7 +397,8 @@ impl Ops for OpsService {
         };
         let first = unfenced()
             .ok_or_else(|| Status::failed_precondition(format!("node {node} needs no storage fence")))?;
-        // Each attempt of another node changes the client.
+        // Retry in a loop, because a concurrent fence attempt changes the storage state and invalidates our
+        // command.
         while let Some(client) = unfenced().filter(|client| client.incarnation == first.incarnation) {
             let change = StorageChange::ConfirmFence { receipt: client.receipt };
             self.commit(Command::ChangeStorage { node, after: client.changed_at, change }).await?;
@@ -420,11 +423,12 @@ impl Ops for OpsService {
         _: Request<pb::RebalanceAddressesRequest>,
     ) -> RpcResult<pb::RebalanceAddressesResponse> {
         self.raft.read(check_all_active)?;
-        let (mut response, able) =
-            (pb::RebalanceAddressesResponse::default(), self.parts.able_to_take_over());
+        let mut response = pb::RebalanceAddressesResponse::default();
+        let able = self.parts.able_to_take_over();
         let is_wanted = |_: &_, _, to: statedb::Owner| able.contains(&to.node);
         let configured = &self.parts.addresses.get();
-        // Bounded, because a node gives an address up again if it cannot use it.
+        // Limit the number of moves. A node gives up an address that it cannot use, so the loop might never
+        // end otherwise.
         for _ in 0..2 * configured.len() {
             let Some((address, from, to)) =
                 self.raft.read(|state| public_addresses::next_move(state, configured, is_wanted))
@@ -446,13 +450,14 @@ impl Ops for OpsService {
         let pb::MoveAddressRequest { address, node_id } = request.into_inner();
         let node = NodeId(node_id);
         let configured = self.parts.addresses.get();
-        let found = configured.iter().find(|it| Ok(it.address) == address.parse());
+        let found = configured.iter().find(|entry| Ok(entry.address) == address.parse());
         let found = found.ok_or_else(|| addresses::not_listed(&address))?;
         let address = public_addresses::config::key(&found.address);
         let owner = || self.raft.read(|state| state.address_owner(&address));
         let to =
             self.raft.read(|state| Some(statedb::Owner { node, incarnation: state.node(node)?.incarnation }));
-        let is_sound = self.parts.verdict().nodes.iter().any(|it| it.node_id == node_id && it.can_take_over);
+        let is_sound =
+            self.parts.verdict().nodes.iter().any(|status| status.node_id == node_id && status.can_take_over);
         if to.is_some() && is_sound {
             self.commit(Command::MoveAddress { address: address.clone(), from: owner(), to }).await?;
         }

@@ -11,7 +11,6 @@ use rustix::fs::statvfs;
 use samba::databases::NonDurableOpen;
 use statedb::{Millis, NodeId};
 use steering::public_addresses;
-use storage::config::StorageKind;
 use support::checks::{Demand, Probe};
 use support::health_warning::{Kind, Topic};
 use support::survey::Found;
@@ -19,7 +18,7 @@ use support::{os, tasks};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use crate::api::parts::Parts;
+use crate::api::parts::{DiskSpace, Parts};
 
 /// After this time, an unfinished upgrade causes a warning, because it was probably forgotten.
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
@@ -30,7 +29,8 @@ const NON_DURABLE_OPENS_MAX: usize = 100;
 /// Maximum number of findings of one kind in a report. Thousands of shares could each cause a finding.
 const FINDINGS_MAX: usize = 16;
 
-/// A new share or user is usually rehearsed within this time, so that each logon is no warning.
+/// A new share or user is reported as not rehearsed only after this time. Otherwise every logon would cause a
+/// brief warning.
 const TRIED_WITHIN: Duration = Duration::from_secs(1);
 
 /// How often the free space of the data directory is measured.
@@ -65,10 +65,13 @@ impl Parts {
                 }
             }
         });
-        let (data_dir, space) = (self.config.node.data_dir.clone(), Arc::clone(&self.disk_space));
+        let data_dir = self.config.node.data_dir.clone();
+        let space = Arc::clone(&self.disk_space);
         self.smbd.survey.start(Topic::Disk, DISK_SPACE_INTERVAL, stop, move || {
-            let measured =
-                statvfs(&data_dir).map(|it| (it.f_blocks * it.f_frsize, it.f_bavail * it.f_frsize));
+            let measured = statvfs(&data_dir).map(|stat| DiskSpace {
+                total_bytes: stat.f_blocks * stat.f_frsize,
+                free_bytes: stat.f_bavail * stat.f_frsize,
+            });
             *space.lock() = measured.unwrap_or_default();
             Found::default()
         });
@@ -77,11 +80,11 @@ impl Parts {
     /// Builds this node's report without blocking. The report includes the facts only if `known_facts`, the
     /// version that the requester has, is given and out of date.
     pub(crate) fn report(&self, known_facts: Option<u64>) -> NodeReport {
-        // Before the facts, so that they are at least as new.
+        // Read the age before the facts, so that the facts are never older than the report claims.
         let smb_conf_age = self.smbd.survey.input_age(Topic::SmbConf).unwrap_or_default();
         let (facts_version, facts) =
             self.smbd.survey.facts(|now| known_facts.is_some_and(|known| known != now));
-        let (disk_bytes, disk_free_bytes) = *self.disk_space.lock();
+        let disk_space = *self.disk_space.lock();
         let findings = bounded(self.findings());
         let clients = self.smb_service.get().and_then(|service| service.clients());
         let own = self.smbd.rehearsals.own.borrow();
@@ -95,8 +98,8 @@ impl Parts {
             role: self.raft.status().role.to_owned(),
             applied_index: self.raft.applied().borrow().map(|applied| applied.index),
             has_samba: self.config.samba.is_some(),
-            disk_bytes,
-            disk_free_bytes,
+            disk_bytes: disk_space.total_bytes,
+            disk_free_bytes: disk_space.free_bytes,
             findings,
             facts_version,
             facts,
@@ -113,15 +116,12 @@ impl Parts {
             reaches: own.reaches.clone(),
             checks: self.smbd.checks.report(Instant::now(), demand).into_iter().map(Into::into).collect(),
             clients: clients.unwrap_or(0) as u64,
-            // After a restart of this sidecar, the clients are not known at once.
+            // Right after a restart of the sidecar, the clients are unknown. Assume that a running `smbd` has
+            // some.
             has_connections: self.idle_clients.has_own_clients()
                 || (clients.is_none() && self.smbd.lease.runs()),
             has_stuck_processes: service.is_some_and(|service| service.has_stuck_processes()),
-            fence_may_reboot: self
-                .config
-                .storage
-                .as_ref()
-                .is_some_and(|storage| storage.kind == StorageKind::FenceAgent),
+            fence_may_reboot: self.storage.fence_hits_whole_machine(),
             objects_to_fence: self.storage.objects_to_fence(),
             key_proof: Vec::new(),
             failed_handles: own.failed_handles.clone(),
@@ -153,10 +153,11 @@ impl Parts {
     fn findings(&self) -> Vec<Finding> {
         use Cost::{Attention, Protection, Service};
 
-        let (smbd, of) = (&self.smbd, Vec::from_iter::<Option<String>>);
+        let smbd = &self.smbd;
+        let of = Vec::from_iter::<Option<String>>;
         let is_starting = self.config.samba.is_some() && !smbd.survey.has(Topic::SmbConf);
         let has_opens = |share: &_| self.raft.read(|state| state.opens_in_share(share) > 0);
-        let strangers = self.smb_service.get().map(|it| it.strangers()).unwrap_or_default();
+        let strangers = self.smb_service.get().map(|service| service.strangers()).unwrap_or_default();
         let texts = [
             (Topic::Unverified, Service, of(is_starting.then(|| "it is still starting".to_owned()))),
             (Topic::Untried, Attention, of(self.untried())),
@@ -187,31 +188,33 @@ impl Parts {
         ];
         let texts = texts
             .into_iter()
-            .flat_map(|(topic, cost, all)| all.into_iter().map(move |it| topic.finding(cost, it)));
+            .flat_map(|(topic, cost, all)| all.into_iter().map(move |text| topic.finding(cost, text)));
         let others =
-            others.into_iter().flat_map(|(topic, all)| all.into_iter().map(move |it| topic.mark(it)));
+            others.into_iter().flat_map(|(topic, all)| all.into_iter().map(move |found| topic.mark(found)));
         others.chain(texts).chain(smbd.survey.findings()).collect()
     }
 
-    /// The finding that summarizes observe mode. `None` if the cluster is not in observe mode.
+    /// The finding that summarizes observe mode. Returns `None` if the cluster is not in observe mode.
     fn observation(&self) -> Option<String> {
         let settings = self.raft.read(|state| state.settings().copied())?;
         self.smbd.observed.finding(&settings, &self.raft.members(), self.config.samba.is_some())
     }
 
-    /// A warning if `[cluster] nodes` has no effect although it was edited, or could do harm.
+    /// Returns a warning if `[cluster] nodes` lists a node that is not a member, or could lead to a second
+    /// cluster.
     fn wrong_list_of_nodes(&self) -> Option<String> {
         if self.config.node_file.is_some() {
             return None;
         }
-        let (cluster, members) = (&self.config.cluster, self.raft.members());
+        let cluster = &self.config.cluster;
+        let members = self.raft.members();
         if let Some(unknown) = cluster.nodes.iter().find(|node| node.id > members.last_node_id) {
             return Some(format!(
                 "its [cluster] nodes has the id {}, which is not a member: only `holdfast join` adds a node",
                 unknown.id
             ));
         }
-        // The nodes of the file form a cluster if all of them are empty. Removed ones may be.
+        // The listed nodes form a new cluster if none of them has any data, and removed nodes may have none.
         let listed = cluster.nodes.iter().filter(|node| members.get(node.id).is_some()).count();
         (cluster.id.is_none() && listed <= members.regular().len() / 2).then(|| {
             format!(
@@ -233,7 +236,7 @@ impl Parts {
     }
 
     /// The opens of this node's `smbd` that are not durable. Their number includes the opens that have lost
-    /// their protection. `None` if they are unknown.
+    /// their protection. Returns `None` if they are unknown.
     pub(crate) async fn non_durable_opens(&self) -> Option<NonDurableOpens> {
         let service = Arc::clone(self.smb_service.get()?);
         let search = ONE_SEARCH_AT_A_TIME.acquire().await;

@@ -12,19 +12,22 @@ use tonic::Status;
 /// The messages of a listing.
 pub(super) type Items = BoxStream<'static, Result<pb::ListShareResponse, Status>>;
 
-/// Starts a listing. Each open is read when the caller needs it, because a share can have a million.
+/// Starts a listing. Each open is read only when the caller asks for it, because a share can have a million
+/// opens.
 ///
 /// # Errors
 ///
-/// If the caller is not attached, or does not serve the share.
+/// Fails if the caller is not attached, or does not serve the share.
 pub(super) async fn begin(
     replica: Replica,
     point: &AttachPoint,
     request: pb::ListShareRequest,
 ) -> Result<Items, Status> {
     let attached = point.attached(request.incarnation)?;
-    let (owner, share) = (attached.owner, ShareName::new(&request.share));
-    // A request is answered when the leader has applied it. This node may be behind.
+    let owner = attached.owner;
+    let share = ShareName::new(&request.share);
+    // Catch up first. The caller's earlier requests were answered once the leader had applied them, and this
+    // node may lag behind.
     tokio::select! {
         () = replica.caught_up() => {}
         () = attached.ended.cancelled() => return Err(point.gone()),

@@ -40,7 +40,7 @@ use super::events::EventService;
 use super::handles::HandleService;
 use super::listing::Listings;
 
-/// The node is elected at once, and is never declared down on a busy machine.
+/// With this timing, the node is elected at once, and is not declared down even on a busy machine.
 const TIMING: TimingConfig = TimingConfig {
     heartbeat_interval_ms: 20,
     leader_lease_ms: 120,
@@ -65,7 +65,7 @@ impl Sidecar {
         let lease = Arc::new(ServiceLease::default());
         let raft = RaftNode::start(RaftNodeConfig {
             id: NODE,
-            // Not used, because there are no peers.
+            // The address is never used, because there are no peers.
             nodes: vec![cluster::config::Peer::unnamed(NODE.0, "127.0.0.1:1".to_owned())],
             transport: Transport::PlainText,
             data_dir: dir.path().join("data"),
@@ -113,7 +113,7 @@ impl Sidecar {
         SmbServer { incarnation, owner, client, stream }
     }
 
-    /// Subscribes to the events after this one.
+    /// Subscribes to the events that follow `after_sequence`.
     async fn watch(&self, role: Role, after_sequence: u64) -> Watch {
         let mut caller = EventServiceClient::new(self.channel(role).await);
         let request = events::WatchRequest { after_sequence: Some(after_sequence) };
@@ -122,7 +122,8 @@ impl Sidecar {
 
     /// Registers the SMB service of another node, which makes one event.
     async fn register(&self, node: u8) {
-        let (instance, arbiter) = (Instance([node; 16]), Arbiter::SmbServer);
+        let instance = Instance([node; 16]);
+        let arbiter = Arbiter::SmbServer;
         let register = Command::RegisterNode { node: NodeId(node.into()), instance, arbiter };
         self.raft.propose_until_answered(register).await.expect("it runs");
     }
@@ -229,7 +230,8 @@ async fn a_stream_is_only_read_while_there_is_room_for_requests() {
     let Requests { incarnation, sender, mut responses } = server.handle().await;
     // Overfill the connection's buffers, first by count and then by size.
     let large = OpenDescription { image: vec![0; 64 * 1024].into(), ..description(1) };
-    let (small, asked) = (6_000, 6_032);
+    let small = 6_000;
+    let asked = 6_032;
     let asking = tokio::spawn(async move {
         for request_id in 0..asked {
             let request = Some(if request_id < small {
@@ -257,7 +259,7 @@ async fn a_watch_continues_after_the_last_seen_event() {
     let sidecar = Sidecar::start(Limits::DEFAULT).await;
     sidecar.register(10).await;
     let (seen, _) = sidecar.watch(Role::Operator, 0).await.hear_event().await;
-    // Events without a listener.
+    // These events happen while nobody is watching.
     sidecar.register(11).await;
     sidecar.register(12).await;
 
@@ -274,7 +276,7 @@ async fn a_late_watch_is_told_where_the_events_begin() {
     let sidecar = Sidecar::start(Limits::DEFAULT).await;
     sidecar.register(10).await;
     sidecar.until(|state| state.next_event() > 1).await;
-    // As after a snapshot from another node: the events before it are unknown here.
+    // Forget the earlier events, as happens when a snapshot from another node is installed.
     let next_event = sidecar.raft.read(State::next_event);
     sidecar.raft.applied.events().restart(next_event);
 
@@ -347,12 +349,13 @@ async fn a_server_that_is_lost_right_after_a_restart_is_not_declared_down_at_onc
     let sidecar = Sidecar::start(Limits::DEFAULT).await;
     let server = sidecar.attach().await;
     // The server attaches again, as after a restart of the sidecar, before any renewal of its lease.
-    let (raft, stop) = (Arc::clone(&sidecar.raft), sidecar.point.stop().clone());
+    let raft = Arc::clone(&sidecar.raft);
+    let stop = sidecar.point.stop().clone();
     let restarted = AttachPoint::new(raft, Arc::new(ServiceLease::default()), true, stop);
     let stream = restarted.attach(Instance([1; 16]), None).expect("the place is free");
     wait::until!(restarted.attached(server.incarnation).is_ok(), "the attach");
     drop(stream);
-    // Far longer than a declaration takes, and far shorter than a lease.
+    // This wait is much longer than it takes to declare a node down, and much shorter than a service lease.
     wait::let_pass("the time of a declaration", Duration::from_millis(20 * TIMING.heartbeat_interval_ms))
         .await;
     assert!(sidecar.raft.read(|state| state.is_up(server.owner)));
@@ -452,7 +455,7 @@ async fn a_listing_reads_opens_when_the_caller_needs_them() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn opens_with_many_locks_are_listed_in_messages_that_clients_accept() {
     const OPENS: u64 = 12;
-    /// The default of gRPC clients.
+    /// The default message size limit of gRPC clients.
     const ACCEPTED_LEN_MAX: usize = 4 * 1024 * 1024;
     let sidecar = Sidecar::start(Limits::DEFAULT).await;
     let propose = async |command| sidecar.raft.propose_until_answered(command).await.expect("it runs").1;

@@ -1,4 +1,5 @@
-//! The probe of a domain member: whether users can log on here, and are the same users as on other nodes.
+//! Probes a domain member: whether domain users can log on here, and whether they get the same ids as on the
+//! other nodes.
 
 use std::fs;
 use std::time::Instant;
@@ -13,8 +14,8 @@ use support::error_chain::chain;
 use support::health_warning::{Kind, Topic, finding};
 use support::survey::Found;
 
-/// The value says when and where the password was set. Unlike a hash, it allows no guessing of the password,
-/// and shows which node has the newer one.
+/// Machine passwords are compared by when and where they were set. Unlike a hash, this gives an attacker
+/// nothing to test guesses against, and it shows which node has the newer password.
 const MACHINE_PASSWORD: Kind = Kind {
     topic: Topic::Winbindd,
     what: "the machine password of",
@@ -38,9 +39,11 @@ pub(super) struct Member {
     tools: Tools,
     /// With DFS, each server may have a name and a machine account of its own.
     has_dfs: bool,
-    /// Read again after a failure of winbindd, because the machine may have joined another domain.
+    /// The cached SID of the domain. It is read again after winbindd has failed, because the machine may have
+    /// joined another domain.
     domain_sid: Option<String>,
-    /// The last answer of winbindd. A lookup that times out must not hide an id that is known to be wrong.
+    /// The ids that winbindd last returned. They are kept so that a lookup which times out cannot hide a
+    /// wrong id.
     ids: Ids,
 }
 
@@ -68,7 +71,7 @@ impl Member {
             self.domain_sid = known_sid.or_else(|| self.tools.domain_sid().ok());
         }
         let Ids { uid, gid } = if failure.is_none() { self.newest_ids() } else { Ids::default() };
-        let faults = failure.as_ref().is_some_and(|it| it.cost() == Cost::Service).into();
+        let faults = failure.as_ref().is_some_and(|found| found.cost() == Cost::Service).into();
         let mut found = Found { faults, ..failure.into() };
         if let Some((faults, text)) = nss_problem(uid, gid) {
             found.findings.push(finding(Cost::Protection, text));
@@ -130,7 +133,7 @@ impl Member {
     }
 }
 
-/// Whether a member of a domain can log users on.
+/// Returns a finding if this domain member cannot log users on.
 fn logon(tools: &Tools) -> Option<Finding> {
     let (cost, text) = match tools.logon() {
         Logon::Works => return None,
@@ -138,7 +141,8 @@ fn logon(tools: &Tools) -> Option<Finding> {
             Cost::Service,
             "winbindd does not answer, so no user of the domain can log on: start winbindd".to_owned(),
         ),
-        // All nodes may be in this state, and clients that have logged on are still served.
+        // This does not take the node out of service: all nodes may be affected, and clients that have
+        // already logged on are still served.
         Logon::NoDomainController => (
             Cost::Protection,
             "winbindd reaches no domain controller, so logons fail, and the node takes a public address only if no other node does: see `wbinfo --ping-dc`".to_owned(),
@@ -151,13 +155,16 @@ fn logon(tools: &Tools) -> Option<Finding> {
     Some(finding(cost, text))
 }
 
-/// Why NSS does not have winbindd's accounts. `uid` and `gid` are those of accounts that winbindd has, so
-/// there is no problem to report while winbindd fails. The number is that of `Proof.faults`.
+/// Checks that NSS can resolve an account that winbindd knows by `uid` or `gid`. If it cannot, returns the
+/// value for `Proof.faults` and a message.
+///
+/// Nothing is checked if both ids are `None`, as they are while winbindd is failing.
 fn nss_problem(uid: Option<u32>, gid: Option<u32>) -> Option<(u32, String)> {
     let (database, id) = uid.map(|uid| ("passwd", uid)).or(gid.map(|gid| ("group", gid)))?;
     let nsswitch = || fs::read_to_string("/etc/nsswitch.conf").unwrap_or_default();
     let cause = match identity::look_up(database, id) {
-        // With the backend `ad`, the administrator usually has no uid. Then no user is known to look up.
+        // With the idmap backend `ad`, the administrator usually has no uid. There is then no user to look
+        // up, so inspect nsswitch.conf instead.
         Ok(()) if uid.is_none() && has_only_groups_of_winbind(&nsswitch()) => {
             "NSS asks winbindd for groups only".to_owned()
         }
@@ -188,8 +195,8 @@ fn has_only_groups_of_winbind(nsswitch: &str) -> bool {
             .filter(move |(name, _)| name.trim().starts_with(prefix))
             .flat_map(|(_, list)| list.split_whitespace())
     };
-    sources("group").any(|it| it == "winbind")
-        && sources("passwd").all(|it| ["files", "compat", "systemd"].contains(&it))
+    sources("group").any(|source| source == "winbind")
+        && sources("passwd").all(|source| ["files", "compat", "systemd"].contains(&source))
 }
 
 #[cfg(test)]

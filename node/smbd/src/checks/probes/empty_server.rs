@@ -1,6 +1,7 @@
 //! Finds a server without users or without protected shares.
 //!
-//! The other checks try each share, and compare each user between the nodes. They all pass if there is none.
+//! The other checks try each share and compare each user between the nodes, so an empty server would pass
+//! them all.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -29,7 +30,7 @@ const USER_COUNTS_FOR: Duration = Duration::from_secs(60);
 /// Where CTDB keeps its persistent databases by default.
 const CTDB_DATABASES: &str = "/var/lib/ctdb/persistent";
 
-/// The last answer of Samba's own user database.
+/// Whether Samba's own user database had an enabled user when it was last read.
 #[derive(Clone, Copy)]
 enum Users {
     Unknown,
@@ -51,8 +52,8 @@ pub(super) fn start(samba: &SambaConfig, shares: &Arc<Shares>, context: &Context
         let sections = config.shares.iter().filter(|share| shares.is_offered(share));
         let protected: Vec<_> = sections.chain(config.template_of_existing_usershares()).collect();
         let mut findings = Vec::new();
-        // `pdbedit` creates the databases that it misses, and an import refuses to overwrite them. So in a
-        // Samba cluster it runs only after `smbd`, which creates them too.
+        // `pdbedit` creates missing databases, which would make a later `holdfast databases import` fail. In
+        // a Samba cluster, it therefore runs only once `smbd` is up and has created them anyway.
         if !needs_local_users(&config, &protected) {
             users = Users::Unknown;
         } else if (config.clustering.is_none() || replica.read(|state| state.is_service_up(replica.id())))
@@ -70,7 +71,8 @@ pub(super) fn start(samba: &SambaConfig, shares: &Arc<Shares>, context: &Context
         if matches!(users, Users::Missing) {
             findings.push(lack(Topic::Users, "no user can log on: add one with `smbpasswd -a`"));
         }
-        // An `include` may define shares for some clients only. Then only their opens show that they exist.
+        // An `include` may define shares that only certain clients see. Existing opens are the only sign of
+        // such shares.
         if protected.is_empty() && replica.read(State::opens_len) == 0 {
             let text = "it has no protected share: add one, or remove one from [samba] unprotected_shares";
             findings.push(lack(Topic::ShareOptions, text));
@@ -89,7 +91,7 @@ fn needs_local_users(config: &samba::config::SambaConfig, protected: &[&ShareSec
 }
 
 impl Users {
-    /// After an error, the last answer stays.
+    /// Reads the user database, unless a user was found recently. On an error, the previous answer is kept.
     fn refresh(&mut self, tools: &Tools) -> Result<(), CommandError> {
         if !matches!(*self, Self::FoundAt(time) if time.elapsed() < USER_COUNTS_FOR) {
             *self = if tools.has_enabled_user()? { Self::FoundAt(Instant::now()) } else { Self::Missing };

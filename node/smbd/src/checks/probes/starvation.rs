@@ -1,8 +1,9 @@
-//! Whether the fence threads of `smbd` get the processor in time. A process whose thread does not is killed
-//! by its timer.
+//! Checks that the self-fence threads of `smbd` get enough CPU time. Each process has such a thread, which
+//! keeps postponing a kill timer while the service lease runs. If the thread is starved, the timer kills the
+//! process.
 //!
-//! The probe examines the main process, whose children inherit its control group and its capabilities. The
-//! sidecar's own may differ.
+//! The probe examines the main `smbd` process, whose children inherit its control group and capabilities. The
+//! sidecar may run with different limits, so it cannot examine itself instead.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,18 +18,19 @@ use support::health_warning::finding;
 
 use crate::setup::context::Context;
 
-/// A main process that ends after a stall of this length counts as killed by its timer. The margin is for the
-/// interval of the probe.
+/// If the main process exits after its thread has stalled for this long, the timer is assumed to have killed
+/// it. The margin allows for the interval between two probes.
 const FATAL_STALL: Duration = frame::LISTENER_TIMER_DELAY.saturating_sub(Duration::from_secs(3));
 
 /// The state of the probe.
 #[derive(Default)]
 pub(super) struct Starvation {
-    /// The shim reports only the kills of children, so that of the main process is inferred from this.
+    /// The progress of the main process, from which its kill is inferred. The shim reports only the kills of
+    /// child processes.
     listener: Option<Progress>,
 }
 
-/// How far the fence thread of a main process has come.
+/// Tracks whether the self-fence thread of the main process is still being scheduled.
 struct Progress {
     pid: u32,
     /// How often the thread has gone to sleep, which it does after each check of the lease.
@@ -37,7 +39,7 @@ struct Progress {
     stalled_for: Duration,
 }
 
-/// What has come of a fence thread's attempts to raise its priority.
+/// The scheduling priority that a self-fence thread has managed to get.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Priority {
     /// No quota applies to the thread.
@@ -55,28 +57,29 @@ impl Starvation {
             context.timer_kills.note(ended.pid);
         }
         let pid = context.lease.main_process()?;
-        let thread = fence_thread(pid)?;
+        let thread = self_fence_thread(pid)?;
         if let Some(sleeps) = sleeps_of(&thread) {
             let unchanged = self.listener.take().filter(|known| known.pid == pid && known.sleeps == sleeps);
             let since = unchanged.map_or_else(Instant::now, |known| known.since);
             self.listener = Some(Progress { pid, sleeps, since, stalled_for: since.elapsed() });
         }
         let cores = sched_getaffinity(Pid::from_raw(pid.cast_signed())).map_or(u32::MAX, |set| set.count());
-        // A quota of all cores is never used up.
+        // A CPU quota that covers all available cores never throttles the process.
         let limit = || cgroup::cpu_limit(pid).filter(|limit| *limit < f64::from(cores));
         judge(Priority::parse(&fs::read_to_string(thread.join("stat")).ok()?)?, limit)
     }
 }
 
 impl Priority {
-    /// Reads the field `priority` of proc_pid_stat(5): negative in real time, else the niceness plus 20.
+    /// Parses the `priority` field of proc_pid_stat(5). It is negative for a real-time thread, and otherwise
+    /// the niceness plus 20.
     fn parse(stat: &str) -> Option<Self> {
         const FIELDS_AFTER_NAME: usize = 15;
 
         Some(match stat.rsplit(") ").next()?.split(' ').nth(FIELDS_AFTER_NAME)?.parse::<i32>().ok()? {
             ..0 => Self::RealTime,
             0 => Self::Raised,
-            // The other threads have inherited the same niceness.
+            // Any other niceness was inherited, and gives the thread no advantage over the rest of `smbd`.
             _ => Self::Ordinary,
         })
     }
@@ -96,8 +99,8 @@ fn judge(priority: Priority, limit: impl FnOnce() -> Option<f64>) -> Option<Find
     Some(finding(cost, format!("smbd has a CPU limit of {:.2} cores and {rest}", limit()?)))
 }
 
-/// The thread's directory in `/proc`.
-fn fence_thread(pid: u32) -> Option<PathBuf> {
+/// Finds the `/proc` directory of a process's self-fence thread.
+fn self_fence_thread(pid: u32) -> Option<PathBuf> {
     let mut threads = fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten().map(|entry| entry.path());
     threads.find(|thread| {
         fs::read(thread.join("comm")).is_ok_and(|name| name.trim_ascii_end() == frame::THREAD_NAME.to_bytes())

@@ -1,10 +1,10 @@
 //! Which handles are rehearsed, and what their results say.
 //!
-//! Each user of a share is tried at once, and again after each change of `smb.conf` or of the local accounts.
-//! Then the handles take turns, those first that were never tried.
+//! Each user of a share is tried as soon as they appear, and again after each change to `smb.conf` or the
+//! local accounts. After that, the handles take turns, starting with those that have never been tried.
 //!
-//! If a handle fails here, its own node rehearses it too. If it also fails there, no node could give it back,
-//! and the finding concerns that handle alone. Otherwise this node differs from that one.
+//! If a handle fails here, the node that holds it rehearses it too. If it fails there as well, the problem
+//! lies with that one handle. Otherwise the problem lies with this node.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::{BuildHasher, RandomState};
@@ -23,20 +23,22 @@ use support::health_warning::{Topic, finding};
 use super::job::{Job, Urgency};
 use crate::process::file_state;
 
-/// How many handles wait for their turn.
+/// The maximum number of routine jobs that wait for their turn.
 const ROUTINE_MAX: usize = 4;
 
-/// How many handles are urgent at a time. About so many fit into a round.
+/// The maximum number of urgent jobs at a time, which is roughly what fits into one round.
 const URGENT_MAX: usize = 64;
 
-/// How many failed handles are kept, and how many of one user. One user must not fill the list.
+/// The maximum number of failed handles that are tracked.
 const FAILED_MAX: usize = 256;
+/// The maximum number of failed handles for each user, so that one user cannot fill the list.
 const FAILED_OF_USER_MAX: usize = 2;
 
-/// How long the proof of a user outlasts that user's last handle.
+/// How long a successful rehearsal is remembered for a user who no longer has any handles.
 const PROOF_KEPT_FOR: Duration = Duration::from_secs(60);
 
-/// How long a handle's own node may take to rehearse it. One of an older release never does.
+/// How long to wait for the node that holds a failed handle to rehearse it too. A node with an older release
+/// never does.
 const OWNER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// FILE_WRITE_DATA and FILE_APPEND_DATA (MS-SMB2 2.2.13.1.1).
@@ -66,11 +68,12 @@ struct Candidate {
     open: OpenDescription,
 }
 
-/// The least one is the best.
+/// Orders the candidates. The handle with the lowest rank is tried first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     was_tried: bool,
-    /// On a cluster file system, a look at a file slows its writer down.
+    /// Files that are being changed are avoided, because on a cluster file system, examining a file slows
+    /// down its writer.
     is_changing: bool,
     random: u64,
 }
@@ -78,20 +81,21 @@ struct Rank {
 struct HandleJob {
     job: Job,
     user: User,
-    /// Whether it is a handle of this node, which has failed on another one.
+    /// Whether this node holds the handle, and rehearses it only because it has failed on another node.
     is_own: bool,
     failing_since: Option<Instant>,
 }
 
 impl HandleJob {
-    /// Follows the changes of its open. When that is closed, only the user's access to the share is left to
-    /// try. So a user whose handles all live for a moment is tried too.
+    /// Updates the job from the current state of its open. If the open has been closed, the job only tries
+    /// the user's access to the share. This way, users with only short-lived handles are covered too.
     fn follow(&mut self, open: Option<&OpenDescription>) {
         let Job { rehearsal, urgency, last, .. } = &mut self.job;
         let path = open.map_or("", |open| &open.path).as_bytes();
         let state = open.map_or(rehearsal.state, expected_state);
         let is_renamed_or_closed = rehearsal.path != path;
-        // The client's own change explains a single failure.
+        // A single failure does not count if the client has changed, renamed or closed the file in the
+        // meantime.
         let is_explained =
             *urgency == Urgency::FailedOnce && (is_renamed_or_closed || rehearsal.state != state);
         if is_explained || (is_renamed_or_closed && last.is_some()) {
@@ -113,9 +117,9 @@ enum Cause {
 #[derive(Default)]
 pub(super) struct HandleJobs {
     jobs: BTreeMap<DurableFileId, HandleJob>,
-    /// The best handle of each user of the other nodes, as of the last scan.
+    /// For each user with handles on other nodes, the handle to try next, as of the last scan.
     candidates: BTreeMap<User, Candidate>,
-    /// All users of the other nodes, as of the last scan.
+    /// All users with handles on other nodes, as of the last scan.
     users: BTreeSet<User>,
     /// When each user was last tried with success.
     proved_at: BTreeMap<User, Instant>,
@@ -125,7 +129,7 @@ pub(super) struct HandleJobs {
 }
 
 impl HandleJobs {
-    /// Finds the users of the other nodes. Blocks for about a microsecond for each open.
+    /// Finds the users that have handles on other nodes. The call blocks for about a microsecond per open.
     pub(super) fn scan(&mut self, opens: &CopiedOpens, here: NodeId) {
         let random = RandomState::new();
         let tried = std::mem::take(&mut self.tried);
@@ -155,7 +159,8 @@ impl HandleJobs {
         self.proved_at.retain(|user, at| self.users.contains(user) || at.elapsed() < PROOF_KEPT_FOR);
     }
 
-    /// Drops all proofs, because something has changed that they depend on.
+    /// Forgets all successes, so that everything is tried again after a change to the configuration or the
+    /// accounts.
     pub(super) fn invalidate(&mut self) {
         self.proved_at.clear();
         self.tried.clear();
@@ -204,7 +209,7 @@ impl HandleJobs {
         });
     }
 
-    /// The users for whom there is room among the jobs.
+    /// Chooses the users who get a new job, within the limits for urgent and routine jobs.
     fn next_users(&self) -> Vec<(User, Urgency)> {
         let waiting = Vec::from_iter(self.jobs.values().filter(|handle| handle.job.last.is_none()));
         let urgent = waiting.iter().filter(|handle| handle.job.is_urgent()).count();
@@ -219,7 +224,7 @@ impl HandleJobs {
         new.chain(proved.map(|user| (user.clone(), Urgency::Routine))).collect()
     }
 
-    /// The candidates whose users have no handle waiting, and not too many that have failed.
+    /// The candidates whose user has no job waiting and has not reached [`FAILED_OF_USER_MAX`].
     fn eligible(&self) -> impl Iterator<Item = (&User, &Candidate)> {
         let mut taken = BTreeMap::<_, usize>::new();
         for handle in self.jobs.values().filter(|handle| !handle.is_own) {
@@ -243,7 +248,7 @@ impl HandleJobs {
         self.jobs.get_mut(&id).map(|handle| &mut handle.job)
     }
 
-    /// Turns the successes of a round into proofs.
+    /// Records the successes of a round and removes their jobs. Failed jobs stay, so that they are retried.
     pub(super) fn settle(&mut self) {
         self.jobs.retain(|id, handle| {
             // The shim of release 0.2.0 cannot try a user without a file.
@@ -252,7 +257,8 @@ impl HandleJobs {
             if handle.job.failure().is_some() && !is_unsupported {
                 if handle.failing_since.is_none() {
                     handle.failing_since = Some(Instant::now());
-                    // Another handle of this user shows whether the user is the cause.
+                    // Try another handle of this user soon, to find out whether all of the user's handles
+                    // fail.
                     self.proved_at.remove(&handle.user);
                 }
             } else if handle.job.last.is_some() && !handle.is_own {
@@ -279,8 +285,8 @@ impl HandleJobs {
         tried.map(|(id, handle)| (id.0, handle.job.failure().is_none())).collect()
     }
 
-    /// A share with a user of whom it is not known whether a handle would come back. `of_owners` has the
-    /// `own_handles` of all nodes.
+    /// Returns a share in which some user has no conclusive rehearsal yet. `of_owners` combines the
+    /// `own_handles` from the other nodes' reports.
     pub(super) fn untried(&self, of_owners: &BTreeMap<u64, bool>) -> Option<&ShareName> {
         let urgent = self.jobs.values().filter(|handle| !handle.is_own && handle.job.is_urgent());
         let undecided = self.failed().filter(|(id, handle)| cause(**id, handle, of_owners) == Cause::Unknown);
@@ -290,7 +296,8 @@ impl HandleJobs {
         in_jobs.chain(without_room).next().map(|user| &user.share)
     }
 
-    /// `may_get_storage` says whether something may mount a share's storage before a client enters it.
+    /// Describes the failed handles. `may_get_storage` says whether a share's storage may be mounted only
+    /// when it is needed.
     pub(super) fn findings(
         &self,
         of_owners: &BTreeMap<u64, bool>,
@@ -312,7 +319,8 @@ impl HandleJobs {
                 .push(finding_with(format!("the handle {id} of share {}{more}: {why}", handle.user.share)));
         };
         describe(Cause::Node, &|what| finding(Cost::Protection, format!("it could not give back {what}")));
-        // What makes all users fail everywhere is not the fault of their handles.
+        // If several users fail and none succeeds, the cause is a general one rather than the individual
+        // handles.
         let failed_users = BTreeSet::from_iter(failed.iter().map(|(_, handle)| &handle.user.sid));
         let do_all_fail = failed_users.len() > 1 && self.proved_at.is_empty();
         let (topic, cost) =
@@ -337,7 +345,7 @@ fn node_of(open: &Open) -> Option<NodeId> {
     open.connected_through().filter(|_| !open.description.delete_on_close).map(|owner| owner.node)
 }
 
-/// The dry run of a reclaim. `None` if this node does not know the share.
+/// The dry run of a reclaim. Returns `None` if this node does not know the share.
 fn reclaim_of(open: &OpenDescription, config: &SambaConfig) -> Option<Rehearsal> {
     let image = OpenImage::decode(&open.image).ok()?;
     Some(Rehearsal {
@@ -354,7 +362,7 @@ fn reclaim_of(open: &OpenDescription, config: &SambaConfig) -> Option<Rehearsal>
     })
 }
 
-/// A file that is being changed may have any state.
+/// The file state that the rehearsal expects to find. Any state is accepted for a file that is being changed.
 fn expected_state(open: &OpenDescription) -> FileState {
     let any_state = FileState { changing_until_ns: i64::MAX, ..FileState::default() };
     let at_rest = open.file_state.filter(|state| state.changing_until_ns == 0 && !state.is_dirty);

@@ -8,14 +8,14 @@ use frame::{Rehearsal, Rehearsed};
 pub(super) enum Attempt {
     Answered(Rehearsed),
     Died,
-    /// It is excused if another node may be the cause.
+    /// The process has not answered. The hang is excused if its cause may lie outside this node.
     Hangs {
         is_excused: bool,
     },
 }
 
 impl Attempt {
-    /// What has failed, and what to check. `None` after a success.
+    /// What has failed, and what to check. Returns `None` after a success.
     pub(super) fn failure(&self) -> Option<String> {
         match self {
             Self::Answered(result) if result.failure.is_empty() => None,
@@ -26,23 +26,25 @@ impl Attempt {
     }
 }
 
-/// Whether a job is tried at once, whatever that costs.
+/// How soon a job is tried. Only routine jobs are subject to the limit on CPU time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Urgency {
-    /// It has failed once. That may be a race with a client, so only the next failure counts.
+    /// The job has failed once. The cause may be a race with a client, so only a second failure is reported.
     FailedOnce,
-    /// It is new, or something has changed that its last result depends on.
+    /// The job is new, or a change has invalidated its last result.
     Untried,
-    /// It takes its turn.
+    /// The job waits for its turn.
     Routine,
 }
 
 pub(super) struct Job {
     pub(super) rehearsal: Rehearsal,
     pub(super) urgency: Urgency,
-    /// The last attempt that counts. It stays until the next one, so "unknown" never replaces "failed".
+    /// The last attempt that counts. It is kept while a retry is pending, so that a known failure stays
+    /// visible.
     pub(super) last: Option<Attempt>,
-    /// When that attempt began, or was last seen to hang. Before the first one, when the job was added.
+    /// When the last attempt began, or was last seen to hang. Initially, it is the time at which the job was
+    /// created.
     pub(super) tried_at: Instant,
 }
 
@@ -85,7 +87,7 @@ impl Job {
         self.last = Some(attempt);
     }
 
-    /// Notes that the attempt has not returned. Once a failure has counted, a hang is never excused.
+    /// Records that the attempt is still hanging. The hang is not excused if the job was already failing.
     pub(super) fn note_hang(&mut self, may_wait: bool) {
         let has_counted =
             self.failure().is_some() && !matches!(self.last, Some(Attempt::Hangs { is_excused: true }));

@@ -1,5 +1,5 @@
-//! What has to be rehearsed: follows `smb.conf`, the mounts, the clients and the other nodes' reports. Also
-//! publishes the results.
+//! Derives the jobs to rehearse from `smb.conf`, the mounts, the clients and the other nodes' reports, and
+//! publishes their results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -30,10 +30,12 @@ use crate::setup::context::{Context, Untried};
 /// After a scan of the opens, wait this long for each open. That limits scans to 0.25 % of a core.
 const SCAN_PAUSE_PER_OPEN: Duration = Duration::from_micros(400);
 
-/// The same after the number of opens has changed, when there may be a new user: 2 % of a core.
+/// The shorter pause that applies when the number of opens has changed, because there may be a new user. It
+/// limits scans to 2 % of a core.
 const SHORT_SCAN_PAUSE_PER_OPEN: Duration = Duration::from_micros(50);
 
-/// What is rehearsed. Shares come first: after a handle, a process has the configuration of its client.
+/// Identifies a job. Shares sort before handles, because rehearsing a handle leaves the process with the
+/// configuration for that handle's client.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Key {
     Share(ShareName),
@@ -46,13 +48,15 @@ pub(super) struct Plan<'a> {
     smbd: &'a Incarnation,
     pub(super) shares: ShareJobs,
     pub(super) handles: HandleJobs,
-    /// The reading of `smb.conf` that the jobs follow, and when it began.
+    /// The contents of `smb.conf` on which the jobs are based.
     config: Arc<SambaConfig>,
+    /// When the sidecar began to read `config`.
     read_at: Option<Instant>,
     machine: Machine,
     /// The sections of the shares that have clients here.
     entered: BTreeSet<ShareName>,
-    /// The section of each share that clients have used. A lookup is slow, and may read a directory.
+    /// Caches the `smb.conf` section of each share that clients have used. A lookup is slow, and may read a
+    /// directory.
     section_names: BTreeMap<ShareName, Option<ShareName>>,
     scanned_at: Option<Instant>,
     scanned_len: usize,
@@ -64,7 +68,7 @@ pub(super) struct Plan<'a> {
 #[derive(Default)]
 struct Machine {
     mounts: Mounts,
-    /// The inode and the change time of the files with the local users and groups.
+    /// The inode numbers and change times of `/etc/passwd` and `/etc/group`.
     accounts: [Option<[i64; 3]>; 2],
     kernel_id: String,
 }
@@ -126,14 +130,16 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Tries all failed jobs at once. One of them works again, and the others may have had the same cause.
+    /// Makes all failed jobs urgent. This is called when one job has recovered, because the others may have
+    /// failed for the same reason.
     pub(super) fn retry_failures(&mut self) {
         let shares = self.shares.all.values_mut().map(|share| &mut share.job);
         let all = shares.chain(self.handles.iter_mut().map(|(_, job)| job));
         all.filter(|job| job.failure().is_some()).for_each(Job::try_again);
     }
 
-    /// Whether a probe of `[storage] mounts` covers a job. That probe can tell whose fault a hang is.
+    /// Whether a job's share is on one of the `[storage] mounts`. If so, the mount's own probe decides
+    /// whether a hang is this node's fault.
     pub(super) fn is_on_declared_mount(&self, key: &Key) -> bool {
         let Key::Share(name) = key else { return false };
         let share = self.shares.all.get(name);
@@ -145,7 +151,7 @@ impl<'a> Plan<'a> {
         self.smbd.opens.smbd.shares.read_at() != self.read_at
     }
 
-    /// Follows `smb.conf`, the mounts and the local accounts.
+    /// Updates the jobs after changes to `smb.conf`, the mounts or the local accounts.
     pub(super) async fn follow_machine(&mut self) {
         let main_process = self.smbd.processes.main_process;
         let machine = os::run_blocking(move || Machine::of(main_process)).await;
@@ -168,7 +174,7 @@ impl<'a> Plan<'a> {
         self.read_at = read_at;
     }
 
-    /// Follows the clients of all nodes.
+    /// Updates the jobs to match the shares and handles that clients use on any node.
     pub(super) fn follow_clients(&mut self) {
         let Context { replica, rehearsals, checks, .. } = self.context;
         let of_cluster = rehearsals.of_cluster.borrow().clone();
@@ -205,7 +211,7 @@ impl<'a> Plan<'a> {
         self.handles = handles;
     }
 
-    /// Looks for new users, if that is due.
+    /// Scans the opens for new users, unless the last scan was too recent.
     pub(super) async fn scan(&mut self) {
         let replica = &self.context.replica;
         let len = replica.read(State::opens_len);
@@ -254,7 +260,8 @@ impl<'a> Plan<'a> {
         matches!(key, Key::Share(name) if self.entered.contains(name))
     }
 
-    /// Tries the shares of this node's clients at once. Another share has failed, and they may have too.
+    /// Makes the shares that this node's clients use urgent. This is called when another job has failed,
+    /// because they may be affected too.
     pub(super) fn retry_shares_in_use(&mut self) {
         let in_use = self.shares.all.iter_mut().filter(|(name, _)| self.entered.contains(*name));
         in_use
@@ -276,7 +283,8 @@ impl<'a> Plan<'a> {
         all
     }
 
-    /// Publishes the results of a round, with further findings about the two steps.
+    /// Publishes the results of a round. The arguments are additional findings for the share step and the
+    /// reclaim step.
     pub(super) async fn publish(&mut self, about_shares: Option<Finding>, about_handles: Option<Finding>) {
         let Context { survey, checks, hooks, rehearsals, .. } = self.context;
         let shares = &self.smbd.opens.smbd.shares;
@@ -316,12 +324,12 @@ impl<'a> Plan<'a> {
         if self.shares.roots != roots_before {
             let file = self.site.roots.clone();
             let text = serde_json::to_vec(&self.shares.roots).unwrap_or_default();
-            // Without the file, a standby has nothing to compare after its next start.
+            // If the write fails, a standby merely has no roots to compare after its next start.
             let _ = timeout(POLL_INTERVAL, os::run_blocking(move || fs::write(file, text))).await;
         }
     }
 
-    /// Whether the next reading of `smb.conf` decides what a failure means.
+    /// Whether a share's failure cannot be judged until `smb.conf` has been read again.
     pub(super) fn awaits_reading(&self) -> bool {
         self.shares.all.values().any(|share| share.standing == Standing::MayBeEdited)
     }

@@ -1,5 +1,6 @@
-//! Reaches an `smbd` as a client does: over a link that is up, with a NEGOTIATE.
+//! Checks that a client could reach an `smbd`: the network link must be up, and a NEGOTIATE must succeed.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::io::ErrorKind::{BrokenPipe, ConnectionReset};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -16,10 +17,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
 
-/// How long a peer's kernel may take to acknowledge. Two retransmissions of a SYN fit.
+/// How long a peer's kernel may take to acknowledge a packet. This allows for two retransmissions of a SYN.
 const ACKNOWLEDGED_WITHIN: Duration = Duration::from_millis(3500);
 
-/// The padding of a NEGOTIATE for a peer, in bytes. It fills a jumbo frame, so a wrong MTU shows.
+/// The number of padding bytes in a NEGOTIATE that is sent to a peer. They fill a jumbo frame, which reveals
+/// a wrong MTU.
 const PADDING: usize = 9000;
 
 /// The Capabilities of MS-SMB2 2.2.4, from the lowest bit.
@@ -57,13 +59,14 @@ pub(super) enum Unreached {
     Untried(#[from] io::Error),
 }
 
-/// The way to one `smbd`.
+/// What the sidecar has learned about how to connect to its `smbd`.
 #[derive(Default)]
 pub(super) struct Reach {
     listeners: Vec<SocketAddr>,
-    /// Whether to connect from the node's own address. `hosts allow` may admit only that, or only loopback.
+    /// Whether to connect from the node's own address instead of loopback. `hosts allow` may admit only one
+    /// of the two.
     is_from_own_address: bool,
-    /// The address from which this machine would respond to the last client that it knew.
+    /// The local address on the route to the most recently seen client.
     towards_clients: Option<IpAddr>,
     /// The links that were up at the last attempt.
     links: Vec<Link>,
@@ -72,7 +75,7 @@ pub(super) struct Reach {
 }
 
 impl Reach {
-    /// Checks the links. Returns a bound socket, and where to connect it.
+    /// Checks the network links, and returns a bound socket together with the address to connect it to.
     pub(super) async fn prepare(
         &mut self,
         smbd: u32,
@@ -80,17 +83,36 @@ impl Reach {
     ) -> Result<(TcpSocket, SocketAddr), Unreached> {
         self.public = public;
         if self.listeners.is_empty() {
-            let read = move || io::Result::Ok((TcpTable::of(smbd)?, sockets_of(smbd)?));
-            let (table, own) = os::run_blocking(read).await?;
-            let listeners =
-                table.iter().filter(|it| it.state == TcpState::Listening && own.contains(&it.inode));
-            self.listeners = listeners.map(|it| it.local).collect();
-            self.listeners.sort_by_key(|it| (it.port() != 445, it.port() == 139, it.ip().is_loopback(), *it));
+            self.listeners = listeners_of(smbd).await?;
         }
         let mut to =
             *self.listeners.first().ok_or(Unreached::Other("smbd does not listen: see its log".into()))?;
-        // First, so that a sidecar without descriptors does not take its interfaces for missing.
+        // Do this before looking up the interfaces. If the sidecar is out of file descriptors, it then fails
+        // here instead of reporting a missing interface.
         let own = own_addresses()?;
+        let links = self.links_to_clients(to, &own)?;
+        links.iter().try_for_each(Link::check).map_err(|error| Unreached::LinkDown(error.to_string()))?;
+        self.links = links;
+        if ProcStat::of(smbd.into())?.is_some_and(|stat| stat.is_stopped) {
+            return Err(Unreached::Stopped);
+        }
+        let loopback = |ip: IpAddr| match ip {
+            IpAddr::V4(_) => IpAddr::from(Ipv4Addr::LOCALHOST),
+            IpAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
+        };
+        if to.ip().is_unspecified() {
+            let mut own = own.into_iter().filter(|_| self.is_from_own_address);
+            let moves = |ip: &IpAddr| self.public.iter().any(|entry| entry.address == *ip);
+            let any = own.find(|ip| ip.is_ipv4() && !ip.is_loopback() && !moves(ip));
+            to.set_ip(self.links.iter().find_map(Link::address).or(any).unwrap_or(loopback(to.ip())));
+        }
+        let socket = if to.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+        socket.bind((if self.is_from_own_address { to.ip() } else { loopback(to.ip()) }, 0).into())?;
+        Ok((socket, to))
+    }
+
+    /// The links over which clients would reach the listener at `to`. `own` lists this machine's addresses.
+    fn links_to_clients(&self, to: SocketAddr, own: &BTreeSet<IpAddr>) -> Result<Vec<Link>, Unreached> {
         let mut links = Vec::new();
         let mut first_missing = None;
         for entry in self.public.iter() {
@@ -118,27 +140,11 @@ impl Reach {
                 links.push(Link::WithAddress(to.ip()));
             }
         }
-        links.iter().try_for_each(Link::check).map_err(|error| Unreached::LinkDown(error.to_string()))?;
-        self.links = links;
-        if ProcStat::of(smbd.into())?.is_some_and(|stat| stat.is_stopped) {
-            return Err(Unreached::Stopped);
-        }
-        let loopback = |ip: IpAddr| match ip {
-            IpAddr::V4(_) => IpAddr::from(Ipv4Addr::LOCALHOST),
-            IpAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
-        };
-        if to.ip().is_unspecified() {
-            let mut own = own.into_iter().filter(|_| self.is_from_own_address);
-            let moves = |ip: &IpAddr| self.public.iter().any(|entry| entry.address == *ip);
-            let any = own.find(|ip| ip.is_ipv4() && !ip.is_loopback() && !moves(ip));
-            to.set_ip(self.links.iter().find_map(Link::address).or(any).unwrap_or(loopback(to.ip())));
-        }
-        let socket = if to.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-        socket.bind((if self.is_from_own_address { to.ip() } else { loopback(to.ip()) }, 0).into())?;
-        Ok((socket, to))
+        Ok(links)
     }
 
-    /// Where a client that follows its address finds `smbd`, in words.
+    /// Describes where `smbd` listens. The nodes compare this text, because a client reconnects to the same
+    /// port after a failover.
     pub(super) fn port(&self) -> Option<String> {
         Some(match self.listeners.first()? {
             first if first.ip().is_loopback() => "only loopback among its interfaces".to_owned(),
@@ -151,12 +157,13 @@ impl Reach {
         *self.public == *public
     }
 
-    /// Whether a link is down that was up at the last attempt.
+    /// Whether a link has gone down since the last attempt.
     pub(super) fn has_lost_link(&self) -> bool {
         self.links.iter().any(|link| link.check().is_err())
     }
 
-    /// Makes the next attempt take another way.
+    /// Records a failure, so that the next attempt looks up the listeners again and uses the other source
+    /// address.
     pub(super) fn has_failed(&mut self) {
         self.links.clear();
         self.listeners.clear();
@@ -170,14 +177,28 @@ impl Reach {
         let socket = std::net::UdpSocket::bind((any, 0))?;
         socket.connect((client, 445))?;
         self.towards_clients =
-            Some(socket.local_addr()?.ip()).filter(|it| !it.is_loopback()).or(self.towards_clients);
+            Some(socket.local_addr()?.ip()).filter(|address| !address.is_loopback()).or(self.towards_clients);
         Ok(())
     }
 }
 
+/// The addresses at which `smbd` listens, starting with the one that clients are most likely to use.
+async fn listeners_of(smbd: u32) -> io::Result<Vec<SocketAddr>> {
+    let read = move || io::Result::Ok((TcpTable::of(smbd)?, sockets_of(smbd)?));
+    let (table, own) = os::run_blocking(read).await?;
+    let sockets =
+        table.iter().filter(|socket| socket.state == TcpState::Listening && own.contains(&socket.inode));
+    let mut addresses = Vec::from_iter(sockets.map(|socket| socket.local));
+    addresses.sort_by_key(|address| {
+        (address.port() != 445, address.port() == 139, address.ip().is_loopback(), *address)
+    });
+    Ok(addresses)
+}
+
 /// Whether a peer's kernel acknowledges a NEGOTIATE with packets of the full size.
 ///
-/// The response does not count. The peer may admit only clients, and checks its own `smbd` itself.
+/// The response of the peer's `smbd` is ignored. It may be configured to admit only clients, and the peer's
+/// own rehearsal already checks it.
 pub async fn is_reachable(peer: SocketAddr) -> bool {
     let Ok(Ok(mut stream)) = timeout(ACKNOWLEDGED_WITHIN, TcpStream::connect(peer)).await else {
         return false;
@@ -194,7 +215,8 @@ pub async fn is_reachable(peer: SocketAddr) -> bool {
     }
 }
 
-/// Returns, as lines, what a reconnecting client compares (MS-SMB2 3.2.5.2). The ServerGuid comes first.
+/// Sends a NEGOTIATE, and returns one line for each field of the response that a reconnecting client compares
+/// (MS-SMB2 3.2.5.2). The first line is the ServerGuid.
 pub(super) async fn negotiate(stream: &mut TcpStream, to: SocketAddr) -> Result<Vec<String>, Unreached> {
     let closed = |_| Unreached::Closed(to);
     stream.write_all(&request(0)).await.map_err(closed)?;
@@ -207,7 +229,7 @@ pub(super) async fn negotiate(stream: &mut TcpStream, to: SocketAddr) -> Result<
     stream.read_exact(&mut response).await.map_err(closed)?;
     response.resize(128, 0);
     let number =
-        |at: usize, len| response[at..at + len].iter().rfold(0, |sum, it| sum << 8 | u128::from(*it));
+        |at: usize, len| response[at..at + len].iter().rfold(0, |sum, byte| sum << 8 | u128::from(*byte));
     if !response.starts_with(b"\xFESMB") || number(8, 4) != 0 {
         let status = number(8, 4);
         return Err(Unreached::Other(format!(

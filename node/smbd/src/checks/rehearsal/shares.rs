@@ -1,7 +1,7 @@
 //! Which shares are rehearsed, and what their results say.
 //!
-//! A share is tried when it is configured, when its mount changes, and then only while it has clients or is
-//! in doubt. So a disk that nobody uses can sleep, and an automount can expire.
+//! A share is tried when it is first configured and when its mount changes. After that, it is tried only
+//! while it has clients or is suspected of a fault. This lets unused disks spin down, and automounts expire.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -32,34 +32,58 @@ const ROOT: Kind = Kind {
 
 pub(super) const HOME: &str = "/home";
 
-/// A new root is the right one if no other node has reported a different one for this long.
+/// A share's changed root is accepted as correct after this time, unless another node reports a different
+/// root.
 const ADOPTED_AFTER: Duration = Duration::from_secs(15);
 
 /// How many shares a finding names.
 const NAMED_MAX: usize = 4;
 
-/// Release 0.2.0 compares the numbers of failed shares up to this one, also during an upgrade.
+/// The upper limit for the reported number of failed shares. Release 0.2.0 has the same limit, and compares
+/// the numbers during an upgrade.
 const FAULTS_MAX: usize = 8;
 
-/// A share that gets its first client is tried at once, unless its last attempt is this new.
+/// A share that gets its first client is tried at once, unless it was already tried within this time.
 const NEW_FOR: Duration = Duration::from_secs(5);
 
-/// How long a failure waits for the next reading of `smb.conf`, which may be on the storage that has failed.
+/// How long the report of a failure is delayed until `smb.conf` has been read again. The wait is limited
+/// because `smb.conf` may itself be on the failed storage.
 const READING_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The root of each share as it was last seen with files, and a checksum of the share's options then. Storage
-/// that moves is never on two nodes, so this is what they compare.
+/// The root of each share as it was last seen with files in it. Storage that moves is never mounted on two
+/// nodes at once, so the nodes compare these remembered roots instead.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct Roots(BTreeMap<String, (u32, String)>);
+pub(super) struct Roots(BTreeMap<String, KnownRoot>);
 
-impl Roots {
-    fn of(&self, section: &ShareSection) -> Option<&String> {
-        let (options, root) = self.0.get(section.name.as_str())?;
-        (*options == checksum(&section.options)).then_some(root)
+/// An entry of [`Roots`]. It is stored as a JSON array, which is the format of release 0.2.0.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(from = "(u32, String)", into = "(u32, String)")]
+struct KnownRoot {
+    /// The root is valid only while the share's options have this checksum.
+    options_checksum: u32,
+    root: String,
+}
+
+impl From<(u32, String)> for KnownRoot {
+    fn from((options_checksum, root): (u32, String)) -> Self {
+        Self { options_checksum, root }
     }
 }
 
-/// What the results mean on this node.
+impl From<KnownRoot> for (u32, String) {
+    fn from(known: KnownRoot) -> Self {
+        (known.options_checksum, known.root)
+    }
+}
+
+impl Roots {
+    fn of(&self, section: &ShareSection) -> Option<&String> {
+        let known = self.0.get(section.name.as_str())?;
+        (known.options_checksum == checksum(&section.options)).then_some(&known.root)
+    }
+}
+
+/// The state of this node that is needed to interpret the results.
 pub(super) struct Circumstances<'a> {
     pub(super) storage_moves: bool,
     /// Whether the hooks of a drain may have unmounted the storage.
@@ -68,9 +92,9 @@ pub(super) struct Circumstances<'a> {
     pub(super) entered: &'a BTreeSet<ShareName>,
     /// How many protected shares clients may enter.
     pub(super) offered: usize,
-    /// When the reading of `smb.conf` began that the jobs follow.
+    /// When the sidecar began to read the `smb.conf` on which the jobs are based.
     pub(super) read_at: Option<Instant>,
-    /// Differs between machines, also between clones.
+    /// The kernel's boot id, which tells machines apart even if they are clones.
     pub(super) kernel_id: &'a str,
     pub(super) mounts: &'a Mounts,
     /// The shares whose roots differ between the nodes.
@@ -78,7 +102,8 @@ pub(super) struct Circumstances<'a> {
 }
 
 impl Circumstances<'_> {
-    /// Whether something may mount a share's storage before a client enters it.
+    /// Whether a hook, a cluster manager or a `preexec` command may still mount a share's storage before a
+    /// client enters it.
     pub(super) fn may_bring_storage(&self, section: &ShareSection) -> bool {
         (self.storage_moves || self.is_released || section.has_preexec)
             && !self.entered.contains(&section.name)
@@ -89,25 +114,25 @@ impl Circumstances<'_> {
 pub(super) struct ShareJobs {
     pub(super) all: BTreeMap<ShareName, ShareJob>,
     pub(super) roots: Roots,
-    /// Whether a handle has shown that home directories are on the local disk with [`HOME`]. That directory
-    /// then stands for the root of a `[homes]` without a path.
+    /// Whether a handle has shown that the home directories are on a local disk under [`HOME`]. If so, that
+    /// directory is rehearsed as the root of a `[homes]` share that has no path.
     pub(super) has_local_homes: bool,
 }
 
 pub(super) struct ShareJob {
     pub(super) job: Job,
     pub(super) section: ShareSection,
-    /// Its root: without symbolic links, once `smbd` has entered it.
+    /// The share's root directory. Symbolic links are resolved once `smbd` has entered the share.
     directory: PathBuf,
-    /// The mount that has its root, as `smbd` sees it. `None` if a module of Samba reaches the storage.
+    /// The mount that contains the root, as `smbd` sees it. It is `None` if a VFS module reaches the storage.
     mount: Option<Mount>,
-    /// Whether it has clients on any node, or is in doubt on any node.
+    /// Whether the share has clients, or is suspected of a fault, on any node.
     is_wanted: bool,
-    /// Its root when it last worked with these options.
+    /// The root that the share had when it last worked with its current options.
     worked_as: Option<Root>,
-    /// When the first attempt of its current failure began.
+    /// When the current series of failed attempts began.
     failing_since: Option<Instant>,
-    /// Whether it is empty, and may be the mount point of a volume that this node has never had.
+    /// Whether the root is empty, and may be the mount point for a volume that this node has never mounted.
     may_be_mount_point: bool,
     pub(super) standing: Standing,
 }
@@ -124,17 +149,18 @@ struct Root {
 pub(super) enum Standing {
     Untried,
     Works,
-    /// Its storage comes with a takeover, or with a client.
+    /// The storage is not mounted now, but is expected to be mounted at a takeover or when a client connects.
     Absent,
-    /// It fails, perhaps only because of an edit that `smbd` has read before the sidecar.
+    /// The share fails, but perhaps only because `smbd` has seen an edit of `smb.conf` that the sidecar has
+    /// not read yet.
     MayBeEdited,
-    /// Another directory is in the place of its root, as after an unmount.
+    /// A different directory has taken the place of the share's root, as happens after an unmount.
     Displaced,
     Fails,
 }
 
 impl ShareJobs {
-    /// Makes the jobs follow `smb.conf`, and the mounts of `smbd`.
+    /// Updates the jobs to match the shares in `smb.conf` and the mounts of `smbd`.
     pub(super) fn follow<'a>(
         &mut self,
         offered: impl Iterator<Item = &'a ShareSection>,
@@ -154,7 +180,8 @@ impl ShareJobs {
                     share
                 }
                 Some(edited) => {
-                    // Connected clients keep the old options, so a failure says nothing about them.
+                    // Treat the edited share as new. Connected clients keep the old options, so a failure
+                    // with the new options is no reason to move them.
                     checks.forget(&Probe::Share(edited.section.name));
                     ShareJob::new(section, directory.as_str(), None)
                 }
@@ -170,7 +197,7 @@ impl ShareJobs {
         known.into_keys().for_each(|removed| checks.forget(&Probe::Share(removed)));
     }
 
-    /// Sets the shares that are tried again and again.
+    /// Sets the shares that are rehearsed periodically.
     pub(super) fn want(&mut self, wanted: &BTreeSet<ShareName>) {
         for (name, share) in &mut self.all {
             let was_wanted = std::mem::replace(&mut share.is_wanted, wanted.contains(name));
@@ -181,13 +208,13 @@ impl ShareJobs {
         }
     }
 
-    /// A share of which it is not known whether it works.
+    /// Returns a share that has no conclusive result yet.
     pub(super) fn untried(&self) -> Option<&ShareName> {
         let is_untried = |share: &&ShareJob| share.job.is_urgent() || share.standing == Standing::MayBeEdited;
         self.all.values().find(is_untried).map(|share| &share.section.name)
     }
 
-    /// Notes each share's check, and returns the findings and the roots.
+    /// Records each share's result in `checks`. Returns the findings, and the roots that the nodes compare.
     pub(super) fn judge(&mut self, here: &Circumstances<'_>, checks: &Checks) -> Found {
         let mut facts = ROOT.facts([("", ""); 0]);
         for (name, share) in &mut self.all {
@@ -204,9 +231,10 @@ impl ShareJobs {
                     if result.is_empty || result.is_restricted || share.standing == Standing::Displaced {
                         facts.empty.push(name.to_string());
                     } else {
+                        let options_checksum = checksum(&share.section.options);
                         self.roots
                             .0
-                            .insert(name.to_string(), (checksum(&share.section.options), root.clone()));
+                            .insert(name.to_string(), KnownRoot { options_checksum, root: root.clone() });
                     }
                     facts
                         .local
@@ -265,18 +293,19 @@ impl ShareJob {
         }
     }
 
-    /// Whether it takes part in the next round.
+    /// Whether the share takes part in the next round.
     pub(super) fn is_due(&self) -> bool {
         self.is_wanted || self.job.is_urgent() || self.standing != Standing::Works
     }
 
-    /// Whether it has files in the file system at a mount point.
+    /// Whether the share has files in the file system that is mounted at `point`.
     pub(super) fn has_files_in(&self, point: &str) -> bool {
         self.mount.is_some()
             && (self.directory.starts_with(point) || Path::new(point).starts_with(&self.directory))
     }
 
-    /// Whether handles can be tried in it. Otherwise their failures would only repeat the share's.
+    /// Whether it makes sense to rehearse handles in this share. If the share itself fails, they would only
+    /// fail for the same reason.
     pub(super) fn has_files(&self) -> bool {
         self.standing == Standing::Works && !self.may_be_mount_point
     }
@@ -285,7 +314,7 @@ impl ShareJob {
         mounts.lasting_of(&self.directory).filter(|_| !has_storage_module(&self.section))
     }
 
-    /// Follows the symbolic links in its path, as `smbd` has found them.
+    /// Replaces the share's directory with the path to which `smbd` has resolved its symbolic links.
     fn resolve(&mut self, mounts: &Mounts) {
         let details = self.details().filter(|details| !details.resolved.is_empty());
         let resolved = details.map(|details| PathBuf::from(OsStr::from_bytes(&details.resolved)));
@@ -304,7 +333,8 @@ impl ShareJob {
             && self.mount.as_ref().is_some_and(Mount::is_local_disk)
     }
 
-    /// `known_root` is its root as it was last seen with files.
+    /// Derives the share's [`Standing`] from its last attempt. `known_root` is the share's entry in
+    /// [`Roots`].
     fn judge(&mut self, known_root: Option<&String>, here: &Circumstances<'_>) {
         self.resolve(here.mounts);
         let is_adopted = self.standing == Standing::Displaced
@@ -336,18 +366,22 @@ impl ShareJob {
         } else {
             self.failing_since = None;
         }
-        // After a change of the mounts, the last result is of another file system.
-        if let (Standing::Works, Some(result), false) =
-            (self.standing, self.job.answer(), self.job.is_urgent())
+        // Do not remember the root while a retry is pending. If the mounts have changed, the last result
+        // describes a different file system.
+        if self.standing == Standing::Works
+            && !self.job.is_urgent()
+            && let Some(result) = self.job.answer()
         {
             let identity = identity_of(&root_of(result));
             self.worked_as = Some(Root { identity, is_on_local_disk: Some(self.is_on_local_disk()) });
         }
     }
 
-    /// An empty directory alone is no fault. It is one where another directory has been.
+    /// Whether the share's root seems to have been replaced by a bare mount point. An empty directory is a
+    /// fault only if the share had a different root before.
     fn is_displaced(&self, result: &Rehearsed) -> bool {
-        // Users may be able to work in a directory that root may not read.
+        // An error proves nothing here, because users may be able to work in a directory that root cannot
+        // read.
         errno_of(result).is_none()
             && self.worked_as.is_some_and(|before| {
                 let has_lost_mount = before.is_on_local_disk == Some(false) && self.is_on_local_disk();
@@ -369,7 +403,8 @@ impl ShareJob {
             (Standing::Untried | Standing::MayBeEdited, _) => CheckResult::Unspecified,
             (Standing::Works, _) => CheckResult::Works,
             (Standing::Absent, _) => CheckResult::Standby,
-            // Connected clients still have the path that the sidecar knows.
+            // `smbd` has tried a newly configured path. Connected clients still use the old path, and may be
+            // fine.
             _ if self.details().is_some_and(|details| details.has_other_path) => CheckResult::Unspecified,
             (Standing::Displaced, _) => CheckResult::Fails,
             (Standing::Fails, Some(Attempt::Hangs { is_excused: true })) => CheckResult::Unspecified,
@@ -379,7 +414,8 @@ impl ShareJob {
                     CheckResult::Overloaded
                 }
                 Some(_) => CheckResult::Fails,
-                // A module does not load or connect. The processes of connected clients have theirs.
+                // A VFS module fails to load or connect. Connected clients are not affected, because their
+                // processes have already done so.
                 None => CheckResult::RefusesNewcomers,
             },
             (Standing::Fails, Some(Attempt::Died) | None) => CheckResult::RefusesNewcomers,
@@ -406,7 +442,8 @@ impl ShareJob {
         let inode = root.lines().find(|line| line.starts_with("inode "))?;
         Some(LocalDirectory {
             mount_point: mount.point.to_string(),
-            // The device number of Samba's file ids may come from the module `fileid`.
+            // Use the mount's device number, because the `fileid` module may replace the one in Samba's file
+            // ids.
             id: checksum(&format!("{} {} {inode}", here.kernel_id, mount.device)),
             may_get_volume: self.may_be_mount_point,
         })
@@ -435,7 +472,8 @@ fn checksum(text: &str) -> u32 {
     crc32fast::hash(text.as_bytes())
 }
 
-/// Several names, so that a share which fails on all nodes does not hide one that fails only here.
+/// Formats the first few share names. With only one name, a share that fails on all nodes could hide a share
+/// that fails only here.
 fn listed(shares: &[&ShareJob]) -> String {
     let names =
         Vec::from_iter(shares.iter().take(NAMED_MAX).map(|share| share.section.name.as_str())).join(", ");

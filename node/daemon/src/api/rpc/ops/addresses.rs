@@ -13,10 +13,11 @@ use tonic::Status;
 
 use super::OpsService;
 
-/// How often a change is tried if concurrent changes come first.
+/// How many times a change is attempted if it keeps losing against concurrent changes.
 const ATTEMPTS_MAX: usize = 8;
 
-/// How long a removal waits for the node that has the address. On a node that is silent, the address expires.
+/// How long a removal waits for the holder of the address to release it. On an unreachable node, the address
+/// expires by itself.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl OpsService {
@@ -35,7 +36,7 @@ impl OpsService {
         })
     }
 
-    /// A note if this node's file lists other addresses than the cluster.
+    /// Returns a note if the public addresses in this node's configuration file differ from the cluster's.
     pub(super) fn outdated_addresses(&self) -> Option<String> {
         let in_file = self.parts.config.written_public_addresses();
         (!in_file.is_empty() && text(in_file) != text(&self.parts.addresses.get())).then(|| {
@@ -46,7 +47,7 @@ impl OpsService {
         })
     }
 
-    /// Returns what was changed, for the audit log.
+    /// Adds or removes a public address, and returns a description of the change for the audit log.
     pub(super) async fn change_address_list(
         &self,
         request: pb::ChangeAddressesRequest,
@@ -54,7 +55,7 @@ impl OpsService {
         let change = request
             .change
             .ok_or_else(|| Status::invalid_argument("ChangeAddressesRequest.change is missing"))?;
-        // The previous change may have been made through another node a moment ago.
+        // Catch up with the log, because the list may just have been changed through another node.
         self.commit(Command::Barrier).await?;
         self.parts.addresses.check_may_change().map_err(refused)?;
         match change {
@@ -77,7 +78,7 @@ impl OpsService {
         }
     }
 
-    /// Commits a list with this entry for an address, or without the address.
+    /// Commits a new address list in which `address` has the entry `wanted`. `None` removes the address.
     async fn set_address(&self, address: IpAddr, wanted: Option<&PublicAddressConfig>) -> Result<(), Status> {
         let list = &self.parts.addresses;
         for _ in 0..ATTEMPTS_MAX {

@@ -1,0 +1,79 @@
+//! Connects the storage with the SMB service, so that neither crate has to depend on the other.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+
+use futures::future::BoxFuture;
+use futures::stream::{self, BoxStream};
+use samba::config::ShareSection;
+use smbd::service::{self, SmbService};
+use statedb::Owner;
+use storage::context::{Context, SmbServer};
+use support::checks::{Demand, Probe};
+
+/// Builds the context of the storage. `service` is set later, when Samba's configuration has been read.
+pub(crate) fn new(context: &service::Context, service: &Arc<OnceLock<Arc<SmbService>>>) -> Context {
+    Context {
+        replica: context.replica.clone(),
+        lease: Arc::clone(&context.lease),
+        survey: Arc::clone(&context.survey),
+        checks: Arc::clone(&context.checks),
+        storage_ids: context.storage_ids.clone(),
+        client_wait_max: smbd::HELD_MAX,
+        server: Box::new(LocalSamba { context: context.clone(), service: Arc::clone(service) }),
+    }
+}
+
+#[derive(Debug)]
+struct LocalSamba {
+    context: service::Context,
+    service: Arc<OnceLock<Arc<SmbService>>>,
+}
+
+impl SmbServer for LocalSamba {
+    fn is_served(&self) -> bool {
+        self.service.get().is_some()
+    }
+
+    fn protected_shares(&self) -> Vec<ShareSection> {
+        self.service.get().map(|service| service.protected_shares()).unwrap_or_default()
+    }
+
+    fn has_completed_drain(&self, drained_at: u64) -> bool {
+        self.service.get().is_some_and(|service| service.emptied_for() == drained_at)
+    }
+
+    fn is_ending(&self) -> bool {
+        self.service.get().is_some_and(|service| service.is_ending())
+    }
+
+    fn end(&self, owner: Owner) {
+        if let Some(service) = self.service.get() {
+            service.end(owner);
+        }
+    }
+
+    fn do_hooks_hold_storage(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async { self.context.hooks.storage_user().await.is_some() })
+    }
+
+    fn demands(&self) -> BoxStream<'static, BTreeMap<Probe, Demand>> {
+        Box::pin(stream::unfold(self.context.rehearsals.own.subscribe(), |mut results| async move {
+            results.changed().await.ok()?;
+            let demand = results.borrow_and_update().demand.clone();
+            Some((demand, results))
+        }))
+    }
+
+    fn unreleased_crashes(&self) -> BoxFuture<'_, u64> {
+        Box::pin(async {
+            let crashes = &self.context.crashes;
+            let _ = crashes.subscribe().wait_for(|crashes| crashes.reported > crashes.released).await;
+            crashes.borrow().reported
+        })
+    }
+
+    fn note_released_crashes(&self, count: u64) {
+        self.context.crashes.send_modify(|crashes| crashes.released = count);
+    }
+}

@@ -1,0 +1,72 @@
+//! What this crate needs from the rest of the sidecar. The daemon provides it.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cluster::replica::Replica;
+use cluster::service_lease::ServiceLease;
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use samba::config::ShareSection;
+use statedb::{Owner, ShareName};
+use support::checks::{Checks, Demand, Probe};
+use support::survey::Survey;
+use tokio::sync::watch;
+
+/// Maps a share and a mount point to the id of the storage cluster that `smbd` found there.
+///
+/// The id is `None` if `smbd` could not identify its session. The mount point is empty if the share reaches
+/// the storage through a VFS module.
+pub type StorageIds = BTreeMap<(ShareName, String), Option<String>>;
+
+/// The other parts of the sidecar.
+#[derive(Debug)]
+pub struct Context {
+    /// The replicated state.
+    pub replica: Replica,
+    /// The service lease, which says whether `smbd` may serve clients.
+    pub lease: Arc<ServiceLease>,
+    /// Receives the findings that `holdfast status` shows.
+    pub survey: Arc<Survey>,
+    /// Receives the probe results on which remediation may act.
+    pub checks: Arc<Checks>,
+    /// The storage clusters that `smbd` has reported.
+    pub storage_ids: watch::Sender<StorageIds>,
+    /// The longest time for which a client is kept waiting during a failover.
+    pub client_wait_max: Duration,
+    /// The SMB server that uses the storage on this node.
+    pub server: Box<dyn SmbServer>,
+}
+
+/// This node's SMB server, as far as it concerns the storage.
+pub trait SmbServer: Debug + Send + Sync {
+    /// Whether the sidecar has started to serve Samba. This is never true on a node that only votes.
+    fn is_served(&self) -> bool;
+
+    /// The `smb.conf` sections of the protected shares.
+    fn protected_shares(&self) -> Vec<ShareSection>;
+
+    /// Whether all clients have left and all hooks have run for the drain with this
+    /// [`drained_at`](statedb::Node::drained_at).
+    fn has_completed_drain(&self, drained_at: u64) -> bool;
+
+    /// Whether the main process of `smbd` has exited while its incarnation has not ended yet.
+    fn is_ending(&self) -> bool;
+
+    /// Kills the processes of an incarnation.
+    fn end(&self, owner: Owner);
+
+    /// Whether the administrator's hooks have taken over storage and have not released it yet.
+    fn do_hooks_hold_storage(&self) -> BoxFuture<'_, bool>;
+
+    /// Yields the shares and mounts that this node's clients need, whenever they may have changed.
+    fn demands(&self) -> BoxStream<'static, BTreeMap<Probe, Demand>>;
+
+    /// Waits until a crashed process has to be cleaned up after, and returns the number of crashes so far.
+    fn unreleased_crashes(&self) -> BoxFuture<'_, u64>;
+
+    /// Reports that the cleanup after the first `count` crashes is over.
+    fn note_released_crashes(&self, count: u64);
+}

@@ -1,0 +1,66 @@
+//! Finds, examines and signals the processes of this machine.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::{fs, io};
+
+use frame::proc_stat::ProcStat;
+use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+
+/// Sends a signal to the process with this id and start time ([`ProcStat::started_at`]), never to a later
+/// process that reuses the id.
+///
+/// # Errors
+///
+/// Fails if the process has exited, or belongs to another user.
+pub fn signal(pid: u32, started_at: u64, signal: Signal) -> io::Result<()> {
+    let raw = i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or(io::ErrorKind::NotFound)?;
+    let pidfd = pidfd_open(raw, PidfdFlags::empty())?;
+    // The pid may have been reused, so check the start time of the process behind the pidfd.
+    if ProcStat::of(pid.into())?.is_none_or(|stat| stat.started_at != started_at) {
+        return Err(io::ErrorKind::NotFound.into());
+    }
+    Ok(pidfd_send_signal(&pidfd, signal)?)
+}
+
+/// Lists the processes whose name `is_wanted` and that have a thread in this network namespace. This excludes
+/// processes in other containers, and zombies whose threads have all exited. The call blocks.
+pub fn named(is_wanted: impl Fn(&str) -> bool) -> impl Iterator<Item = u32> {
+    // Each network namespace has its own inode for this file. Reading the link `ns/net` of a process that has
+    // changed its uid would need CAP_SYS_PTRACE, which containers lack.
+    let network = |task: &Path| fs::metadata(task.join("net/dev")).ok().map(|file| file.ino());
+    let own = network(Path::new("/proc/self"));
+    let entries = |dir: &str| fs::read_dir(dir).into_iter().flatten().flatten();
+    entries("/proc").filter_map(|entry| entry.file_name().to_str()?.parse().ok()).filter(move |pid| {
+        fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| is_wanted(name.trim_end()))
+            && entries(&format!("/proc/{pid}/task")).any(|task| network(&task.path()) == own)
+    })
+}
+
+/// Whether a process is exiting or has exited. The kernel sets this state before it closes the descriptors of
+/// the process. So if a connection has closed because its process is dying, this is already true.
+pub fn is_ending(pid: u32) -> bool {
+    match ProcStat::of(pid.into()) {
+        Ok(stat) => stat.is_none_or(|stat| stat.has_ended || stat.is_exiting),
+        // An error here, such as EMFILE in the sidecar, does not show that the process is exiting.
+        Err(_) => false,
+    }
+}
+
+/// Whether a process is exiting, has exited, or has a SIGKILL pending.
+pub fn is_ending_or_killed(pid: u32) -> bool {
+    is_ending(pid) || has_kill_pending(pid)
+}
+
+/// Whether a process has a SIGKILL pending: it still exists, but will do nothing more.
+fn has_kill_pending(pid: u32) -> bool {
+    /// SIGKILL is signal 9, and the lowest bit is that of signal 1.
+    const KILL: u64 = 1 << 8;
+
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let pending = |name| {
+        let line = status.lines().find_map(|line| line.strip_prefix(name));
+        line.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or_default()
+    };
+    (pending("SigPnd:") | pending("ShdPnd:")) & KILL != 0
+}
