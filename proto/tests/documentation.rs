@@ -51,8 +51,10 @@ fn every_message_field_value_and_call_has_a_comment_of_whole_sentences() {
                 check(&path, format!("{}.{}", message.name(), field.name()));
             }
             // The compiler makes a nested type for each map.
-            let has_only_maps =
-                message.nested_type.iter().all(|it| it.options.as_ref().is_some_and(|it| it.map_entry()));
+            let has_only_maps = message
+                .nested_type
+                .iter()
+                .all(|nested| nested.options.as_ref().is_some_and(|options| options.map_entry()));
             let is_flat = has_only_maps && message.enum_type.is_empty();
             assert!(is_flat, "{} has nested types, which this test does not check", message.name());
         }

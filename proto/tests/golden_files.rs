@@ -49,7 +49,8 @@ fn every_stored_field_is_set_in_a_golden_file() {
     let descriptors = protox::compile(["storage.proto", "history.proto"], [below_the_crate("proto")])
         .expect("the build has");
     let pool = DescriptorPool::from_file_descriptor_set(descriptors).expect("they come from a compiler");
-    let (mut stored, mut covered) = (BTreeSet::new(), BTreeSet::new());
+    let mut stored = BTreeSet::new();
+    let mut covered = BTreeSet::new();
     for (directory, message) in STORED {
         let descriptor = pool.get_message_by_name(message).expect("the message is in a .proto file");
         reachable(&descriptor, &mut stored);

@@ -31,7 +31,8 @@ fn main() {
         population.apply(&close);
         population.forget_changes();
     }
-    let (state, time) = (population.state, started.elapsed() / REPLACED);
+    let state = population.state;
+    let time = started.elapsed() / REPLACED;
     let taken = ALLOCATOR.live.load(Ordering::Relaxed) - before;
     println!("{opens} opens: {} bytes each; {time:.1?} to open and close one", taken / state.opens_len());
 }

@@ -321,7 +321,8 @@ impl State {
         if matches!(rejection, Rejection::OpenConnected { owner: current, .. } if *current == owner) {
             return;
         }
-        let (open, rejection) = (claim.durable_file_id, rejection.clone());
+        let open = claim.durable_file_id;
+        let rejection = rejection.clone();
         self.emit(None, EventKind::ReclaimRefused { open, owner, rejection });
     }
 
@@ -379,8 +380,9 @@ impl State {
     /// Whether any open is an orphan, or is about to become one.
     #[must_use]
     pub fn has_opens_of_dead(&self) -> bool {
-        let owners = self.nodes().map(|(node, it)| Owner { node, incarnation: it.incarnation });
-        let held: usize = owners.filter(|it| self.is_up(*it)).map(|it| self.open_counts(it).len()).sum();
+        let owners = self.nodes().map(|(id, node)| Owner { node: id, incarnation: node.incarnation });
+        let held: usize =
+            owners.filter(|owner| self.is_up(*owner)).map(|owner| self.open_counts(owner).len()).sum();
         held < self.opens_len()
     }
 
@@ -413,8 +415,8 @@ impl State {
 
     fn put_open(&mut self, open: Open) {
         self.changes.opens.insert(open.description.durable_file_id);
-        let (caching, has_lease) =
-            (open.description.caching_after_reclaim(), open.description.oplock.lease().is_some());
+        let caching = open.description.caching_after_reclaim();
+        let has_lease = open.description.oplock.lease().is_some();
         let Some(Open { description: before, .. }) = self.opens.insert(open) else { return };
         // A break lowers a lease but never removes it. So if the lease is gone, Samba has begun a CLOSE,
         // which does not count as a revocation.

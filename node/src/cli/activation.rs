@@ -23,7 +23,7 @@ use support::program;
 use tokio::time::sleep;
 
 use super::connect::{ask, connect_to_socket};
-use super::findings::{Findings, Verdict, text};
+use super::findings::{Findings, Grade, text};
 use super::from_ctdb;
 use super::machine::PACKAGED_CONFIG;
 use super::output::print;
@@ -343,9 +343,9 @@ impl<'a> Activation<'a> {
         // The remaining steps say these two things.
         let is_said =
             |what: &str| what == from_ctdb::STILL_SERVES || (what == RUNNING_SMBD && !self.may_restart);
-        findings.0.retain(|finding| {
-            (self.ctdb_serves || finding.verdict != Verdict::Ok) && !is_said(&finding.what)
-        });
+        findings
+            .0
+            .retain(|finding| (self.ctdb_serves || finding.grade != Grade::Ok) && !is_said(&finding.what));
         if !findings.0.is_empty() {
             print(&format!("\n`holdfast samba check` says:\n\n{}", text(&findings.0)))?;
         }

@@ -90,7 +90,8 @@ fn effective(
     written: &toml::Table,
     settings: Option<&SettingsResponse>,
 ) -> anyhow::Result<BTreeMap<String, (toml::Value, &'static str)>> {
-    let (mut all, mut in_file) = (BTreeMap::new(), BTreeMap::new());
+    let mut all = BTreeMap::new();
+    let mut in_file = BTreeMap::new();
     flatten("", &toml::Table::try_from(config)?, &mut all);
     flatten("", written, &mut in_file);
     let of_file = all.into_iter().map(|(name, value)| {
@@ -143,7 +144,8 @@ mod tests {
             data_dir = "/var/lib/holdfast"
             log_format = "json"
         "#;
-        let (config, written) = (toml::from_str(text).unwrap(), text.parse().unwrap());
+        let config = toml::from_str(text).unwrap();
+        let written = text.parse().unwrap();
         let values = effective(&config, &written, None).unwrap();
         let value = |name: &str| (values[name].0.to_string(), values[name].1);
         assert_eq!(value("cluster.name"), (r#""files""#.to_owned(), "file"));

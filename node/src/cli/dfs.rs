@@ -121,7 +121,8 @@ fn table(links: &[Link<'_>]) -> String {
 fn explain(query: &Query, client: IpAddr) -> anyhow::Result<()> {
     let (namespace, services) = namespace(query)?;
     let links = namespace.links(&services);
-    let (dfs, own) = (&namespace.config, &*namespace.site);
+    let dfs = &namespace.config;
+    let own = &*namespace.site;
     let site = dfs.site_of_client(client);
     let nearest: Vec<_> = site.iter().flat_map(|(site, _)| order::nearest(dfs, site, &services)).collect();
     let hosts: Vec<_> = nearest.iter().map(|server| &*server.host).collect();
@@ -162,7 +163,8 @@ fn switch(query: &Query, name: &str, node: u64) -> anyhow::Result<()> {
         bail!("there is no link {name:?}; `holdfast dfs show` lists them");
     };
     let Some(server) = dfs.servers_of(link.config, &namespace.site).find(|server| server.node == node) else {
-        let nodes: BTreeSet<_> = dfs.servers_of(link.config, &namespace.site).map(|it| it.node).collect();
+        let nodes: BTreeSet<_> =
+            dfs.servers_of(link.config, &namespace.site).map(|server| server.node).collect();
         bail!("cannot switch link {name} to node {node}: its possible targets are {nodes:?}");
     };
     ensure!(services.up.contains(&node), "cannot switch link {name}: node {node} is down or drained");

@@ -29,7 +29,8 @@ pub(super) fn run(OneNode { query, node }: &OneNode) -> anyhow::Result<()> {
     let (id, moves, is_back) = query.ask(async |sidecar| {
         let id = names::id(node)?;
         let mut drill = Drill { sidecar, output: query.output, drained: Vec::new(), moves: Vec::new() };
-        let (mut terminated, mut hung_up) = (signal(SignalKind::terminate())?, signal(SignalKind::hangup())?);
+        let mut terminated = signal(SignalKind::terminate())?;
+        let mut hung_up = signal(SignalKind::hangup())?;
         let is_back = tokio::select! {
             is_back = drill.there_and_back(id) => Some(is_back),
             _ = tokio::signal::ctrl_c() => None,
@@ -64,12 +65,12 @@ impl Drill<'_> {
     /// Returns whether the clients were moved back.
     async fn there_and_back(&mut self, id: u64) -> anyhow::Result<bool> {
         let others = |status: &StatusResponse| {
-            let is_other = |it: &&NodeStatus| it.node_id != id && it.up && it.drain.is_none();
-            Vec::from_iter(status.nodes.iter().filter(is_other).map(|it| (it.opens, it.node_id)))
+            let is_other = |node: &&NodeStatus| node.node_id != id && node.up && node.drain.is_none();
+            Vec::from_iter(status.nodes.iter().filter(is_other).map(|node| (node.opens, node.node_id)))
         };
         let before = status::fetch_from(self.sidecar).await?;
         ensure!(
-            before.nodes.iter().any(|it| it.node_id == id && it.opens > 0),
+            before.nodes.iter().any(|node| node.node_id == id && node.opens > 0),
             "{} has no durable handle, so a drill would prove nothing: open a file there with a client",
             names::of(id)
         );
@@ -96,12 +97,12 @@ impl Drill<'_> {
     /// Ends the drains, and waits for their nodes. With `clusterd`, Samba has to start there again.
     async fn bring_back(&mut self, before: &StatusResponse) -> anyhow::Result<StatusResponse> {
         let were_able =
-            before.nodes.iter().filter(|it| it.can_take_over && self.drained.contains(&it.node_id));
-        let mut missing = Vec::from_iter(were_able.map(|it| it.node_id));
+            before.nodes.iter().filter(|node| node.can_take_over && self.drained.contains(&node.node_id));
+        let mut missing = Vec::from_iter(were_able.map(|node| node.node_id));
         self.undrain().await?;
         for _ in 0..POLLS_MAX {
             let now = status::fetch_from(self.sidecar).await?;
-            missing.retain(|id| !now.nodes.iter().any(|it| it.node_id == *id && it.can_take_over));
+            missing.retain(|id| !now.nodes.iter().any(|node| node.node_id == *id && node.can_take_over));
             if missing.is_empty() {
                 return Ok(now);
             }
@@ -114,7 +115,8 @@ impl Drill<'_> {
         let request = DrainNodeRequest { node_id: id, ..Default::default() };
         let checked = request_drain(self.sidecar, DrainNodeRequest { dry_run: true, ..request }).await?;
         // A cluster manager starts the standby's smbd.
-        let mut warnings = checked.warnings.iter().filter(|it| *it != verdict::drain::NO_RUNNING_TARGET);
+        let mut warnings =
+            checked.warnings.iter().filter(|warning| *warning != verdict::drain::NO_RUNNING_TARGET);
         if let Some(warning) = warnings.next() {
             bail!("{} cannot be drained safely: {}", names::of(id), names::added_to(&printable(warning)));
         }

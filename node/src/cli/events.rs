@@ -212,10 +212,11 @@ fn kind_json(kind: &EventKind) -> (&'static str, serde_json::Value) {
             "node-down",
             json!({ "owner": owner(*down), "disconnected": disconnected, "closed": closed, "left": left }),
         ),
-        EventKind::Remediation { owner: sick, step, reason } => {
-            ("remediation", json!({ "owner": owner(*sick), "step": step.to_string(), "reason": &**reason }))
-        }
-        EventKind::NodeSick { owner: sick } => ("node-sick", json!({ "owner": owner(*sick) })),
+        EventKind::Remediation { owner: unhealthy, step, reason } => (
+            "remediation",
+            json!({ "owner": owner(*unhealthy), "step": step.to_string(), "reason": &**reason }),
+        ),
+        EventKind::NodeSick { owner: unhealthy } => ("node-sick", json!({ "owner": owner(*unhealthy) })),
         EventKind::NodeDrained { owner: drained } => ("node-drained", json!({ "owner": owner(*drained) })),
         EventKind::NodeUndrained { owner: undrained } => {
             ("node-undrained", json!({ "owner": owner(*undrained) }))

@@ -9,7 +9,7 @@ use super::output::printable;
 /// The result of one check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Verdict {
+pub(super) enum Grade {
     /// The check passed.
     Ok,
     /// The check found a limitation, or could not be run.
@@ -22,7 +22,8 @@ pub(super) enum Verdict {
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Finding {
     pub(super) what: String,
-    pub(super) verdict: Verdict,
+    #[serde(rename = "verdict")]
+    pub(super) grade: Grade,
     pub(super) found: String,
     /// The remedy. Empty if none is needed.
     pub(super) advice: String,
@@ -33,37 +34,39 @@ pub(super) struct Finding {
 pub(super) struct Findings(pub(super) Vec<Finding>);
 
 impl Findings {
-    fn note(&mut self, what: &str, verdict: Verdict, found: impl Display, advice: impl Display) {
-        let (what, found, advice) = (what.to_owned(), found.to_string(), advice.to_string());
-        self.0.push(Finding { what, verdict, found, advice });
+    fn note(&mut self, what: &str, grade: Grade, found: impl Display, advice: impl Display) {
+        let what = what.to_owned();
+        let found = found.to_string();
+        let advice = advice.to_string();
+        self.0.push(Finding { what, grade, found, advice });
     }
 
     pub(super) fn ok(&mut self, what: &str, found: impl Display) {
-        self.note(what, Verdict::Ok, found, "");
+        self.note(what, Grade::Ok, found, "");
     }
 
     pub(super) fn warning(&mut self, what: &str, found: impl Display, advice: impl Display) {
-        self.note(what, Verdict::Warning, found, advice);
+        self.note(what, Grade::Warning, found, advice);
     }
 
     pub(super) fn problem(&mut self, what: &str, found: impl Display, advice: impl Display) {
-        self.note(what, Verdict::Problem, found, advice);
+        self.note(what, Grade::Problem, found, advice);
     }
 }
 
 /// One line per finding, and one for its advice.
 pub(super) fn text(findings: &[Finding]) -> String {
     let width = findings.iter().map(|finding| finding.what.len()).max().unwrap_or(0);
-    let lines = |Finding { what, verdict, found, advice }: &Finding| {
-        let verdict = match verdict {
-            Verdict::Ok => "ok",
-            Verdict::Warning => "warning",
-            Verdict::Problem => "PROBLEM",
+    let lines = |Finding { what, grade, found, advice }: &Finding| {
+        let grade = match grade {
+            Grade::Ok => "ok",
+            Grade::Warning => "warning",
+            Grade::Problem => "PROBLEM",
         };
         let found = found.split('\n').map(printable).collect::<Vec<_>>().join("\n");
         let advice =
             if advice.is_empty() { String::new() } else { format!("{:9}{:width$}  → {advice}\n", "", "") };
-        format!("{verdict:<9}{what:<width$}  {found}\n{advice}")
+        format!("{grade:<9}{what:<width$}  {found}\n{advice}")
     };
     findings.iter().map(lines).collect()
 }
@@ -90,7 +93,7 @@ impl NeedsAttention {
 
     /// Fails if there is a problem among the findings.
     pub(super) fn check(findings: &[Finding]) -> Result<(), Self> {
-        match findings.iter().filter(|finding| finding.verdict == Verdict::Problem).count() {
+        match findings.iter().filter(|finding| finding.grade == Grade::Problem).count() {
             0 => Ok(()),
             1 => Err(Self("there is a problem".to_owned())),
             problems => Err(Self(format!("there are {problems} problems"))),

@@ -26,7 +26,8 @@ const REPLACED: [&str; 6] =
 /// One column of what `ctdb -X` prints, from 1. The command has its own timeout.
 fn column(command: &[&str], column: usize) -> anyhow::Result<Vec<String>> {
     let ended = Command::new("ctdb").arg("-X").args(command).output().context("cannot run `ctdb`")?;
-    let (name, error) = (command.join(" "), String::from_utf8_lossy(&ended.stderr));
+    let name = command.join(" ");
+    let error = String::from_utf8_lossy(&ended.stderr);
     ensure!(
         ended.status.success(),
         "`ctdb {name}` fails: CTDB must be healthy on all nodes. {}",
@@ -51,7 +52,7 @@ pub(super) fn nodes() -> anyhow::Result<Vec<Peer>> {
 fn databases() -> anyhow::Result<(PathBuf, usize)> {
     let paths = column(&["getdbmap"], 3)?;
     let secrets = paths.iter().find(|path| path.contains("/secrets.tdb."));
-    let directory = secrets.and_then(|it| Path::new(it).parent()).context("CTDB has no secrets.tdb")?;
+    let directory = secrets.and_then(|path| Path::new(path).parent()).context("CTDB has no secrets.tdb")?;
     Ok((directory.into(), clusterd::transfer::check(&[directory.into()])?.iter().map(|(_, len)| len).sum()))
 }
 
@@ -71,11 +72,11 @@ impl Findings {
         self.addresses_from_ctdb(&cluster.public_addresses);
         let files = Path::new(EVENT_SCRIPTS).read_dir().into_iter().flatten().flatten();
         let mut scripts = Vec::from_iter(
-            files.filter_map(|it| Some(it.file_name().to_str()?.strip_suffix(".script")?.to_owned())),
+            files.filter_map(|file| Some(file.file_name().to_str()?.strip_suffix(".script")?.to_owned())),
         );
         scripts.sort();
         let (replaced, others): (Vec<_>, Vec<_>) =
-            scripts.into_iter().partition(|it| REPLACED.contains(&&**it));
+            scripts.into_iter().partition(|script| REPLACED.contains(&&**script));
         self.ok("event scripts", format!("Holdfast replaces these: {}", replaced.join(", ")));
         if !others.is_empty() {
             let advice = "turn those that you need into hooks: docs/operating/hooks.md";

@@ -124,7 +124,8 @@ fn list(list: List) -> anyhow::Result<()> {
         ..HandlesRequest::default()
     };
     let mut rows = Rows::new(HEADER, 1);
-    let (mut listed, mut last) = (0, None);
+    let mut listed = 0;
+    let mut last = None;
     let read = query.ask(async |node| {
         let request = HandlesRequest { node_id: at.as_deref().map(names::id).transpose()?, ..request };
         let mut parts = node.answer(node.ops().handles(request).await)?;
@@ -324,7 +325,8 @@ fn explain(one: &One) -> anyhow::Result<()> {
     happened.extend(answer.attempts.iter().map(|attempt| (attempt.unix_ms, attempt_of_client(attempt))));
     happened.sort();
 
-    let (id, closed) = (one.id, answer.closed.as_ref());
+    let id = one.id;
+    let closed = answer.closed.as_ref();
     let verdict = match (&open, closed) {
         (Some(open), _) => format!("Handle {id} of {} is {}.", file(open), state(open, clock)),
         (None, Some(closed)) => why_closed(id, closed),

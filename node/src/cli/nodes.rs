@@ -98,7 +98,9 @@ pub(super) fn run(nodes: &Nodes) -> anyhow::Result<()> {
 }
 
 fn drain(Drain { query, dry_run, force, wait, node: id }: &Drain) -> anyhow::Result<()> {
-    let (dry_run, force, output) = (*dry_run, *force, query.output);
+    let dry_run = *dry_run;
+    let force = *force;
+    let output = query.output;
     let (id, checked, moved) = query.ask(async |node| {
         let id = names::id(id)?;
         if *wait {
@@ -200,7 +202,9 @@ pub(super) async fn follow(
     output: Output,
     quiet_for: Duration,
 ) -> anyhow::Result<Failover> {
-    let (mut shown, mut changed_at, mut emptied_at) = (String::new(), Instant::now(), Instant::now());
+    let mut shown = String::new();
+    let mut changed_at = Instant::now();
+    let mut emptied_at = Instant::now();
     loop {
         let read = async {
             let status = status::fetch_from(node).await?;

@@ -215,7 +215,8 @@ mod tests {
     #[test]
     fn rows_are_aligned_over_several_pages() {
         let mut rows = rows(None);
-        let (first, second) = (rows.page([row("1", "plans/a.odt")]), rows.page([row("12", "b")]));
+        let first = rows.page([row("1", "plans/a.odt")]);
+        let second = rows.page([row("12", "b")]);
         assert_eq!(first, "ID  PATH         STATE\n1   plans/a.odt  connected\n");
         assert_eq!(second, "12  b            connected\n");
         assert_eq!(rows.page([]), "");

@@ -96,7 +96,8 @@ impl Findings {
     fn smbd(&mut self, samba: &SambaConfig, shim: &Path) {
         match samba::version::installed(&samba.smbd, Some(shim)) {
             Ok((release, version)) => {
-                let (smbd, layout) = (samba.smbd.display(), release.layout);
+                let smbd = samba.smbd.display();
+                let layout = release.layout;
                 self.ok("smbd", format!("{smbd} is {version}, which is supported (records of {layout})"));
             }
             Err(error @ (VersionError::Command(_) | VersionError::Malformed { .. })) => {
@@ -228,7 +229,7 @@ smbd.display(), functions.join(", ")
                 }),
             }
         }
-        if let Some(Err(error)) = samba.clusterd.as_ref().map(|it| clusterd::Key::load(&it.key)) {
+        if let Some(Err(error)) = samba.clusterd.as_ref().map(|config| clusterd::Key::load(&config.key)) {
             self.problem("clusterd", format!("{error:#}"), "then restart holdfast-clusterd");
         }
         let problem = samba.clustering_problem(&conf);

@@ -52,7 +52,8 @@ pub(super) fn last_success(step: &Proof) -> String {
 fn steps_table(status: &StatusResponse) -> String {
     let header =
         ["NODE", "REACH", "LOGON", "SHARE", "DURABLE", "RECLAIM", "COMMIT", "FENCE", "MONITOR", "TOOK OVER"];
-    let cell = |node: &NodeStatus, column| match node.steps.iter().find(|it| it.step as usize == column) {
+    let cell = |node: &NodeStatus, column| match node.steps.iter().find(|proof| proof.step as usize == column)
+    {
         _ if column == 0 => names::of(node.node_id),
         _ if column == header.len() - 1 => {
             took_over(node).map_or("-".to_owned(), |time| time[..10].to_owned())
@@ -109,8 +110,7 @@ pub(super) fn fetch(query: &Query) -> anyhow::Result<StatusResponse> {
 }
 
 pub(super) fn status_json(status: &StatusResponse) -> Value {
-    let finding =
-        |it: &Finding| json!({ "id": it.id, "level": level(it), "node_ids": it.node_ids, "text": it.text });
+    let finding = |finding: &Finding| json!({ "id": finding.id, "level": level(finding), "node_ids": finding.node_ids, "text": finding.text });
     json!({
         "condition": condition_name(status.condition()),
         "severity": severity(status) as u8,
@@ -147,7 +147,7 @@ pub(super) fn status_json(status: &StatusResponse) -> Value {
 
 fn node_json(status: &StatusResponse, node: &NodeStatus) -> Value {
     let report = node.report.as_ref();
-    let step = |it: &Proof| json!({ "step": step_name(it.step()), "result": it.result, "worked_ago_ms": it.worked_ms_ago });
+    let step = |proof: &Proof| json!({ "step": step_name(proof.step()), "result": proof.result, "worked_ago_ms": proof.worked_ms_ago });
     json!({
         "node_id": node.node_id,
         "name": Some(&node.name).filter(|name| !name.is_empty()),
@@ -250,8 +250,12 @@ fn status_text(status: &StatusResponse, is_verbose: bool) -> String {
     text.extend(
         last.map(|time| format!("\nThe last drill or failover without a loss was on {}.\n", &time[..10])),
     );
-    let members: Vec<_> =
-        status.nodes.iter().filter(|it| it.shares_databases).map(|it| names::of(it.node_id)).collect();
+    let members: Vec<_> = status
+        .nodes
+        .iter()
+        .filter(|node| node.shares_databases)
+        .map(|node| names::of(node.node_id))
+        .collect();
     if !members.is_empty() {
         text += &format!("\nSamba's databases are shared by {}.\n", members.join(", "));
     }
@@ -268,7 +272,13 @@ fn status_text(status: &StatusResponse, is_verbose: bool) -> String {
     }
     let lines = |kind, lines: &[String]| -> String {
         // A sidecar of an older release sends no ids.
-        let id = |line| status.findings.iter().find(|it| &it.text == line).map(|it| format!(" [{}]", it.id));
+        let id = |line| {
+            status
+                .findings
+                .iter()
+                .find(|finding| &finding.text == line)
+                .map(|finding| format!(" [{}]", finding.id))
+        };
         let lines = lines.iter().map(|line| printable(&(line.clone() + &id(line).unwrap_or_default())));
         lines.map(|line| format!("\n{kind}: {}\n", names::added_to(&line))).collect()
     };

@@ -79,7 +79,8 @@ impl Namespace {
         let DfsSource { config, testparm, smb_conf, node } = source;
         let conf =
             SambaConfig::read(&testparm, &smb_conf).map_err(|error| vec![chain(&error).to_string()])?;
-        let (directory, site) = (root(&config, &conf)?, config.site_of_node(node).to_owned());
+        let directory = root(&config, &conf)?;
+        let site = config.site_of_node(node).to_owned();
         Ok(Self { config, site, directory })
     }
 
@@ -182,7 +183,8 @@ pub async fn run(source: DfsSource, replica: &Replica, warning: &HealthWarning) 
     loop {
         let services = replica.read(read);
         // The links are updated on a blocking thread, because the file system may hang.
-        let (namespace, current) = (namespace.clone(), services.clone());
+        let namespace = namespace.clone();
+        let current = services.clone();
         warning.set(os::run_blocking(move || namespace.update(&current)).await);
         let _ = timeout(LINK_CHECK_INTERVAL, replica.changed(&services, read)).await;
     }

@@ -123,10 +123,12 @@ impl IdleClients {
     /// Sends this node's client list to its peers, and tickles clients whose address has moved here. Never
     /// returns.
     pub async fn run(self: Arc<Self>, replica: Replica, lease: Arc<ServiceLease>) {
-        let (mut machine, mut listed) = (Machine::default(), BTreeMap::new());
+        let mut machine = Machine::default();
+        let mut listed = BTreeMap::new();
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            let (clients, smb_server) = (Arc::clone(&self), lease.main_process());
+            let clients = Arc::clone(&self);
+            let smb_server = lease.main_process();
             let looked = os::run_blocking(move || {
                 if let Err(error) = machine.look(&clients, smb_server) {
                     debug!(%error, "failed to read the local TCP connections");
@@ -150,20 +152,26 @@ impl IdleClients {
 }
 
 /// The list last sent to each peer, and when.
-type Listed = BTreeMap<NodeId, (Arc<Vec<ConnectedClients>>, Instant)>;
+type Listed = BTreeMap<NodeId, SentList>;
+
+/// A client list that a peer has acknowledged.
+struct SentList {
+    list: Arc<Vec<ConnectedClients>>,
+    sent_at: Instant,
+}
 
 /// Sends the list of this node's clients to each peer that does not have it.
 async fn list_to_others(replica: &Replica, list: &Arc<Vec<ConnectedClients>>, listed: &mut Listed) {
-    let needs_it = |peer: &NodeId| match listed.get(peer) {
+    let needs_list = |peer: &NodeId| match listed.get(peer) {
         None => !list.is_empty(),
-        Some((known, _)) if !Arc::ptr_eq(known, list) => true,
-        Some((_, since)) => !list.is_empty() && since.elapsed() >= LIST_AGAIN_AFTER,
+        Some(sent) if !Arc::ptr_eq(&sent.list, list) => true,
+        Some(sent) => !list.is_empty() && sent.sent_at.elapsed() >= LIST_AGAIN_AFTER,
     };
-    let told: Vec<_> = replica.peers().reachable().filter(needs_it).collect();
+    let told: Vec<_> = replica.peers().reachable().filter(needs_list).collect();
     let telling = told.iter().map(|peer| replica.peers().list_clients_to(*peer, list.to_vec()));
-    for (peer, has_it) in told.iter().zip(futures::future::join_all(telling).await) {
-        if has_it {
-            listed.insert(*peer, (Arc::clone(list), Instant::now()));
+    for (peer, was_received) in told.iter().zip(futures::future::join_all(telling).await) {
+        if was_received {
+            listed.insert(*peer, SentList { list: Arc::clone(list), sent_at: Instant::now() });
         } else {
             debug!(node_id = %peer, "failed to send client list to peer; retrying");
         }
@@ -176,7 +184,14 @@ struct Network {
     addresses: BTreeSet<IpAddr>,
     sockets: TcpTable,
     /// The kernel's counters just before the sockets were read, and the time of that read.
-    read_at: Option<(TcpCounters, Instant)>,
+    last_read: Option<LastRead>,
+}
+
+/// What is needed to decide whether the socket table must be read again.
+#[derive(Debug)]
+struct LastRead {
+    counters: TcpCounters,
+    at: Instant,
 }
 
 impl Network {
@@ -184,13 +199,12 @@ impl Network {
     fn update(&mut self, now: Instant) -> io::Result<()> {
         self.addresses = own_addresses()?;
         let counters = TcpCounters::read().ok();
-        let is_current = |(known, since): &(TcpCounters, Instant)| {
-            Some(known) == counters.as_ref() && now - *since < READ_AGAIN_AFTER
-        };
-        if !self.read_at.as_ref().is_some_and(is_current) {
+        let is_current =
+            |read: &LastRead| Some(&read.counters) == counters.as_ref() && now - read.at < READ_AGAIN_AFTER;
+        if !self.last_read.as_ref().is_some_and(is_current) {
             // The counters were read first, so the next poll notices a concurrent change.
             self.sockets = TcpTable::of(std::process::id())?;
-            self.read_at = counters.map(|counters| (counters, now));
+            self.last_read = counters.map(|counters| LastRead { counters, at: now });
         }
         Ok(())
     }
@@ -234,7 +248,8 @@ impl Machine {
         // If the process has just ended, it has no sockets.
         let sockets = smb_server.and_then(|pid| sockets_of(pid).ok()).unwrap_or_default();
         let is_own = |listener: &TcpSocket| sockets.contains(&listener.inode);
-        let accepted = self.network.sockets.accepted_by(is_own).map(|it| (it.inode, Connection::from(it)));
+        let accepted =
+            self.network.sockets.accepted_by(is_own).map(|socket| (socket.inode, Connection::from(socket)));
         let accepted = accepted.filter(|(_, connection)| connection.can_move()).collect();
         let channels = smb_server.map_or(Ok(Vec::new()), |pid| self.channels.read(pid, &accepted));
         clients.channel_warning.set(channels.as_ref().err().map(|error| {
@@ -290,7 +305,7 @@ mod tests {
             state: TcpState::Established,
             inode: 2,
         });
-        Network { addresses, sockets: [listener].into_iter().chain(connected).collect(), read_at: None }
+        Network { addresses, sockets: [listener].into_iter().chain(connected).collect(), last_read: None }
     }
 
     #[test]

@@ -118,7 +118,7 @@ struct Machine {
     /// The addresses that some node has had since this process started.
     seen: BTreeSet<IpAddr>,
     /// The addresses that this node acquired but could never add, with the time and the error.
-    failed: BTreeMap<IpAddr, (Instant, String)>,
+    failed: BTreeMap<IpAddr, Failure>,
     checked_at: Option<Instant>,
     /// The addresses of the last check. This node acquires no others.
     checked: Arc<[PublicAddressConfig]>,
@@ -126,6 +126,14 @@ struct Machine {
     unreachable: BTreeMap<IpAddr, String>,
     /// The local addresses that Holdfast did not add, and since when.
     foreign: BTreeMap<IpAddr, Instant>,
+}
+
+/// A failure to add an address to its interface, or to renew it there.
+#[derive(Debug)]
+struct Failure {
+    since: Instant,
+    /// The warning for operators.
+    message: String,
 }
 
 /// An address that this node has.
@@ -137,7 +145,7 @@ struct Held {
     /// Where the address was last added. The list no longer says so when the address has been removed.
     interface: Option<Interface>,
     /// Since when renewal fails, and why.
-    failure: Option<(Instant, String)>,
+    failure: Option<Failure>,
     /// Why the address could not be announced.
     not_announced: Option<String>,
     /// A warning if another machine also has the address.
@@ -188,7 +196,8 @@ impl OwnAddresses {
     }
 
     async fn keep_up_to_date(&self) -> Infallible {
-        let (mut lease, mut owner) = (self.lease.until(), self.lease.owner());
+        let mut lease = self.lease.until();
+        let mut owner = self.lease.owner();
         let mut list = self.list.subscribe();
         let read = |state: &State| {
             let owners: Vec<_> =
@@ -197,7 +206,8 @@ impl OwnAddresses {
         };
         loop {
             lease.mark_unchanged();
-            let (known, was_serving) = (self.replica.read(read), self.serving().is_some());
+            let known = self.replica.read(read);
+            let was_serving = self.serving().is_some();
             let pause = self.do_what_is_due().await;
             let lease_left = lease.borrow().map(LeaseInstant::left).filter(|_| was_serving);
             select! {
@@ -312,7 +322,8 @@ impl OwnAddresses {
                 debug!(%address, %error, "failed to remove public address; it will expire");
             }
         }
-        let (lifetime, announced_for) = (self.lifetime(), self.announced_for());
+        let lifetime = self.lifetime();
+        let announced_for = self.announced_for();
         for entry in list.iter().filter(|entry| wanted.contains(&entry.address)) {
             let address = entry.address;
             let held = held.entry(address).or_default();
@@ -342,12 +353,12 @@ impl OwnAddresses {
                     }
                 }
                 Err(error) => {
-                    let since = held.failure.take().map_or_else(Instant::now, |(since, _)| since);
-                    let failure = format!("clients cannot connect to the public address {address}: {error}");
+                    let since = held.failure.take().map_or_else(Instant::now, |failure| failure.since);
+                    let message = format!("clients cannot connect to the public address {address}: {error}");
                     if held.added_at.is_none() && since.elapsed() >= ADD_TIMEOUT {
-                        failed.insert(address, (Instant::now(), failure.clone()));
+                        failed.insert(address, Failure { since: Instant::now(), message: message.clone() });
                     }
-                    held.failure = Some((since, failure));
+                    held.failure = Some(Failure { since, message });
                 }
             }
         }
@@ -366,7 +377,8 @@ impl OwnAddresses {
     /// Passes addresses without clients on to better nodes.
     async fn spread(&self, able_to_take_over: impl Fn() -> Vec<NodeId>) -> Infallible {
         // Each incarnation gets an address only once, because it may be unable to use it.
-        let (mut offered, mut owners) = (BTreeSet::new(), BTreeMap::<IpAddr, Option<Owner>>::new());
+        let mut offered = BTreeSet::new();
+        let mut owners = BTreeMap::<IpAddr, Option<Owner>>::new();
         let read = |state: &State| {
             self.list.get().iter().map(|entry| (entry.address, owner_of(state, &entry.address))).collect()
         };
@@ -376,7 +388,8 @@ impl OwnAddresses {
             offered
                 .retain(|(_, to)| self.replica.read(|state| state.is_up(*to) && !state.is_drained(to.node)));
             offered.retain(|(address, _)| owners.contains_key(address));
-            let (own, settled) = (self.serving(), self.settled().await);
+            let own = self.serving();
+            let settled = self.settled().await;
             if !self.replica.read(are_all_active) {
                 continue;
             }
@@ -385,9 +398,10 @@ impl OwnAddresses {
             let serving = self.replica.read(candidates);
             for (address, from) in before.into_iter().filter(|(address, _)| owners.get(address) == Some(&own))
             {
-                if from != own && from.is_some_and(|it| serving.contains(&it)) {
-                    offered
-                        .extend(serving.iter().filter(|it| able.contains(&it.node)).map(|to| (address, *to)));
+                if from != own && from.is_some_and(|owner| serving.contains(&owner)) {
+                    offered.extend(
+                        serving.iter().filter(|owner| able.contains(&owner.node)).map(|to| (address, *to)),
+                    );
                 }
             }
             let next = |used: &BTreeSet<IpAddr>| {
@@ -403,7 +417,7 @@ impl OwnAddresses {
             if next(&BTreeSet::new()).is_some()
                 && let Ok(table) = os::run_blocking(|| TcpTable::of(std::process::id())).await
                 && let Some((address, from, to)) =
-                    next(&table.accepted_by(|_| true).map(|it| it.local.ip()).collect())
+                    next(&table.accepted_by(|_| true).map(|socket| socket.local.ip()).collect())
             {
                 offered.insert((address, to));
                 self.propose(transfer(&address, from, to)).await;
@@ -458,7 +472,7 @@ impl OwnAddresses {
         }
         let here = idle_clients::own_addresses().unwrap_or_default();
         machine.foreign.retain(|address, _| here.contains(address) && !machine.held.contains_key(address));
-        machine.failed.retain(|_, (at, _)| at.elapsed() < TRIES_AGAIN_AFTER);
+        machine.failed.retain(|_, failure| failure.since.elapsed() < TRIES_AGAIN_AFTER);
         machine.unreachable.clear();
         for entry in list.iter() {
             let address = entry.address;
@@ -491,8 +505,8 @@ impl OwnAddresses {
                     format!("clients cannot connect to the public address {address} here: {why}")
                 })
             })
-            .or_else(|| machine.held.values().find_map(|held| Some(held.failure.clone()?.1)))
-            .or_else(|| machine.failed.values().next().map(|(_, why)| why.clone()))
+            .or_else(|| machine.held.values().find_map(|held| Some(held.failure.as_ref()?.message.clone())))
+            .or_else(|| machine.failed.values().next().map(|failure| failure.message.clone()))
             .or_else(|| machine.held.values().find_map(|held| held.duplicate.clone()))
             .or_else(|| machine.held.values().find_map(|held| held.not_announced.clone()));
         self.warning.set(warning);
@@ -517,7 +531,8 @@ impl OwnAddresses {
             machine.free.clear();
             return None;
         };
-        let acquire = |it: &IpAddr| Command::MoveAddress { address: key(it), from: None, to: Some(own) };
+        let acquire =
+            |address: &IpAddr| Command::MoveAddress { address: key(address), from: None, to: Some(own) };
         let later = if *self.is_last_resort.borrow() { LAST_RESORT_AFTER } else { Duration::ZERO };
         self.replica.read(|state| {
             if !state.protects() {
@@ -646,8 +661,11 @@ fn has_ctdbd(state: &State, node: statedb::NodeId) -> bool {
 
 /// Whether the nodes that may have addresses form one Samba cluster.
 pub fn are_all_active(state: &State) -> bool {
-    let arbiters: Vec<_> =
-        candidates(state).iter().filter_map(|it| state.node(it.node)).map(|it| it.arbiter).collect();
+    let arbiters: Vec<_> = candidates(state)
+        .iter()
+        .filter_map(|owner| state.node(owner.node))
+        .map(|node| node.arbiter)
+        .collect();
     !arbiters.is_empty() && arbiters.iter().all(|arbiter| *arbiter == Arbiter::SmbCluster)
 }
 
@@ -735,7 +753,9 @@ mod tests {
         }
 
         fn register(&mut self, node: u64) {
-            let (node, instance, arbiter) = (NodeId(node), Instance(rand::random()), Arbiter::SmbServer);
+            let node = NodeId(node);
+            let instance = Instance(rand::random());
+            let arbiter = Arbiter::SmbServer;
             self.apply(&Command::RegisterNode { node, instance, arbiter });
         }
 
@@ -810,7 +830,8 @@ mod tests {
         for node in [2, 3] {
             cluster.up(node);
         }
-        let (address, from) = (PublicAddress::new("192.0.2.10"), Some(cluster.owner(1)));
+        let address = PublicAddress::new("192.0.2.10");
+        let from = Some(cluster.owner(1));
         cluster.apply(&Command::DrainNode { node: NodeId(1) });
         cluster.apply(&Command::MoveAddress { address, from, to: None });
         assert_eq!(cluster.next(1, Duration::MAX, false), None);

@@ -89,7 +89,8 @@ impl LogQueue {
             let mut state = self.state();
             state.bytes -= line.len();
             state.dropped += u64::from(!is_written);
-            let (is_idle, dropped) = (state.bytes == 0, state.dropped);
+            let is_idle = state.bytes == 0;
+            let dropped = state.dropped;
             drop(state);
             if is_idle {
                 self.changed.notify_all();

@@ -68,15 +68,23 @@ pub struct MountTable {
     /// How many changes were noticed.
     changes: AtomicU64,
     /// The newest copy, and the number of changes that it includes.
-    copy: watch::Sender<(u64, Arc<Mounts>)>,
+    copy: watch::Sender<CachedMounts>,
     is_wanted: Notify,
+}
+
+/// The result of one read of the kernel's mount table.
+#[derive(Clone, Debug)]
+struct CachedMounts {
+    /// How many changes had been noticed before the read.
+    changes: u64,
+    mounts: Arc<Mounts>,
 }
 
 impl MountTable {
     /// The table of a simulated machine, which has no mounts. `unchanging` stands for the kernel's list.
     #[must_use]
     pub fn empty(unchanging: File) -> Self {
-        let copy = watch::Sender::new((0, Arc::new(Mounts(Vec::new()))));
+        let copy = watch::Sender::new(CachedMounts { changes: 0, mounts: Arc::new(Mounts(Vec::new())) });
         Self { watched: unchanging, changes: AtomicU64::new(0), copy, is_wanted: Notify::new() }
     }
 
@@ -87,7 +95,7 @@ impl MountTable {
     /// If `/proc` cannot be read.
     pub fn read() -> io::Result<Self> {
         let watched = File::open(MOUNTINFO)?;
-        let copy = watch::Sender::new((0, Arc::new(Mounts::read()?)));
+        let copy = watch::Sender::new(CachedMounts { changes: 0, mounts: Arc::new(Mounts::read()?) });
         Ok(Self { watched, changes: AtomicU64::new(0), copy, is_wanted: Notify::new() })
     }
 
@@ -95,11 +103,13 @@ impl MountTable {
     pub async fn follow(self: Arc<Self>, stop: CancellationToken) {
         while stop.run_until_cancelled(timeout(POLL_INTERVAL, self.is_wanted.notified())).await.is_some() {
             let changes = self.changes();
-            if self.copy.borrow().0 == changes {
+            if self.copy.borrow().changes == changes {
                 continue;
             }
             match os::run_blocking(Mounts::read).await {
-                Ok(mounts) => drop(self.copy.send_replace((changes, Arc::new(mounts)))),
+                Ok(mounts) => {
+                    drop(self.copy.send_replace(CachedMounts { changes, mounts: Arc::new(mounts) }))
+                }
                 Err(error) => warn!(%error, "cannot read {MOUNTINFO}; using the previous list of mounts"),
             }
         }
@@ -107,18 +117,20 @@ impl MountTable {
 
     /// The newest copy, and whether it is current.
     pub async fn current(&self) -> (Arc<Mounts>, bool) {
-        let (changes, mut copy) = (self.changes(), self.copy.subscribe());
-        if copy.borrow().0 < changes {
+        let changes = self.changes();
+        let mut copy = self.copy.subscribe();
+        if copy.borrow().changes < changes {
             self.is_wanted.notify_one();
-            let _ = timeout(READ_TIMEOUT, copy.wait_for(|(included, _)| *included >= changes)).await;
+            let _ = timeout(READ_TIMEOUT, copy.wait_for(|cached| cached.changes >= changes)).await;
         }
-        let (included, mounts) = copy.borrow().clone();
+        let CachedMounts { changes: included, mounts } = copy.borrow().clone();
         (mounts, included >= changes)
     }
 
     /// See `Mounts::ways_to`. Also returns whether the copy was current.
     pub async fn ways_to(&self, directory: &Directory) -> (BTreeSet<Directory>, bool) {
-        let ((mounts, is_current), directory) = (self.current().await, directory.clone());
+        let (mounts, is_current) = self.current().await;
+        let directory = directory.clone();
         // On another thread, because there may be thousands of mounts.
         (os::run_blocking(move || mounts.ways_to(&directory)).await, is_current)
     }
@@ -201,8 +213,8 @@ impl Mounts {
 
     /// The mount that has a directory, and those below it.
     pub fn with_files_of(&self, directory: &Path) -> impl Iterator<Item = &Mount> {
-        let is_below = move |it: &&Mount| {
-            Path::new(it.point.as_str()).parent().is_some_and(|it| it.starts_with(directory))
+        let is_below = move |mount: &&Mount| {
+            Path::new(mount.point.as_str()).parent().is_some_and(|parent| parent.starts_with(directory))
         };
         directory
             .ancestors()
@@ -243,7 +255,8 @@ impl Mounts {
             at_point.entry(mount.point.as_str()).or_default().push(mount);
             of_device.entry(mount.device).or_default().push(mount);
         }
-        let (mut ways, mut parts) = (BTreeSet::from([directory.as_str().to_owned()]), BTreeSet::new());
+        let mut ways = BTreeSet::from([directory.as_str().to_owned()]);
+        let mut parts = BTreeSet::new();
         let mut to_follow = VecDeque::from([directory.clone()]);
         while let Some(way) = to_follow.pop_front() {
             let below =

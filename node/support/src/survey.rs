@@ -75,7 +75,8 @@ impl Survey {
         let survey = Arc::clone(self);
         let repeat = async move {
             loop {
-                let (survey, started_at) = (Arc::clone(&survey), Instant::now());
+                let survey = Arc::clone(&survey);
+                let started_at = Instant::now();
                 survey.0.lock().probes.entry(what).or_default().running_since = Some(started_at);
                 let is_urgent;
                 (probe, is_urgent) = os::run_detached(move || {
@@ -110,7 +111,8 @@ impl Survey {
 
     /// The last attempt at a topic, as the proof of its step.
     pub fn proof(&self, what: Topic) -> Option<Proof> {
-        let (results, ago) = (self.0.lock(), |at: Instant| statedb::Millis::from(at.elapsed()).0);
+        let results = self.0.lock();
+        let ago = |at: Instant| statedb::Millis::from(at.elapsed()).0;
         let Probed { found, tried_at, worked_at, .. } = results.probes.get(&what)?;
         Some(Proof {
             step: what.step().into(),
@@ -128,9 +130,12 @@ impl Survey {
         new.filter(|finding| finding.cost() != Cost::Nothing).for_each(|finding| warn!("{}", finding.text));
         let has_new_facts = before.facts != found.facts;
         let mut results = self.0.lock();
-        let works =
-            !found.findings.iter().any(|it| it.cost() >= Cost::Protection || Topic::Standby.is_of(it));
-        let worked_at = tried_at.filter(|_| works).or(results.probes.get(&what).and_then(|it| it.worked_at));
+        let works = !found
+            .findings
+            .iter()
+            .any(|finding| finding.cost() >= Cost::Protection || Topic::Standby.is_of(finding));
+        let worked_at =
+            tried_at.filter(|_| works).or(results.probes.get(&what).and_then(|probe| probe.worked_at));
         results
             .probes
             .insert(what, Probed { found: Some(Arc::new(found)), running_since: None, tried_at, worked_at });
@@ -162,7 +167,7 @@ impl Survey {
                 topic.finding(Cost::Protection, format!("its check {:?} {text}", what.id()))
             });
             let findings = found.iter().flat_map(|found| found.findings.clone());
-            findings.map(|it| what.mark(it)).chain(unanswered).collect::<Vec<_>>()
+            findings.map(|finding| what.mark(finding)).chain(unanswered).collect::<Vec<_>>()
         };
         results.probes.iter().flat_map(of_probe).collect()
     }
@@ -184,7 +189,8 @@ mod tests {
 
     #[test]
     fn a_probe_without_a_recent_answer_costs_protection() {
-        let (survey, now) = (Survey::default(), Instant::now());
+        let survey = Survey::default();
+        let now = Instant::now();
         let answered = || Some(Arc::default());
         for (found, running_since, expected) in [
             (None, Some(now), "has no result yet"),
@@ -195,7 +201,11 @@ mod tests {
             survey.0.lock().probes.insert(Topic::Disk, Probed { found, running_since, ..Probed::default() });
             let findings = survey.findings();
             assert_eq!(findings.len(), usize::from(!expected.is_empty()), "{findings:?}");
-            assert!(findings.iter().all(|it| it.cost() == Cost::Protection && it.text.contains(expected)));
+            assert!(
+                findings
+                    .iter()
+                    .all(|finding| finding.cost() == Cost::Protection && finding.text.contains(expected))
+            );
         }
     }
 }

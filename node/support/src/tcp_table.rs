@@ -38,7 +38,8 @@ impl TcpSocket {
         // Columns: number, local and remote address, state, queues, timer, retransmissions, user, timeout,
         // inode.
         let mut fields = line.split_whitespace().skip(1);
-        let (local, remote) = (address(fields.next()?)?, address(fields.next()?)?);
+        let local = address(fields.next()?)?;
+        let remote = address(fields.next()?)?;
         let state = match fields.next()? {
             "01" => TcpState::Established,
             "0A" => TcpState::Listening,
@@ -109,14 +110,16 @@ impl TcpCounters {
 
     fn parse(snmp: &str, sockstat: &str) -> Option<Self> {
         let mut lines = snmp.lines().filter_map(|line| line.strip_prefix("Tcp:"));
-        let (names, values) = (lines.next()?, lines.next()?);
+        let names = lines.next()?;
+        let values = lines.next()?;
         let value = |wanted| {
             let mut counters = names.split_whitespace().zip(values.split_whitespace());
             counters.find_map(|(name, value)| (name == wanted).then(|| value.to_owned()))
         };
         let in_use = sockstat.lines().filter(|line| line.starts_with("TCP"));
         let in_use: Vec<_> = in_use.filter_map(|line| line.split_whitespace().nth(2)).collect();
-        let (accepted, established) = (value("PassiveOpens")?.parse::<u64>().ok()?, value("CurrEstab")?);
+        let accepted = value("PassiveOpens")?.parse::<u64>().ok()?;
+        let established = value("CurrEstab")?;
         let accepted = accepted.wrapping_sub(OWN_CONNECTIONS.load(Ordering::Relaxed));
         Some(Self { accepted, established, in_use: in_use.join(" ") })
     }

@@ -28,7 +28,8 @@ fn is_refused(site: &Site, shares: &serde_json::Value, damage: &str) -> bool {
         sidecar.stop();
         return false;
     }
-    let (error, data_dir) = (sidecar.wait_for_failure(), site.data_dir.display().to_string());
+    let error = sidecar.wait_for_failure();
+    let data_dir = site.data_dir.display().to_string();
     assert_says(&error, &["cannot start on", &data_dir, "is damaged", "move the node's data directory away"]);
     true
 }

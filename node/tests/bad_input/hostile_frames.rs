@@ -98,7 +98,8 @@ fn another_version_of_the_protocol_is_refused_with_a_remedy() {
 fn a_process_with_a_false_hello_is_refused_with_a_remedy() {
     let site = Site::with_scripted_samba();
     let mut sidecar = site.start();
-    let (this, other) = (std::process::id(), sidecar.pid().as_raw().unsigned_abs());
+    let this = std::process::id();
+    let other = sidecar.pid().as_raw().unsigned_abs();
     let hello = |main_pid, pid, samba_version| hello_of(PROTOCOL, main_pid, pid, samba_version);
     for (hello, remedy) in [
         (hello(this, this + 1, ""), "different PID namespace"),

@@ -36,7 +36,8 @@ fn a_sidecar_serves_and_stops_cleanly_whatever_happens_to_its_log() {
 
 #[test]
 fn a_sidecar_that_cannot_start_exits_although_its_log_is_blocked() {
-    let (site, (_unread, blocked)) = (Site::alone(), full_pipe());
+    let site = Site::alone();
+    let (_unread, blocked) = full_pipe();
     std::fs::write(&site.data_dir, "not a directory").unwrap();
     assert_eq!(Sidecar::spawn_logging_to(site.run(), Some(blocked.into())).wait_for_end().exit_code, Some(1));
 }

@@ -85,7 +85,8 @@ fn a_missing_testparm_is_reported() {
 #[test(Samba)]
 fn a_sidecar_waits_for_an_smb_conf_that_is_missing_or_unreadable() {
     let site = Site::with_real_samba();
-    let (smb_conf, sidecar) = (site.path("smb.conf"), Sidecar::spawn(site.run()));
+    let smb_conf = site.path("smb.conf");
+    let sidecar = Sidecar::spawn(site.run());
     let is_shown = |list: &str, text: &str| {
         let shown = || site.try_status().map_or_else(|error| error, |status| status[list].to_string());
         wait::blocking_until!(shown().contains(text), "{text:?} in {}", shown());

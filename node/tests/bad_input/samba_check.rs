@@ -128,7 +128,8 @@ fn an_unprotected_smbd_is_reported() {
     // Any library with the name of the shim will do.
     let shim = site.path("libholdfast_tdb.so");
     fs::copy(library(), &shim).expect("a copy");
-    let (preload, run_dir) = (("LD_PRELOAD", shim.as_path()), ("HOLDFAST_RUN_DIR", site.run_dir.as_path()));
+    let preload = ("LD_PRELOAD", shim.as_path());
+    let run_dir = ("HOLDFAST_RUN_DIR", site.run_dir.as_path());
     found_with(&[], &["problem", "runs without libholdfast_tdb.so", "LD_PRELOAD"]);
     found_with(&[preload], &["problem", "without HOLDFAST_RUN_DIR"]);
     found_with(&[preload, ("HOLDFAST_RUN_DIR", Path::new("run"))], &["problem", "HOLDFAST_RUN_DIR=run"]);

@@ -48,7 +48,8 @@ impl Site {
         let dir = tempfile::Builder::new().prefix("holdfast-bad-input-").tempdir().expect("a directory");
         // Other users must be able to reach the socket.
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).expect("it is ours");
-        let (data_dir, run_dir) = (dir.path().join("data"), dir.path().join("run"));
+        let data_dir = dir.path().join("data");
+        let run_dir = dir.path().join("run");
         let members = (0..members).map(|_| free_endpoint()).collect();
         Self {
             dir,
@@ -292,7 +293,8 @@ impl Sidecar {
     pub(crate) fn wait_for_end(mut self) -> Ended {
         let status =
             wait::blocking_until!(self.child.try_wait().expect("it is our child"), "its end: {}", self.log());
-        let (stdout, stderr) = (self.output(), self.log());
+        let stdout = self.output();
+        let stderr = self.log();
         assert!(!stderr.contains("panicked"), "it panicked: {stderr}");
         Ended { success: status.success(), exit_code: status.code(), stdout, stderr }
     }

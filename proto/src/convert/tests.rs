@@ -63,7 +63,9 @@ fn every_request_of_an_smb_server_comes_back() {
 #[test]
 fn every_event_comes_back() {
     let description = golden::first_description();
-    let (open, with, owner) = (description.durable_file_id, DurableFileId(7), golden::OWNER);
+    let open = description.durable_file_id;
+    let with = DurableFileId(7);
+    let owner = golden::OWNER;
     let subject = Some(Subject::from(&description));
     for kind in [
         EventKind::Reclaimed { open, owner },

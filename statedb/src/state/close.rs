@@ -105,9 +105,11 @@ impl State {
     pub(super) fn disconnect_open(&mut self, id: DurableFileId, keeper: Option<Owner>) -> Option<Timestamp> {
         let open = self.opens.get(id)?;
         if deletes_its_file(open) || !open.description.outlives_its_connection() {
-            let (file, caching) = (open.description.file, open.description.caching_after_reclaim());
+            let file = open.description.file;
+            let caching = open.description.caching_after_reclaim();
             if deletes_its_file(open) {
-                let (description, arbiter) = (open.description.clone(), open.arbiter);
+                let description = open.description.clone();
+                let arbiter = open.arbiter;
                 self.set_delete_pending(&description, arbiter);
             }
             self.note_caching(file, caching, LeaseState::NONE);

@@ -216,7 +216,7 @@ impl Databases {
     pub fn rows_of(&self, database: &Arc<str>) -> Vec<SealedRow> {
         let staged = self.range(STAGED).filter(|_| self.has_staged_rows(database));
         let rows: BTreeMap<_, _> =
-            self.range(database).chain(staged).map(|((_, id), it)| (*id, it)).collect();
+            self.range(database).chain(staged).map(|((_, id), row)| (*id, row)).collect();
         let rows = rows.into_iter().filter(|(_, sealed)| !sealed.is_empty());
         rows.map(|(id, sealed)| SealedRow { id, sealed: Arc::clone(sealed), is_deleted: false }).collect()
     }
@@ -277,9 +277,9 @@ impl State {
     #[must_use]
     pub fn is_drained_from_databases(&self, node: NodeId) -> bool {
         self.has_version(ClusterVersion::STORAGE_FENCE)
-            && self
-                .node(node)
-                .is_some_and(|it| it.drained_at.is_some() && !it.is_sick && it.arbiter == Arbiter::SmbCluster)
+            && self.node(node).is_some_and(|node| {
+                node.drained_at.is_some() && !node.is_sick && node.arbiter == Arbiter::SmbCluster
+            })
     }
 
     pub(super) fn has_version(&self, version: ClusterVersion) -> bool {
@@ -291,7 +291,9 @@ impl State {
         match change {
             DatabaseChange::Join { node, instance, view, key_id } => {
                 let is_welcome = match cluster.origin {
-                    Some(_) => cluster.key_id == *key_id && cluster.members.iter().all(|it| it.node != *node),
+                    Some(_) => {
+                        cluster.key_id == *key_id && cluster.members.iter().all(|member| member.node != *node)
+                    }
                     None => cluster.members.is_empty(),
                 };
                 let is_early = self.has_version(ClusterVersion::STORAGE_FENCE) && self.is_service_up(*node);
@@ -402,7 +404,8 @@ mod tests {
                 log.join(node, b"key");
                 let instance = Instance([node; 16]);
                 log.change(DatabaseChange::Initialize { member: instance });
-                let (node, arbiter) = (NodeId(node.into()), Arbiter::SmbCluster);
+                let node = NodeId(node.into());
+                let arbiter = Arbiter::SmbCluster;
                 log.apply(&Command::RegisterNode { node, instance, arbiter });
             }
             log
@@ -418,7 +421,8 @@ mod tests {
         }
 
         fn join(&mut self, node: u8, key_id: &[u8]) {
-            let (instance, view) = (Instance([node; 16]), self.0.databases.cluster.view);
+            let instance = Instance([node; 16]);
+            let view = self.0.databases.cluster.view;
             self.change(DatabaseChange::Join {
                 node: NodeId(node.into()),
                 instance,
@@ -449,7 +453,13 @@ mod tests {
         }
 
         fn members(&self) -> Vec<(u64, bool)> {
-            self.0.databases.cluster.members.iter().map(|it| (it.node.0, it.is_expelled)).collect()
+            self.0
+                .databases
+                .cluster
+                .members
+                .iter()
+                .map(|member| (member.node.0, member.is_expelled))
+                .collect()
         }
     }
 
@@ -479,14 +489,16 @@ mod tests {
     fn a_join_needs_the_key_and_the_current_view() {
         let mut log = Log::serving();
         log.join(3, b"other");
-        let (node, instance) = (NodeId(3), Instance([3; 16]));
+        let node = NodeId(3);
+        let instance = Instance([3; 16]);
         log.change(DatabaseChange::Join { node, instance, view: 1, key_id: b"key".into() });
         assert_eq!(log.members().len(), 2);
     }
 
     #[test]
     fn a_transaction_must_be_the_next_one_and_fit_the_budget() {
-        let (mut log, all) = (Log::serving(), DATABASE_BYTES_MAX - ROW_OVERHEAD);
+        let mut log = Log::serving();
+        let all = DATABASE_BYTES_MAX - ROW_OVERHEAD;
         for (sequence, row, len, expected) in [
             (2, 1, 10, false),
             (1, 1, all, true),
@@ -504,12 +516,14 @@ mod tests {
     #[test]
     fn a_large_transaction_counts_whole_or_not_at_all() {
         let stage = |log: &mut Log, member, sequence, part: u64| {
-            let row = |it: u64| {
-                let id = if it == 0 { [255; 16] } else { u128::from(it).to_be_bytes() };
+            let row = |number: u64| {
+                let id = if number == 0 { [255; 16] } else { u128::from(number).to_be_bytes() };
                 SealedRow { id, sealed: [1].into(), is_deleted: false }
             };
             let rows = (1500 * part..1500 * (part + 1)).map(row).collect();
-            let (member, missing, is_first) = (Instance([member; 16]), 3000 - 1500 * part, part == 0);
+            let member = Instance([member; 16]);
+            let missing = 3000 - 1500 * part;
+            let is_first = part == 0;
             let part = Transaction { database: "passdb.tdb".into(), sequence, id: sequence, rows };
             log.change(DatabaseChange::Stage { member, part, missing, is_first });
             log.0.databases.rows_of(&"passdb.tdb".into()).len()
@@ -531,7 +545,8 @@ mod tests {
 
     #[test]
     fn no_late_decision_expels_a_member() {
-        let (mut log, node) = (Log::serving(), NodeId(3));
+        let mut log = Log::serving();
+        let node = NodeId(3);
         let set = SettingsChange::Set {
             timing: TIMING,
             limits: Limits::DEFAULT,
@@ -539,7 +554,7 @@ mod tests {
             remediation: Default::default(),
         };
         for change in [set, SettingsChange::Upgrade(ClusterVersion::NEWEST)] {
-            let after = log.0.settings().map(|it| it.changed_at);
+            let after = log.0.settings().map(|settings| settings.changed_at);
             log.apply(&Command::ChangeSettings(Box::new(ChangeSettings { after, change })));
         }
         log.apply(&Command::RegisterNode { node, instance: Instance([9; 16]), arbiter: Arbiter::SmbCluster });

@@ -142,7 +142,8 @@ impl State {
     pub(super) fn assign_delete(&mut self, file: FileKey, deleter: Option<Owner>) {
         let Some(pending) = self.deletes.get_mut(&file) else { return };
         pending.state = DeleteState::Due(deleter);
-        let (share, path) = (pending.share.clone(), Arc::clone(&pending.path));
+        let share = pending.share.clone();
+        let path = Arc::clone(&pending.path);
         self.changes.deletes.insert(file);
         if deleter.is_some() {
             self.emit(deleter, EventKind::DeleteFile { file, share, path });

@@ -33,7 +33,7 @@ impl State {
             let owner = self.set_drained(id, drained_at)?;
             self.emit(Some(owner).filter(|owner| self.is_up(*owner)), EventKind::NodeDrained { owner });
         }
-        self.mark_sick(id, false)?;
+        self.mark_unhealthy(id, false)?;
         self.end_step_in_force(id);
         Ok(Outcome::Updated)
     }
@@ -57,7 +57,7 @@ impl State {
     pub(super) fn set_sick(&mut self, id: NodeId, is_sick: bool) -> Result<Outcome, Rejection> {
         if is_sick && self.has_other_server(id) && !self.is_drained(id) {
             self.drain_node(id)?;
-            let owner = self.mark_sick(id, true)?;
+            let owner = self.mark_unhealthy(id, true)?;
             self.emit(None, EventKind::NodeSick { owner });
         } else if !is_sick && self.node(id).is_some_and(|node| node.is_sick) {
             self.undrain_node(id)?;
@@ -66,7 +66,7 @@ impl State {
     }
 
     /// Returns the node's newest incarnation.
-    fn mark_sick(&mut self, id: NodeId, is_sick: bool) -> Result<Owner, Rejection> {
+    fn mark_unhealthy(&mut self, id: NodeId, is_sick: bool) -> Result<Owner, Rejection> {
         let node = self.nodes.get_mut(&id).ok_or(Rejection::NodeNotFound(id))?;
         node.is_sick = is_sick;
         Ok(Owner { node: id, incarnation: node.incarnation })
@@ -77,7 +77,7 @@ impl State {
         // A release of the storage is valid only for the drain that has emptied the node.
         self.restate_attached(id, StorageState::Attached);
         self.nodes.get_mut(&id).ok_or(Rejection::NodeNotFound(id))?.drained_at = drained_at;
-        self.mark_sick(id, false)
+        self.mark_unhealthy(id, false)
     }
 
     /// Refuses a node that is drained.

@@ -232,7 +232,7 @@ fn fenced_incarnations_stay_fenced(before: &State, after: &State) {
 
 fn windows_only_move_forward(before: &State, after: &State) {
     for (node, earlier) in before.nodes() {
-        let Some(later) = after.node(node).filter(|it| it.incarnation == earlier.incarnation) else {
+        let Some(later) = after.node(node).filter(|later| later.incarnation == earlier.incarnation) else {
             continue;
         };
         assert!(later.first_outstanding >= earlier.first_outstanding, "the window of node {node} went back");

@@ -224,7 +224,8 @@ impl State {
 
     pub(super) fn node_down(&mut self, id: NodeId, incarnation: Incarnation) -> Outcome {
         let owner = Owner { node: id, incarnation };
-        let (now, protects) = (self.now, self.protects());
+        let now = self.now;
+        let protects = self.protects();
         let Ok(node) = self.live_node(owner) else {
             return Outcome::NodeDown { disconnected: Vec::new(), closed: Vec::new() };
         };

@@ -308,7 +308,9 @@ mod tests {
     /// in progress.
     #[test]
     fn outlives_its_connection_as_the_protocol_says() {
-        let (r, h, w) = (LeaseState::READ, LeaseState::HANDLE, LeaseState::WRITE);
+        let r = LeaseState::READ;
+        let h = LeaseState::HANDLE;
+        let w = LeaseState::WRITE;
         let kept_while_held = [
             (Oplock::None, false),
             (Oplock::LevelII, false),

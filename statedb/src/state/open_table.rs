@@ -275,7 +275,8 @@ impl OpenTable {
     fn index_state(&mut self, id: DurableFileId, slot: Slot) {
         let Self { slots, by_holder, by_deadline, counts, counts_in_share, .. } = self;
         let open = slots.get(slot);
-        let (state, share) = (open.state, &open.description.share);
+        let state = open.state;
+        let share = &open.description.share;
         by_deadline.extend(open.deadline().map(|deadline| (deadline, id)));
         if counts_in_share.get(share).is_none() {
             counts_in_share.insert(share.clone(), BTreeMap::new());
@@ -291,7 +292,8 @@ impl OpenTable {
     fn unindex_state(&mut self, id: DurableFileId, slot: Slot) {
         let Self { slots, by_holder, by_deadline, counts, counts_in_share, .. } = self;
         let open = slots.get(slot);
-        let (state, share) = (open.state, &open.description.share);
+        let state = open.state;
+        let share = &open.description.share;
         if let Some(deadline) = open.deadline() {
             by_deadline.remove(&(deadline, id));
         }

@@ -46,7 +46,8 @@ impl State {
 
     /// For the file of each of `opens`, disconnects all opens that dead incarnations have of that file.
     pub(super) fn orphan_opens(&mut self, opens: &[DurableFileId]) -> Outcome {
-        let (mut disconnected, mut closed) = (Vec::new(), Vec::new());
+        let mut disconnected = Vec::new();
+        let mut closed = Vec::new();
         let mut seen = BTreeSet::new();
         let files = opens.iter().filter_map(|id| self.file_of(*id)).filter(|file| seen.insert(*file));
         for file in files.collect::<Vec<_>>() {

@@ -27,7 +27,7 @@ impl State {
     /// files.
     #[must_use]
     pub fn only_file_of(&self, request: &Request) -> Option<FileKey> {
-        let of_open = |id| self.open(id).map(|it| it.description.file);
+        let of_open = |id| self.open(id).map(|open| open.description.file);
         match request {
             Request::Grant(open) => Some(open.file),
             Request::FileChanging(report) => Some(report.file),
@@ -76,7 +76,8 @@ mod tests {
 
     #[test]
     fn a_request_has_only_one_file_if_all_its_opens_are_known_to_have_it() {
-        let (state, one) = (State::new(Limits::DEFAULT), description(1));
+        let state = State::new(Limits::DEFAULT);
+        let one = description(1);
         let other =
             OpenDescription { file: FileKey { inode: one.file.inode + 1, ..one.file }, ..description(2) };
         for (request, file) in [
@@ -98,8 +99,8 @@ mod tests {
             change(&mut open);
             Request::Update(Update::from(vec![open]))
         };
-        let (close, disconnect) =
-            (|| Request::Close(DurableFileId(1)), Request::Disconnect(DurableFileId(1)));
+        let close = || Request::Close(DurableFileId(1));
+        let disconnect = Request::Disconnect(DurableFileId(1));
         let lowered = changed(|open| open.oplock = lease(1, RH));
         let breaking = changed(|open| open.oplock_state = OplockState::Breaking);
         for (requests, revoked) in [

@@ -31,7 +31,10 @@ pub fn first_part(rows: &[SealedRow]) -> &[SealedRow] {
 impl Databases {
     /// Whether the staged rows are a part of this database.
     pub(super) fn has_staged_rows(&self, database: &str) -> bool {
-        self.cluster.staged.as_ref().is_some_and(|it| it.missing == 0 && *it.database == *database)
+        self.cluster
+            .staged
+            .as_ref()
+            .is_some_and(|staged| staged.missing == 0 && *staged.database == *database)
     }
 }
 
@@ -40,7 +43,11 @@ impl State {
     pub(super) fn stage(&mut self, writer: Instance, part: &Transaction, missing: u64, is_first: bool) {
         let growth = match &self.databases.cluster.staged {
             None if is_first => 0,
-            Some(it) if (it.writer, it.id, it.missing) == (Some(writer), part.id, missing) => it.growth,
+            Some(staged)
+                if (staged.writer, staged.id, staged.missing) == (Some(writer), part.id, missing) =>
+            {
+                staged.growth
+            }
             _ => return,
         } + self.databases.growth(part);
         let database = Arc::clone(&part.database);
@@ -61,7 +68,9 @@ impl State {
     /// Moves some rows of a committed transaction, or discards some of one that cannot be completed.
     pub(super) fn clear_staged_rows(&mut self) {
         let cluster = &self.databases.cluster;
-        let is_over = |it: &&Staged| it.missing == 0 || !it.writer.is_some_and(|writer| cluster.has(writer));
+        let is_over = |staged: &&Staged| {
+            staged.missing == 0 || !staged.writer.is_some_and(|writer| cluster.has(writer))
+        };
         let Some(Staged { database, missing, .. }) = cluster.staged.as_ref().filter(is_over).cloned() else {
             return;
         };

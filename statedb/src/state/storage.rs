@@ -26,7 +26,7 @@ impl Node {
     #[must_use]
     pub fn can_serve(&self) -> bool {
         self.state == NodeState::Up
-            && self.storage.as_ref().is_none_or(|it| it.state == StorageState::Attached)
+            && self.storage.as_ref().is_none_or(|client| client.state == StorageState::Attached)
     }
 }
 
@@ -108,11 +108,13 @@ impl State {
         use {StorageChange as Change, StorageState::*};
 
         let Some(node) = self.node(id) else { return Outcome::Updated };
-        let (client, is_drained) = (node.storage.as_ref(), node.drained_at.is_some());
+        let client = node.storage.as_ref();
+        let is_drained = node.drained_at.is_some();
         // The opens of an unfenced incarnation may be closed in several entries.
-        let is_closing =
-            |it: &StorageClient| it.state == Unfenced && node.dead_incarnations.contains_key(&it.incarnation);
-        if client.map_or(0, |it| it.changed_at) != after || client.is_some_and(is_closing) {
+        let is_closing = |client: &StorageClient| {
+            client.state == Unfenced && node.dead_incarnations.contains_key(&client.incarnation)
+        };
+        if client.map_or(0, |client| client.changed_at) != after || client.is_some_and(is_closing) {
             return Outcome::Updated;
         }
         let to = |state, fencer, receipt: &str| {
@@ -124,7 +126,7 @@ impl State {
                 ..client.clone()
             })
         };
-        let changed = match (client.map_or(Released, |it| it.state), change) {
+        let changed = match (client.map_or(Released, |client| client.state), change) {
             (Released, Change::Attach { host }) if node.state == NodeState::Up => Some(StorageClient {
                 host: Arc::clone(host),
                 state: Attached,
@@ -179,8 +181,9 @@ impl State {
     /// Whether the fence of an open's holder has failed.
     pub(super) fn is_unfenced(&self, open: &Open) -> bool {
         open.holder().is_some_and(|Owner { node, incarnation }| {
-            self.storage(node)
-                .is_some_and(|it| (it.state, it.incarnation) == (StorageState::Unfenced, incarnation))
+            self.storage(node).is_some_and(|client| {
+                (client.state, client.incarnation) == (StorageState::Unfenced, incarnation)
+            })
         })
     }
 

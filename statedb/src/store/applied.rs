@@ -213,7 +213,8 @@ fn read(dir: &Path, db: &Db) -> Result<Option<Applied>, StoreError> {
     };
     let (stored, meta) = Summary::split(&meta).ok_or_else(|| damaged(dir, META_KEY, "too few bytes"))?;
 
-    let (mut summary, mut records) = (Summary::default(), Vec::new());
+    let mut summary = Summary::default();
+    let mut records = Vec::new();
     for item in tree.range([META_KEY[0] + 1]..) {
         let (key, framed) = item.map_err(|error| explain(dir, "read a record of", error))?;
         let value =
@@ -230,7 +231,8 @@ fn read(dir: &Path, db: &Db) -> Result<Option<Applied>, StoreError> {
 
 fn write(db: &Db, meta: &[u8], records: impl IntoIterator<Item = StoredRecord>) -> sled::Result<()> {
     db.insert(GENERATION_KEY, format::seal(Kind::Generation, GENERATION_KEY, &0_u64.to_le_bytes()))?;
-    let (tree, mut summary) = (db.open_tree(format!("{GENERATION_TREE_PREFIX}0"))?, Summary::default());
+    let tree = db.open_tree(format!("{GENERATION_TREE_PREFIX}0"))?;
+    let mut summary = Summary::default();
     for StoredRecord { table, key, value } in records {
         let key = table.key(&key);
         let framed = format::seal(Kind::AppliedRecord, &key, &value);
@@ -250,8 +252,9 @@ fn with_database<T>(
         // Disable sled's background flush, which could not report a failure.
         let config = sled::Config::new().path(dir).flush_every_ms(None).cache_capacity(CACHE_CAPACITY);
         // After a failure it stays open. sled would flush it, which can hang and block all other databases.
-        let db =
-            ManuallyDrop::new(open_unlocked(|| config.open().map_err(|it| explain_open_error(dir, it)))?);
+        let db = ManuallyDrop::new(open_unlocked(|| {
+            config.open().map_err(|error| explain_open_error(dir, error))
+        })?);
         let result = run(&db)?;
         db.flush().map_err(|error| explain(dir, "write", error))?;
         drop(ManuallyDrop::into_inner(db));

@@ -515,7 +515,8 @@ impl Record {
 
     fn decode(bytes: &[u8; RECORD_LEN]) -> Result<Self, String> {
         let mut fields = Fields(bytes);
-        let (start, terms_end) = (Start(fields.u64()), fields.u64());
+        let start = Start(fields.u64());
+        let terms_end = fields.u64();
         let boot = u128::from_le_bytes(fields.take());
         let is_stopped = fields.u8() != 0;
         let forgotten = match fields.u8() {
@@ -528,7 +529,8 @@ impl Record {
         let peers = (0..PEERS_MAX).map(|_| (fields.u64(), Start(fields.u64())));
         // Ids begin at 1.
         let peers = peers.filter(|(peer, _)| *peer != 0).collect();
-        let (acknowledges_early, has_oldest_log) = (fields.u8() != 0, fields.u8() != 0);
+        let acknowledges_early = fields.u8() != 0;
+        let has_oldest_log = fields.u8() != 0;
         let oldest_log = LogId { term: fields.u64(), index: fields.u64() };
         let oldest_log = has_oldest_log.then_some(oldest_log);
         let is_start_untold = fields.u8() != 0;

@@ -295,7 +295,8 @@ impl LogStore {
             entries.iter().find(|(_, Payload(bytes))| bytes.len() > PAYLOAD_LEN_MAX)
         {
             let reason = format!("entry {} has {} bytes", position.index, payload.0.len());
-            let (operation, path) = ("append more than an entry may have", self.shared.dir.clone());
+            let operation = "append more than an entry may have";
+            let path = self.shared.dir.clone();
             return Err(StoreError::Refused { operation, path, reason });
         }
         let len = entries.iter().map(|(_, Payload(bytes))| bytes.len() as u64 + RECORD_OVERHEAD).sum();
@@ -456,7 +457,8 @@ impl Shared {
             // raft-log checks first, and returns "invalid input" for a write that would make the log
             // inconsistent.
             if source.kind() == io::ErrorKind::InvalidInput {
-                let (path, reason) = (self.dir.clone(), source.to_string());
+                let path = self.dir.clone();
+                let reason = source.to_string();
                 return Err(StoreError::Refused { operation, path, reason });
             }
             return Err(inner.fail(StoreError::io(operation, &self.dir, source)));

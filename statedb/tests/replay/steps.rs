@@ -339,7 +339,8 @@ impl Proposers {
 fn aimed(which: Index, owner: Owner, request: Request, state: &State) -> (Owner, Request) {
     let is_lost = |open: &&Open| open.connected_through().is_none();
     let Some(open) = pick(which, state.opens()) else { return (owner, request) };
-    let (target, by) = (&open.description, open.holder().unwrap_or(owner));
+    let target = &open.description;
+    let by = open.holder().unwrap_or(owner);
     match request {
         Request::Grant(open) => (state.serving_node(&open.share).unwrap_or(owner), Request::Grant(open)),
         Request::Disconnect(_) => (by, Request::Disconnect(id(open))),

@@ -400,8 +400,8 @@ impl Runner {
         for share in &changes.shares {
             self.show_share(share, output)?;
         }
-        let [earlier, now] = [before, &self.state].map(|it| BTreeSet::from_iter(it.public_addresses()));
-        for address in BTreeSet::from_iter(earlier.symmetric_difference(&now).map(|it| it.0)) {
+        let [earlier, now] = [before, &self.state].map(|state| BTreeSet::from_iter(state.public_addresses()));
+        for address in BTreeSet::from_iter(earlier.symmetric_difference(&now).map(|(address, _)| *address)) {
             self.show_address(address, output)?;
         }
         for open in &changes.opens {
@@ -433,7 +433,8 @@ impl Runner {
     fn show_node(&self, id: NodeId, output: &mut String) -> Result<()> {
         let node = self.state.node(id).ok_or("nodes are never forgotten")?;
         let drained = if node.drained_at.is_some() { " drained" } else { "" };
-        let storage = node.storage.as_ref().map(|it| format!(" storage={}", it.state)).unwrap_or_default();
+        let storage =
+            node.storage.as_ref().map(|client| format!(" storage={}", client.state)).unwrap_or_default();
         Ok(writeln!(output, "node {id}.{} {}{drained}{storage}", node.incarnation, node.state)?)
     }
 

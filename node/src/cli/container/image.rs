@@ -20,7 +20,7 @@ use support::program::last_lines;
 use tracing::warn;
 
 use super::environment::Environment;
-use crate::cli::findings::{Findings, Verdict};
+use crate::cli::findings::{Findings, Grade};
 use crate::cli::in_container::default_shim;
 use crate::cli::machine::PACKAGED_CONFIG;
 
@@ -94,7 +94,7 @@ fn program(name: &str) -> anyhow::Result<PathBuf> {
 fn check_libraries(smbd: &Path, shim: &Path) -> anyhow::Result<()> {
     let mut findings = Findings::default();
     findings.libraries(smbd, shim);
-    let problems = findings.0.iter().filter(|finding| finding.verdict == Verdict::Problem);
+    let problems = findings.0.iter().filter(|finding| finding.grade == Grade::Problem);
     let problems = Vec::from_iter(problems.map(|problem| problem.found.as_str()));
     ensure!(
         problems.is_empty(),

@@ -79,7 +79,8 @@ pub fn targets<'a>(
     services: &Services,
     first: Option<&str>,
 ) -> Vec<Target<'a>> {
-    let (costs, share) = (costs_from(site, &dfs.site_links), link.share());
+    let costs = costs_from(site, &dfs.site_links);
+    let share = link.share();
     let is_target = |node: &&u64| dfs.servers_of(link, site).any(|server| server.node == **node);
     let serving = services.serving.get(&ShareName::new(share)).filter(is_target);
     let kept = first.filter(|_| serving.is_none() && dfs.keeps_first_target());
@@ -290,7 +291,7 @@ mod tests {
                 prop_assert!(pair[0].is_up != pair[1].is_up || pair[0].rank <= pair[1].rank);
             }
             let serving = services.serving.values().next();
-            if let Some(serving) = serving.filter(|serving| dfs.servers_of(&link, "a").any(|it| it.node == **serving)) {
+            if let Some(serving) = serving.filter(|serving| dfs.servers_of(&link, "a").any(|server| server.node == **serving)) {
                 prop_assert_eq!(order[0].server.node, *serving);
             }
 

@@ -45,7 +45,8 @@ impl Arrivals {
         }
         // Skip connections that exist in the local kernel: another sidecar on this machine may list them.
         let known: BTreeSet<_> = network.sockets.iter().map(Connection::from).collect();
-        let (mut lost, mut new) = (BTreeSet::new(), 0);
+        let mut lost = BTreeSet::new();
+        let mut new = 0;
         for connection in listed.filter(|connection| !known.contains(connection)) {
             let arrival = self.0.get_mut(&connection.server);
             if let Some(arrival) = arrival.filter(|arrival| now - arrival.since < TOLD_FOR) {
@@ -66,7 +67,8 @@ mod tests {
 
     #[test]
     fn clients_are_told_for_some_seconds_after_their_address_has_arrived() {
-        let (mut arrivals, now) = (Arrivals::default(), Instant::now());
+        let mut arrivals = Arrivals::default();
+        let now = Instant::now();
         let listed = [client_of(SERVER, 1), client_of(SERVER, 2), client_of("192.0.2.11:445", 3)];
         let mut lost = |after: u64, addresses: &[&str], sockets: &[Connection]| {
             let network = machine_with(addresses, sockets);
@@ -91,7 +93,8 @@ mod tests {
 
     #[test]
     fn clients_are_told_only_when_an_smb_server_listens() {
-        let (mut arrivals, now) = (Arrivals::default(), Instant::now());
+        let mut arrivals = Arrivals::default();
+        let now = Instant::now();
         let listed = [client_of(SERVER, 1)];
         let mut network = machine_with(&["192.0.2.10"], &[]);
         let sockets = std::mem::take(&mut network.sockets);

@@ -41,14 +41,16 @@ impl Channel {
     /// Decodes a channel. `None` if `group` is a plain list of connections, or is invalid.
     pub(super) fn decode(group: &ConnectedClients) -> Option<Self> {
         let ClientChannel { process, next_sequence } = group.channel?;
-        let (server, client) = (connection::address(&group.server)?, connection::address(&group.clients)?);
+        let server = connection::address(&group.server)?;
+        let client = connection::address(&group.clients)?;
         Some(Self { connection: Connection { server, client }, process, next_sequence })
     }
 }
 
 /// The other channels of each client that has a connection in `lost`. All `channels` are of one node.
 pub(super) fn remaining(channels: &[Channel], lost: &BTreeSet<Connection>) -> Vec<Channel> {
-    let (lost, others): (Vec<&Channel>, _) = channels.iter().partition(|it| lost.contains(&it.connection));
+    let (lost, others): (Vec<&Channel>, _) =
+        channels.iter().partition(|channel| lost.contains(&channel.connection));
     let processes: BTreeSet<_> = lost.iter().map(|channel| channel.process).collect();
     others.into_iter().filter(|channel| processes.contains(&channel.process)).copied().collect()
 }
@@ -61,7 +63,15 @@ pub(super) struct OwnChannels {
     searched: [BTreeSet<u64>; 2],
     search_at: Option<Instant>,
     /// The process and the descriptor of each channel.
-    found: Vec<(u32, RawFd, Connection)>,
+    found: Vec<ChannelSocket>,
+}
+
+/// The socket of a channel, in the `smbd` process that serves the client.
+#[derive(Debug)]
+struct ChannelSocket {
+    process: u32,
+    descriptor: RawFd,
+    connection: Connection,
 }
 
 impl OwnChannels {
@@ -88,7 +98,7 @@ impl OwnChannels {
             self.search_at = Some(now + now.elapsed() * PAUSE_FACTOR);
         }
         let mut channels = Vec::new();
-        for &(process, descriptor, connection) in &self.found {
+        for &ChannelSocket { process, descriptor, connection } in &self.found {
             match next_sequence(process, descriptor, connection) {
                 Ok(Some(next_sequence)) => channels.push(Channel { connection, process, next_sequence }),
                 Err(error) if ![Some(libc::ESRCH), Some(libc::EBADF)].contains(&error.raw_os_error()) => {
@@ -108,11 +118,9 @@ fn has_several_addresses<'a>(connections: impl Iterator<Item = &'a Connection>) 
 }
 
 /// The process and the descriptor of each connection whose process uses several addresses.
-fn search(
-    main_process: u32,
-    connections: &BTreeMap<u64, Connection>,
-) -> io::Result<Vec<(u32, RawFd, Connection)>> {
-    let processes = fs::read_dir("/proc")?.flatten().filter_map(|it| it.file_name().to_str()?.parse().ok());
+fn search(main_process: u32, connections: &BTreeMap<u64, Connection>) -> io::Result<Vec<ChannelSocket>> {
+    let processes =
+        fs::read_dir("/proc")?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     let is_child = |process: &u32| {
         ProcStat::of((*process).into()).ok().flatten().is_some_and(|stat| stat.parent == main_process)
     };
@@ -120,9 +128,12 @@ fn search(
     for process in processes.filter(is_child) {
         // A process that has just exited has no sockets.
         let sockets = socket_descriptors(process).unwrap_or_default().into_iter();
-        let own: Vec<_> =
-            sockets.filter_map(|(inode, fd)| Some((process, fd, *connections.get(&inode)?))).collect();
-        if has_several_addresses(own.iter().map(|(_, _, connection)| connection)) {
+        let own: Vec<_> = sockets
+            .filter_map(|(inode, descriptor)| {
+                Some(ChannelSocket { process, descriptor, connection: *connections.get(&inode)? })
+            })
+            .collect();
+        if has_several_addresses(own.iter().map(|socket| &socket.connection)) {
             found.extend(own);
         }
     }
@@ -139,7 +150,8 @@ fn next_sequence(process: u32, descriptor: RawFd, connection: Connection) -> io:
     if peer.is_none_or(|peer| (peer.ip().to_canonical(), peer.port()) != (client.ip(), client.port())) {
         return Ok(None);
     }
-    let (mut sequence, mut len) = (0_u32, size_of::<u32>() as libc::socklen_t);
+    let mut sequence = 0_u32;
+    let mut len = size_of::<u32>() as libc::socklen_t;
     // SAFETY: `sequence` is writable for `len` bytes.
     #[expect(unsafe_code, reason = "no crate has this option")]
     let result = unsafe {

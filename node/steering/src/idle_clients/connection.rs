@@ -41,7 +41,8 @@ impl From<&TcpSocket> for Connection {
 pub(super) fn encode(connections: &BTreeSet<Connection>) -> Vec<ConnectedClients> {
     let mut groups: Vec<ConnectedClients> = Vec::new();
     for Connection { server, client } in connections.iter().take(LISTED_MAX) {
-        let (server, client) = (bytes(server), bytes(client));
+        let server = bytes(server);
+        let client = bytes(client);
         match groups.last_mut().filter(|group| group.server == server) {
             Some(group) => group.clients.extend(client),
             None => groups.push(ConnectedClients { server, clients: client, channel: None }),

@@ -33,7 +33,8 @@ pub(super) fn find(address: Ipv4Addr, interface: &Interface) -> io::Result<Optio
     let mut answers = arp_answers(link)?;
     // The sender address is 0.0.0.0, so the probe updates no ARP cache.
     send(&arp_request(own, Ipv4Addr::UNSPECIFIED, address)?, link)?;
-    let (deadline, mut packet) = (Instant::now() + RESPONSE_TIMEOUT, [0; PACKET_LENGTH_MAX]);
+    let deadline = Instant::now() + RESPONSE_TIMEOUT;
+    let mut packet = [0; PACKET_LENGTH_MAX];
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
         // A timeout that rounds to 0 µs would block indefinitely.

@@ -188,7 +188,8 @@ pub(super) fn requests() -> Named<Request> {
 }
 
 fn database_changes() -> Named<DatabaseChange> {
-    let (node, member) = (NodeId(2), MEMBER);
+    let node = NodeId(2);
+    let member = MEMBER;
     vec![
         ("join-databases", DatabaseChange::Join { node, instance: member, view: 3, key_id: vec![4] }),
         ("evict-member", DatabaseChange::Expel { node, by: NodeId(1), view: 3 }),

@@ -59,7 +59,8 @@ impl State {
     /// An open that is being closed has left its lease, and would seem to conflict with the lease's others.
     fn gains_nothing(&self, reported: &OpenDescription) -> bool {
         self.opens.get(reported.durable_file_id).is_some_and(|Open { description: before, .. }| {
-            let (cached, caches) = (before.oplock.caching(), reported.oplock.caching());
+            let cached = before.oplock.caching();
+            let caches = reported.oplock.caching();
             (before.granted_access, before.share_access) == (reported.granted_access, reported.share_access)
                 && (caches != cached || self.has_version(ClusterVersion::STORAGE_FENCE))
                 && caches.is_within(cached)

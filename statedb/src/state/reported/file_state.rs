@@ -52,7 +52,8 @@ impl State {
     pub(crate) fn file_changing(&mut self, owner: Owner, report: &FileChanging) -> Outcome {
         for (id, relation) in self.relations(owner, report.file, &report.opens) {
             let Some(open @ Open { description, .. }) = self.opens.get(id) else { continue };
-            let (caching, is_connected) = (description.oplock.caching(), open.connected_through().is_some());
+            let caching = description.oplock.caching();
+            let is_connected = open.connected_through().is_some();
             let is_stale = report.changes_data
                 && caching.has_read_caching()
                 && matches!(relation, Relation::Known | Relation::Unknown);

@@ -53,7 +53,8 @@ fn a_checkpoint_has_nothing_of_the_one_before() {
 #[test]
 fn a_replacement_counts_from_its_first_rename() {
     for (left_as, expected) in [(DIRECTORIES[2], 1), (DIRECTORIES[1], 2)] {
-        let (dir, newer) = (written(1), written(2));
+        let dir = written(1);
+        let newer = written(2);
         fs::rename(newer.path().join(DIRECTORIES[0]), dir.path().join(left_as)).expect("moved");
         assert_eq!(open(dir.path()).1, Some(state_after(expected)));
         assert!(!dir.path().join(left_as).exists());
@@ -76,7 +77,7 @@ fn a_lost_or_foreign_record_is_noticed() {
         let dir = written(20);
         let (store, _) = open(dir.path());
         let harmed =
-            with_database(store.dir(), "harm", |db| Ok(db.open_tree("applied-0").map(|it| harm(&it))));
+            with_database(store.dir(), "harm", |db| Ok(db.open_tree("applied-0").map(|tree| harm(&tree))));
         harmed.expect("it opens").expect("it has the tree");
         assert!(matches!(store.load(), Err(StoreError::Damaged { .. })));
     }
@@ -101,7 +102,7 @@ fn a_damaged_byte_leads_to_no_other_state() {
         match AppliedStore::open(copy.path()).and_then(|store| store.load()) {
             Err(StoreError::Damaged { .. }) => damaged += 1,
             Err(error) => panic!("byte {position}: {error}"),
-            Ok(applied) => assert!(applied.is_none_or(|it| it == state_after(300)), "byte {position}"),
+            Ok(applied) => assert!(applied.is_none_or(|state| state == state_after(300)), "byte {position}"),
         }
     }
     assert!(damaged > 0, "none of the bytes counts");
@@ -116,7 +117,7 @@ fn child_that_writes_until_it_cannot() {
     let (mut store, applied) = open(Path::new(&dir));
     let start =
         applied.map_or(0, |applied| u64::from_be_bytes(applied.meta.try_into().expect("eight bytes")) + 1);
-    for n in std::env::var(CHILD_START).map_or(start, |it| it.parse().expect("a number")).. {
+    for n in std::env::var(CHILD_START).map_or(start, |text| text.parse().expect("a number")).. {
         if let Err(error) = write(&mut store, n) {
             eprintln!("failed {error}");
             // sled may not be able to shut down in order, either.

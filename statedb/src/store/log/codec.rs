@@ -75,7 +75,8 @@ fn decode_checked<const N: usize, R: io::Read>(mut reader: R, letter: u8) -> io:
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&[letter]);
     hasher.update(&fields);
-    let (stored, computed) = (u32::from_le_bytes(checksum), hasher.finalize());
+    let stored = u32::from_le_bytes(checksum);
+    let computed = hasher.finalize();
     if stored == computed {
         Ok(fields)
     } else {

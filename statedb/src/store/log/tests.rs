@@ -218,7 +218,8 @@ fn entries_that_nobody_waits_for_share_a_sync_until_somebody_waits() {
     let appended = Arc::new(AtomicUsize::new(0));
     let (synced, found) = mpsc::channel();
     for index in 1..=100 {
-        let (appended, synced) = (Arc::clone(&appended), synced.clone());
+        let appended = Arc::clone(&appended);
+        let synced = synced.clone();
         appended.fetch_add(1, Ordering::SeqCst);
         let on_synced: OnSynced = Box::new(move |_| {
             let _ = synced.send(appended.load(Ordering::SeqCst));

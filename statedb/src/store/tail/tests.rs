@@ -28,7 +28,9 @@ fn make(log: &LogStore, change: &Change) {
 
 /// Turns numbers into changes that leaders can cause.
 fn changes(choices: &[(u8, u8)]) -> Vec<Change> {
-    let (mut term, mut purged, mut entries) = (1, None, Vec::<LogId>::new());
+    let mut term = 1;
+    let mut purged = None;
+    let mut entries = Vec::<LogId>::new();
     let mut changes = Vec::new();
     for (kind, amount) in choices {
         let next = |entries: &Vec<LogId>, purged: Option<LogId>| {
@@ -78,7 +80,8 @@ proptest! {
         let begins = usize::from(cut.1) % (in_log + 1);
         let dir = tempfile::tempdir().expect("a directory");
         let open = |name| LogStore::open(&dir.path().join(name)).expect("opens");
-        let (complete, log) = (open("complete"), open("log"));
+        let complete = open("complete");
+        let log = open("log");
         changes.iter().for_each(|change| make(&complete, change));
         changes[..in_log].iter().for_each(|change| make(&log, change));
         let tail = LeftTail::open(dir.path()).expect("opens").replace(WRITER).expect("begins");
