@@ -22,8 +22,8 @@ use crate::WireError;
 pub use enumerations::{close_reason, remediation_step};
 pub use handles::final_response;
 
-/// What to do about the state of a gRPC server of release 0.1.0, which could let the cluster decide
-/// conflicts.
+/// The advice for an operator whose stored state comes from a gRPC server of release 0.1.0. Only that release
+/// let the cluster decide conflicts.
 const ABOUT_0_1_0: &str = "only release 0.1.0 can read the state of a gRPC server of that release: run \
      0.1.0, or stop all nodes and form a new cluster with empty data directories, which loses all handles";
 

@@ -25,7 +25,8 @@ impl<const N: usize> fmt::Debug for Secret<N> {
 /// All that a machine needs to join. Its text is `ROLE.SECRET.FINGERPRINT@HOST:PORT`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Token {
-    /// The role that its holder asks for. The server compares it with its own record.
+    /// Whether the token's holder asks to be a file server. The server checks this against its own record of
+    /// the token.
     pub is_file_server: bool,
     /// Authenticates the machine.
     pub secret: Secret<16>,
@@ -75,7 +76,7 @@ pub struct Request {
     pub secret: Secret<16>,
     /// The wanted role.
     pub is_file_server: bool,
-    /// The same in each repetition of the request.
+    /// A secret that stays the same when the machine retries, so that the server recognises the retry.
     pub attempt: Secret<32>,
     /// `None` if a member asks for the key of the file servers.
     pub applicant: Option<Applicant>,
@@ -86,7 +87,7 @@ pub struct Request {
 pub struct Applicant {
     /// Its name.
     pub name: String,
-    /// `host:port`
+    /// The machine's address, as `host:port`.
     pub address: String,
     /// An uncompressed point of P-384.
     pub public_key: [u8; 97],
@@ -135,8 +136,8 @@ pub enum Refusal {
     Temporary(String),
 }
 
-/// A checked [`pb::JoinResponse`]. A welcome lists the new node, and its NetBIOS name cannot add a line to
-/// `smb.conf`.
+/// A validated [`pb::JoinResponse`]. If it contains a welcome, the node list includes the new node, and the
+/// NetBIOS name is safe to write into `smb.conf`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Response(pub Result<pb::Grant, Refusal>);
 

@@ -94,10 +94,11 @@ pub use transition::{Loss, Transition, TransitionKind};
 
 use open_table::OpenTable;
 
-/// How many Raft terms a node skips if it may have lost acknowledged entries, and finds no leader.
+/// How many Raft terms a node skips if it may have lost acknowledged entries and finds no leader.
 ///
-/// A leader that lacks a committed entry needs the vote of such a node. So wherever the log may have lost
-/// entries, its term jumps by at least this number. A node that has lost only votes skips far fewer terms.
+/// A leader that lacks a committed entry can be elected only with the vote of such a node. So a jump of at
+/// least this many terms marks every place where the log may have lost entries. A node that has lost only
+/// votes skips far fewer terms.
 pub const TERMS_SKIPPED_AFTER_LOSS: u64 = 100_000;
 
 /// What has changed since the last [`State::take_changes`], for the tasks that follow the state.
@@ -143,7 +144,7 @@ pub struct State {
     transitions: Vec<Transition>,
     revoked: BTreeSet<FileKey>,
 
-    /// The files of which the current command has closed or disconnected an open. Empty between commands.
+    /// The files on which the current command has closed or disconnected an open. Empty between commands.
     touched_files: BTreeSet<FileKey>,
 }
 
@@ -220,7 +221,8 @@ impl State {
                 self.register_node(*node, *instance, *arbiter)
             }
             Command::NodeDown { node, incarnation, silence } => {
-                // The `clusterd` of a silent node is taken for dead too, so a failover needs only one entry.
+                // Assume that a silent node's `clusterd` is dead too, so that a failover needs only one log
+                // entry.
                 if silence.is_some() && self.is_up(Owner { node: *node, incarnation: *incarnation }) {
                     self.expel_from_databases(*node);
                 }
@@ -274,7 +276,8 @@ impl State {
         }
     }
 
-    /// Rejects a fenced proposer. A retry gets the cached response, so every request is idempotent.
+    /// Applies a request, unless its proposer is no longer up. A retry gets the cached response, so every
+    /// request is idempotent.
     fn respond(&mut self, origin: &Origin, request: &Request) -> Result<Outcome, Rejection> {
         let owner = origin.owner;
         let outstanding_max = self.limits.outstanding_max;

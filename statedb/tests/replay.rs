@@ -26,7 +26,7 @@ use proptest::strategy::ValueTree;
 use proptest::test_runner::{Config, TestCaseError, TestRunner};
 use statedb::{Changes, Limits, Millis, Outcome, Record, State, Timestamp};
 
-/// Small enough to be reached.
+/// The limits are small, so that random logs reach them.
 const LIMITS: Limits = Limits {
     state_bytes_max: 7_000,
     user_bytes_max: 24_000,
@@ -153,7 +153,7 @@ proptest! {
     }
 }
 
-/// The control: there are entries between the declaration and the last orphan.
+/// Checks the generator: some logs must have entries between a node's death and its last orphan.
 #[test]
 fn random_logs_have_entries_before_all_opens_of_a_dead_node_are_handled() {
     let mut runner = TestRunner::deterministic();
@@ -168,7 +168,7 @@ fn random_logs_have_entries_before_all_opens_of_a_dead_node_are_handled() {
     );
 }
 
-/// The control: random logs reach every kind of answer that they should test.
+/// Checks the generator: random logs must produce every kind of answer that they are meant to test.
 #[test]
 fn random_logs_reach_every_answer() {
     let mut runner = TestRunner::deterministic();

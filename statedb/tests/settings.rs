@@ -1,4 +1,4 @@
-//! Changes of the times while SMB services run: no node is declared down during a lease that it was granted.
+//! While the timeouts change, no node is declared down before its service lease has ended.
 //!
 //! The model has the parts that `statedb::state::settings` describes: replaced leaders that do not know it
 //! yet, followers that promise their votes, replicas that apply entries late, and services with leases from
@@ -23,7 +23,7 @@ const CASES: u32 = 5000;
 /// How much longer a lease lasts on the clock of its node.
 const SKEW: u64 = 2;
 
-/// The rule that the control breaks.
+/// The rule that a test breaks on purpose, to show that the model detects the result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum BrokenRule {
     Nothing,
@@ -60,7 +60,8 @@ fn timing() -> impl Strategy<Value = Timing> {
         .prop_map(|(fence, lease)| timing_of(fence, (fence * lease / 10).max(1)))
 }
 
-/// Times with the minimum distance between the end of a service lease and a declaration.
+/// Returns timeouts with the smallest safe gap between the end of a service lease and declaring the node
+/// down.
 fn timing_of(fence: u64, leader_lease: u64) -> Timing {
     Timing {
         heartbeat_interval: Millis(1),
@@ -98,7 +99,7 @@ struct Leadership {
     followed: [Option<u64>; NODES],
     /// When this leader last answered each service.
     answered: [Option<u64>; NODES],
-    /// Since when it leads with the applied settings.
+    /// Since when the node has been leading with its current settings.
     settings_since: u64,
 }
 
@@ -341,7 +342,7 @@ fn no_node_is_declared_down_while_it_may_serve() {
     }
 }
 
-/// The control: for each rule there is a schedule in which two nodes serve at the same time if it is broken.
+/// Checks the model: breaking any one rule must allow a schedule in which two nodes serve at the same time.
 #[test]
 fn every_rule_is_needed() {
     use Step::{Apply, DeclareDown, Election, ExtendServiceLease, Heartbeat, Set, Settle, Wait};
@@ -350,7 +351,7 @@ fn every_rule_is_needed() {
     let election = |candidate, voter| Election { candidate, reaches: [voter].into() };
     let heartbeat = |leader, follower| Heartbeat { leader, reaches: [follower].into() };
     let schedules = [
-        // The service got its lease with the long times, and is judged by the short ones.
+        // The service got its lease under the long timeouts, but is declared down under the short ones.
         (
             BrokenRule::SettlesAtOnce,
             long,
@@ -364,7 +365,8 @@ fn every_rule_is_needed() {
                 DeclareDown { leader: 0 },
             ],
         ),
-        // The new leader has known the short times for long. The old one did not, and extended a lease.
+        // The new leader applied the short timeouts long ago. The old leader had not applied them, and
+        // extended a lease.
         (
             BrokenRule::WaitsForOthersToo,
             long,
@@ -383,7 +385,7 @@ fn every_rule_is_needed() {
                 DeclareDown { leader: 0 },
             ],
         ),
-        // The followers of the old leader promised less than the newest times say.
+        // The old leader's followers promised a shorter leader lease than the newest settings specify.
         (
             BrokenRule::ReliesOnNewestPromise,
             long,

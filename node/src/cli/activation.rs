@@ -51,7 +51,7 @@ pub(super) struct Consent {
 /// Which node of its cluster this one is.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Position {
-    /// It brings the users and secrets.
+    /// The first node, whose users and secrets are imported into the cluster.
     First,
     Later,
 }
@@ -60,7 +60,7 @@ pub(super) enum Position {
 pub(super) struct Activation<'a> {
     config: &'a Config,
     position: Position,
-    /// Whether `clusterd` is configured, and CTDB still serves in its place.
+    /// Whether Samba still uses CTDB although `clusterd` is configured.
     pub(super) ctdb_serves: bool,
     steps: Vec<Step>,
     lines: Vec<Line>,
@@ -73,11 +73,11 @@ pub(super) struct Activation<'a> {
 #[derive(PartialEq, Eq)]
 enum Step {
     WriteSmbConf,
-    /// The arguments of `systemctl`.
+    /// Starts Holdfast by running `systemctl` with these arguments.
     StartHoldfast(&'static str),
-    /// The arguments of `systemctl`.
+    /// Stops, starts or restarts Samba by running `systemctl` with these arguments.
     ControlSamba(String),
-    /// The directories with the databases of the first file server.
+    /// Imports the first file server's databases from these directories.
     Import([String; 2]),
 }
 
@@ -97,7 +97,8 @@ impl fmt::Display for Step {
 const ENABLE: Step = Step::StartHoldfast("enable --now holdfast");
 
 impl<'a> Activation<'a> {
-    /// Examines Samba, shows the lines that it lacks, and asks a terminal for consent. Changes nothing.
+    /// Examines Samba and shows the lines that `smb.conf` lacks. In an interactive session, also asks for
+    /// consent. Nothing is changed yet.
     pub(super) fn plan(
         config: &'a Config,
         site: &Site,
@@ -119,7 +120,8 @@ impl<'a> Activation<'a> {
         };
         let Some(samba) = &config.samba else { return Ok(this) };
         let file = samba.smb_conf.display();
-        // This is no error: the file may be on storage that another node has, or need `clusterd`.
+        // An unreadable `smb.conf` is not an error. It may be on storage that another node has mounted, or
+        // reading it may require `clusterd`.
         let conf = SambaConfig::read(&samba.testparm, &samba.smb_conf)
             .and_then(|conf| conf.with_defaults_of(&samba.smbd))
             .inspect_err(|error| {
@@ -127,7 +129,8 @@ impl<'a> Activation<'a> {
             })
             .ok();
         let uses_other_daemon = |conf: &SambaConfig| {
-            // The first node must not bring its local databases in the place of those of a stopped CTDB.
+            // On the first node, even a stopped CTDB counts. Otherwise the node would import its local
+            // databases instead of CTDB's.
             let is_clustered = conf
                 .clustering
                 .as_ref()
@@ -158,7 +161,8 @@ impl<'a> Activation<'a> {
     }
 
     fn steps_with_samba(&self, site: &Site, conf: Option<&SambaConfig>) -> Vec<Step> {
-        // Where the sidecar leaves Samba alone, it need not wait for the lines.
+        // These steps are for a sidecar that leaves Samba alone. Such a sidecar can start even without
+        // consent to edit `smb.conf`.
         let with_lines = |start| {
             if self.may_write { vec![Step::WriteSmbConf, start] } else { vec![start, Step::WriteSmbConf] }
         };
@@ -174,13 +178,14 @@ impl<'a> Activation<'a> {
         }
         let has_clusterd = self.config.clusterd().is_ok();
         let nmbd = if smbd == "smbd" { "nmbd" } else { "nmb" };
-        // An earlier attempt may have stopped them.
+        // Include units that are enabled but not running, because an earlier attempt may have stopped them.
         let is_used = |unit: &&str| has_clusterd && (is_active(unit) || is_enabled(unit));
         let mut units = Vec::from_iter(["winbind", nmbd].into_iter().filter(is_used));
         let pid = conf.and_then(|conf| running::pid_in(&conf.pid_directory));
         let smbd_runs = is_active(smbd) || pid.is_some_and(|pid| !matches!(RunningSmbd::of(pid), Ok(None)));
         let runs = smbd_runs || units.iter().copied().any(is_active);
-        // A server that gets its machine account from the cluster could not run winbindd so far.
+        // Start winbindd on a domain member even if it was not in use. It could not run before the server got
+        // its machine account from the cluster.
         if has_clusterd && conf.is_some_and(|conf| conf.domain.is_some()) && !units.contains(&"winbind") {
             units.push("winbind");
         }
@@ -198,7 +203,7 @@ impl<'a> Activation<'a> {
 
     fn must_import(&self, conf: &SambaConfig) -> bool {
         let Ok((paths, _)) = self.config.clusterd() else { return false };
-        // Once Samba uses the cluster's databases, its own ones are outdated.
+        // Once Samba uses the cluster's databases, its local databases are outdated and must not be imported.
         let has_changed = conf.clustering.is_some() && !matches!(clusterd::backup::current(&paths), Ok(None));
         self.position == Position::First && !has_changed && conf.private_dir.join("secrets.tdb").exists()
     }
@@ -212,7 +217,7 @@ impl<'a> Activation<'a> {
         }
     }
 
-    /// Fails if the sidecar is to start, and a step before that is not allowed.
+    /// Fails if starting the sidecar requires a step to which the administrator has not consented.
     pub(super) fn require_consent(&self) -> anyhow::Result<()> {
         let before = self.steps.iter().take_while(|step| !matches!(step, Step::StartHoldfast(_)));
         let option =
@@ -226,7 +231,7 @@ impl<'a> Activation<'a> {
         Ok(())
     }
 
-    /// Does the steps up to the first that is not allowed or fails, and prints the others.
+    /// Runs the steps in order until one is not allowed or fails. Then prints the steps that remain.
     pub(super) fn run(&self) -> anyhow::Result<()> {
         let mut left = &self.steps[..];
         let mut result = Ok(());
@@ -321,7 +326,8 @@ impl<'a> Activation<'a> {
         Ok(())
     }
 
-    /// A replacement inherits the drain of its id, and `clusterd` does not serve on a drained node.
+    /// Whether this node must be undrained before `clusterd` can serve. A machine that replaces a drained
+    /// node inherits the drain along with the node's id.
     async fn needs_undrain(&self) -> anyhow::Result<bool> {
         let status = connect_to_socket(&self.config.node.operator_socket).await?.status().await?;
         let own = status.nodes.iter().find(|node| node.node_id == status.node_id);
@@ -335,12 +341,12 @@ impl<'a> Activation<'a> {
         Ok(())
     }
 
-    /// Prints what the lines do not mend, such as an option in the section of a share.
+    /// Prints the problems that the added lines do not fix, such as a wrong option in a share's section.
     fn print_findings(&self) -> anyhow::Result<()> {
         let Some(samba) = &self.config.samba else { return Ok(()) };
         let mut findings = Findings::default();
         findings.samba(&super::addresses::with_saved_list(self.config), samba, Path::new(SHIM));
-        // The remaining steps say these two things.
+        // Omit two findings that the printed list of remaining steps already covers.
         let is_said =
             |what: &str| what == from_ctdb::STILL_SERVES || (what == RUNNING_SMBD && !self.may_restart);
         findings
@@ -353,7 +359,7 @@ impl<'a> Activation<'a> {
     }
 }
 
-/// The lines, with their costs as comments.
+/// Formats the lines for `smb.conf`, with comments that explain what they cost.
 fn with_costs(lines: &[Line]) -> String {
     let mut text = String::new();
     for group in lines.chunk_by(|one, next| one.cost == next.cost) {
@@ -386,7 +392,7 @@ fn systemctl_succeeds(arguments: &[&str]) -> bool {
 }
 
 fn is_active(unit: &str) -> bool {
-    // In a chroot, `systemctl` ignores the command and succeeds. So its output counts.
+    // Check the output, not the exit code: in a chroot, `systemctl` ignores the command and succeeds.
     Command::new("systemctl")
         .args(["is-active", unit])
         .output()
@@ -403,7 +409,7 @@ pub(super) fn is_interactive() -> bool {
     io::stdin().is_terminal() && io::stderr().is_terminal()
 }
 
-/// Asks a terminal. A script says no.
+/// Asks a yes-or-no question. Returns false if the session is not interactive.
 fn confirms(question: &str) -> io::Result<bool> {
     if !is_interactive() {
         return Ok(false);

@@ -79,7 +79,8 @@ pub(super) fn run(command: &Addresses) -> anyhow::Result<()> {
     }
 }
 
-/// `[cluster]` with the public addresses that this node last knew. For checks that need no running sidecar.
+/// Returns `[cluster]` with the public addresses that this node last saved, so that checks can run without a
+/// sidecar.
 pub(super) fn with_saved_list(config: &Config) -> ClusterConfig {
     let known = KnownAddresses::load(&config.node.data_dir, &config.cluster.public_addresses);
     ClusterConfig { public_addresses: known.entries.to_vec(), ..config.cluster.clone() }

@@ -12,7 +12,8 @@ use flate2::read::MultiGzDecoder;
 use flate2::write::GzEncoder;
 use tar::{EntryType, Header};
 
-/// The most bytes of an unpacked archive. The files of databases are larger than their records.
+/// The maximum size of an unpacked archive, in bytes. It exceeds the databases' budget, because a database
+/// file is larger than its records.
 pub(super) const LEN_MAX: u64 = 4 * statedb::DATABASE_BYTES_MAX;
 
 /// The prefix of a file or directory that is not complete yet.
@@ -29,7 +30,7 @@ pub(super) struct Archive(pub(super) BTreeMap<PathBuf, Entry>);
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Entry {
     pub(super) mode: u32,
-    /// `None` for a directory.
+    /// The content of a file, or `None` for a directory.
     pub(super) content: Option<Vec<u8>>,
 }
 
@@ -102,7 +103,7 @@ pub(super) fn is_plain(path: &Path) -> bool {
     path.components().all(|part| matches!(part, Component::Normal(_)))
 }
 
-/// Creates a file atomically, and syncs it. Never replaces one.
+/// Creates a file atomically, and syncs it. An existing file is never replaced.
 pub(super) fn create_file(path: &Path, content: &[u8], mode: u32) -> anyhow::Result<()> {
     let create = || {
         let path = std::path::absolute(path)?;
@@ -121,7 +122,7 @@ pub(super) fn create_file(path: &Path, content: &[u8], mode: u32) -> anyhow::Res
 mod tests {
     use super::*;
 
-    /// Empty entries, without the checks of [`tar::Builder::append_data`].
+    /// Builds and decodes an archive of empty entries, bypassing the checks of [`tar::Builder::append_data`].
     fn forged(entries: &[(&str, EntryType)]) -> anyhow::Result<Archive> {
         let mut tar = tar::Builder::new(Vec::new());
         for (name, kind) in entries {

@@ -1,4 +1,4 @@
-//! `holdfast backup`: one archive with all that the other nodes cannot give back to this one.
+//! `holdfast backup`: archives everything that this node cannot recover from the other nodes.
 //!
 //! ```text
 //!   holdfast-backup.json   the manifest
@@ -48,7 +48,7 @@ pub(super) struct Backup {
     output: Output,
 }
 
-/// What a backup is of. Its paths are absolute.
+/// Describes the contents of a backup. All paths in it are absolute.
 #[derive(Debug, Deserialize, Serialize)]
 pub(super) struct Manifest {
     pub(super) format: u32,
@@ -62,15 +62,15 @@ pub(super) struct Manifest {
     pub(super) has_ca: bool,
     pub(super) has_key: bool,
     pub(super) has_settings: bool,
-    /// What is missing or may be outdated. A restore repeats them.
+    /// Warnings about parts that are missing or may be outdated. `holdfast restore` prints them again.
     pub(super) warnings: Vec<String>,
 }
 
-/// A backup in the making.
+/// The contents of a backup while it is being collected.
 #[derive(Default)]
 struct Collected {
     archive: Archive,
-    /// The bytes of the files so far.
+    /// The total size of the files collected so far, in bytes.
     len: u64,
     warnings: Vec<String>,
 }
@@ -86,7 +86,7 @@ pub(super) fn run(backup: &Backup) -> anyhow::Result<()> {
     let databases = collected.add_databases(&config)?;
     let authority = Authority::beside(&config.node.tls);
     let has_ca = !config.node.plain_text && authority.has_key();
-    // Regular backups would otherwise replace the last good copy of a key.
+    // Warn about damaged keys. Otherwise backup rotation would silently discard the last good copy of a key.
     let checks = [
         has_ca.then(|| authority.check_key()),
         config.key_file().exists().then(|| clusterd::Key::load(&config.key_file()).map(drop)),
@@ -126,7 +126,7 @@ pub(super) fn run(backup: &Backup) -> anyhow::Result<()> {
 }
 
 impl Backup {
-    /// Says what the archive has. Fails with [`NeedsAttention`] if there are warnings.
+    /// Prints a summary of the archive. Fails with [`NeedsAttention`] if there are warnings.
     pub(super) fn print(&self, manifest: &Manifest, advice: &str) -> anyhow::Result<()> {
         let Manifest { node_id, has_ca, has_key, has_settings, warnings, .. } = manifest;
         let time = rfc3339(manifest.unix_ms).unwrap_or_default();
@@ -151,7 +151,7 @@ impl Backup {
 }
 
 impl Collected {
-    /// Adds the directory of the configuration as a whole, and what the configuration names elsewhere.
+    /// Adds the whole configuration directory, and the files outside it to which the configuration refers.
     fn add_configuration(&mut self, file: &Path, config: &Config) -> anyhow::Result<()> {
         let Config { node, samba, storage, .. } = config;
         let mut wanted = vec![
@@ -164,11 +164,12 @@ impl Collected {
         if !node.plain_text {
             wanted.extend([node.tls.clone(), node.tls.with_file_name(PKI_DIR)]);
         }
-        // State must not come back, even if it is kept beside the configuration.
+        // Skip the data directory even if it is inside the configuration directory. Old Raft state must never
+        // be restored.
         let mut skipped = vec![node.data_dir.clone()];
         skipped.extend(node.memory_dir.clone());
         skipped.extend(config.lease_page());
-        // A token that is used or revoked after the backup would be valid again.
+        // Skip the join tokens. A restore would revive tokens that were used or revoked after the backup.
         skipped.push(node.tls.with_file_name(PKI_DIR).join(tokens::DIR));
         skipped.extend(samba.as_ref().map(|samba| samba.run_dir.clone()));
         skipped.extend(config.clusterd().ok().map(|(paths, _)| paths.data_dir));
@@ -263,7 +264,8 @@ impl Collected {
                 .push("clusterd did not serve, so other nodes may have had newer databases".to_owned());
         }
         let Some(current) = clusterd::backup::current(&paths)? else { return Ok(None) };
-        // The password hashes stay in the directory that has them anyway.
+        // Make the temporary copy in the data directory of `clusterd`, so that password hashes are written
+        // nowhere else.
         let temporary = tempfile::Builder::new().prefix(TEMPORARY).tempdir_in(&paths.data_dir)?;
         let copy = temporary.path().join("copy");
         clusterd::backup::copy(&paths, &copy).context("cannot copy Samba's databases")?;

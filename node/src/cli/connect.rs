@@ -41,7 +41,8 @@ pub struct Target {
     pub config: PathBuf,
 }
 
-/// In a container, the variable is the node's own address, and commands use the local socket.
+/// The environment variable that names the node to query. There is none in a container, where that variable
+/// holds the node's own address and commands use the local socket.
 fn address_variable() -> Option<&'static str> {
     (!super::in_container::is_inside()).then_some("HOLDFAST_ADDRESS")
 }
@@ -137,7 +138,7 @@ impl Connection {
         EventServiceClient::new(self.channel.clone())
     }
 
-    /// The node's status, for which it does not wait for new reports of the other nodes.
+    /// Fetches the node's status without waiting for fresh reports from the other nodes.
     pub(super) async fn status(&self) -> anyhow::Result<StatusResponse> {
         self.answer(self.ops().status(StatusRequest::default()).await)
     }

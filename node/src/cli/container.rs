@@ -1,8 +1,8 @@
 //! `holdfast container`: a whole node without systemd. See `docs/operating/entry-point.md`.
 //!
-//! Exiting is how the daemons fence and drain, and an engine restarts a container only after a back-off. So
-//! this process outlives them. It ends only at a signal, or because of a mistake that it finds before Samba's
-//! first start.
+//! The daemons exit as a normal part of a self-fence or a drain, and a container engine would restart the
+//! container only after a back-off. So this process outlives the daemons and restarts them. It exits only on
+//! a signal, or if it finds a configuration error before Samba first starts.
 
 mod daemons;
 mod drain;
@@ -63,7 +63,7 @@ pub(super) fn run() -> anyhow::Result<()> {
 }
 
 async fn run_until_stopped(environment: Environment) -> anyhow::Result<()> {
-    // First, because the kernel discards a signal for which process 1 has no handler.
+    // Install the signal handlers first. The kernel discards signals for which process 1 has no handler.
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let _ignored = signal(SignalKind::hangup())?;
@@ -110,14 +110,14 @@ async fn run_until_stopped(environment: Environment) -> anyhow::Result<()> {
     }
 }
 
-/// What lasts as long as the container.
+/// The state that lives as long as the container, across restarts of the daemons.
 struct Node {
     environment: Environment,
     image: Image,
     volume: Volume,
     processes: Processes,
     health: Health,
-    /// Cancelled at SIGTERM.
+    /// This token is cancelled when the container receives SIGTERM.
     stop: CancellationToken,
 }
 
@@ -133,7 +133,8 @@ impl Node {
             log: environment.log.clone(),
             smbd: image.smbd.clone(),
         };
-        // Repeats only if a founder learns that its cluster exists, and has removed its id.
+        // The loop repeats only if this node is a founder that has discovered an existing cluster and has
+        // discarded its id.
         while let Some(node_file) = stop.run_until_cancelled(enrolment::find_id(environment, volume)).await {
             let config = volume.install(&settings, &node_file?)?;
             image::arrange(&config)?;
@@ -204,7 +205,7 @@ fn on_all_addresses(port: u16) -> SocketAddr {
     }
 }
 
-/// Repeats `attempt` until it succeeds. A wait that lasts is logged with its reason, whenever that is new.
+/// Repeats `attempt` until it succeeds. During a long wait, the error is logged whenever it changes.
 async fn retry<T>(awaited: &str, mut attempt: impl AsyncFnMut() -> anyhow::Result<T>) -> T {
     let mut logged_at = Instant::now();
     let mut logged = String::new();

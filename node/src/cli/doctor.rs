@@ -1,4 +1,5 @@
-//! `holdfast doctor`: the verdict, and if that is bad or missing, the checks that need no sidecar.
+//! `holdfast doctor`: prints the verdict. If it is bad or unavailable, also runs the checks that need no
+//! sidecar.
 
 use std::path::PathBuf;
 
@@ -32,7 +33,7 @@ pub(super) fn run(doctor: &Doctor) -> anyhow::Result<Severity> {
     Ok(severity)
 }
 
-/// Returns the verdict, or the command that says why there is none.
+/// Returns the verdict. If there is none, returns the command with which the operator can find out why.
 fn examine(doctor: &Doctor, findings: &mut Findings) -> Result<(Severity, String), &'static str> {
     let path = &doctor.query.target.config;
     let config = Config::load(path).map_err(|error| {

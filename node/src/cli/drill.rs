@@ -1,4 +1,4 @@
-//! `holdfast drill`: a real failover and the way back, made of drains.
+//! `holdfast drill`: uses drains to move a node's clients away and back again, as a test of failover.
 
 use anyhow::{Context, bail, ensure};
 use proto::pb::ops::v1::{
@@ -14,7 +14,8 @@ use super::nodes::{OneNode, POLL_INTERVAL, follow, request_drain};
 use super::output::{Output, printable};
 use super::{names, status};
 
-/// How often the status is read until the node can have its clients back: for half a minute.
+/// How many times the status is polled while waiting for drained nodes to return. This adds up to half a
+/// minute.
 const POLLS_MAX: usize = 150;
 
 struct Drill<'a> {
@@ -81,11 +82,12 @@ impl Drill<'_> {
             return Ok(false);
         }
         if others(&before).iter().any(|(opens, _)| *opens > 0) {
-            // This is refused unless all nodes are active, and Holdfast has the addresses.
+            // Ignore a refusal. Rebalancing works only if all nodes are active and Holdfast manages the
+            // addresses.
             let _ = self.sidecar.ops().rebalance_addresses(RebalanceAddressesRequest {}).await;
             return Ok(false);
         }
-        // The idle nodes first, so that the clients have only their own node to go to.
+        // Drain the idle nodes first, so that the clients can only return to their original node.
         let mut others = others(&now);
         others.sort_unstable();
         for (_, other) in others {
@@ -94,7 +96,8 @@ impl Drill<'_> {
         self.bring_back(&before).await.map(|_| true)
     }
 
-    /// Ends the drains, and waits for their nodes. With `clusterd`, Samba has to start there again.
+    /// Undrains the nodes and waits until they can take over again. With `clusterd`, Samba first has to
+    /// restart on them.
     async fn bring_back(&mut self, before: &StatusResponse) -> anyhow::Result<StatusResponse> {
         let were_able =
             before.nodes.iter().filter(|node| node.can_take_over && self.drained.contains(&node.node_id));
@@ -114,7 +117,8 @@ impl Drill<'_> {
     async fn drain(&mut self, id: u64) -> anyhow::Result<()> {
         let request = DrainNodeRequest { node_id: id, ..Default::default() };
         let checked = request_drain(self.sidecar, DrainNodeRequest { dry_run: true, ..request }).await?;
-        // A cluster manager starts the standby's smbd.
+        // Ignore the warning that no other `smbd` runs, because a cluster manager starts the standby's
+        // `smbd`.
         let mut warnings =
             checked.warnings.iter().filter(|warning| *warning != verdict::drain::NO_RUNNING_TARGET);
         if let Some(warning) = warnings.next() {

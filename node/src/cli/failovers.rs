@@ -265,8 +265,8 @@ fn subject(open: &FailoverOpen) -> Option<Subject> {
     open.subject.clone().and_then(|subject| subject.try_into().ok())
 }
 
-/// How long clients had no service in ms, and what has ended that. `None` if the end is not known, or if no
-/// client is known to be affected.
+/// How long clients had no service, in ms, and the event that ended the outage. `None` if the end is unknown,
+/// or if no client is known to be affected.
 fn outage(failover: &Failover) -> Option<(u64, &'static str)> {
     let step = |kind| failover.steps.iter().find(|step| step.kind() == kind);
     let (end, until) = if failover.reclaimed > 0 {
@@ -277,7 +277,8 @@ fn outage(failover: &Failover) -> Option<(u64, &'static str)> {
         && failover.cause() == FailoverCause::Replaced
         && failover.waiting == 0
     {
-        // After another cause, the services that still count as up may have been fenced, too.
+        // This end applies only if the service was replaced. With any other cause, the services that still
+        // count as up may have self-fenced too.
         (FailoverStepKind::DeclaredDown, "an SMB service was up again")
     } else {
         return None;

@@ -12,18 +12,19 @@ use daemon::config::ClusterConfig;
 pub(super) use self::addresses::public_addresses;
 use super::findings::Findings;
 
-/// The name of the finding that CTDB still serves.
+/// The label of the finding which reports that Samba still uses CTDB.
 pub(super) const STILL_SERVES: &str = "CTDB";
 
 pub(super) const GUIDE: &str = "/usr/share/doc/holdfast/docs/operating/from-ctdb.md";
 
 const EVENT_SCRIPTS: &str = "/etc/ctdb/events/legacy";
 
-/// The event scripts whose work Holdfast and the service manager do, or that only CTDB itself needs.
+/// CTDB's event scripts that need no replacement. Either Holdfast and the service manager do their work, or
+/// only CTDB needs them.
 const REPLACED: [&str; 6] =
     ["00.ctdb", "01.reclock", "10.interface", "49.winbind", "50.samba", "95.database"];
 
-/// One column of what `ctdb -X` prints, from 1. The command has its own timeout.
+/// Runs `ctdb -X` and returns one column of its output, counting from 1. `ctdb` enforces its own timeout.
 fn column(command: &[&str], column: usize) -> anyhow::Result<Vec<String>> {
     let ended = Command::new("ctdb").arg("-X").args(command).output().context("cannot run `ctdb`")?;
     let name = command.join(" ");
@@ -57,7 +58,7 @@ fn databases() -> anyhow::Result<(PathBuf, usize)> {
 }
 
 impl Findings {
-    /// Checks what could prolong the outage of the change, on this node.
+    /// Checks this node for anything that could prolong the outage during the migration from CTDB.
     pub(super) fn change_from_ctdb(&mut self, cluster: &ClusterConfig, socket: &Path) {
         self.warning(STILL_SERVES, "it still serves, so nothing is protected", format!("follow {GUIDE}"));
         if !socket.ends_with("run/ctdb/ctdbd.socket") {

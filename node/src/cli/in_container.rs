@@ -5,10 +5,11 @@ use std::path::PathBuf;
 
 use smbd::setup::installation::SHIM;
 
-/// The variable that every container has.
+/// An environment variable that is set in every Holdfast container.
 pub(super) const PEERS: &str = "HOLDFAST_PEERS";
 
-/// Whether this process has the environment of the entry point, as a command does that an engine executes.
+/// Whether this process runs in a Holdfast container. A command started by `docker exec` or the like has the
+/// same environment as the entry point.
 pub(super) fn is_inside() -> bool {
     env::var_os(PEERS).is_some()
 }

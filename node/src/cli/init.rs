@@ -120,14 +120,14 @@ fn activate(config: &Config, site: &Site, activation: &Activation<'_>) -> anyhow
     let expected = if site.ctdb_serves { from_ctdb::nodes()?.len().saturating_sub(1) } else { 0 };
     let invitation = invitation(config, u32::try_from(expected)?.max(1))?;
     let activated = activation.run();
-    // Also after a failure, because the cluster exists.
+    // Print the join tokens even if the activation failed, because the cluster exists by now.
     print(&invitation)?;
     activated.context("the setup is incomplete: remove the cause, and repeat the command")?;
     founding::finish(&config.path)
 }
 
 impl Init {
-    /// Finds the storage and the local shares, asks what is still open, and prints the result.
+    /// Detects the storage and the local shares, prompts for the remaining choices, and prints the result.
     fn examine(&mut self) -> anyhow::Result<Template> {
         if self.topology.is_none() && !self.observe && is_interactive() {
             self.topology = Some(choose("How do the file servers work together?")?);
@@ -160,7 +160,7 @@ impl Init {
         Ok(template)
     }
 
-    /// Fails if an option would have no effect, as with a prepared configuration that says otherwise.
+    /// Fails if an option would have no effect, for example because an existing configuration contradicts it.
     fn require_to_fit(&self, config: &Config) -> anyhow::Result<()> {
         let is_configured = |topology: Topology| {
             topology.has_clusterd() == config.clusterd().is_ok()
@@ -212,7 +212,7 @@ fn invitation(config: &Config, file_servers: u32) -> anyhow::Result<String> {
     ))
 }
 
-/// Lets the terminal choose a value.
+/// Prompts the user to choose a value.
 fn choose<T: ValueEnum>(question: &str) -> anyhow::Result<T> {
     eprintln!("{question}\n");
     for (number, value) in (1..).zip(T::value_variants().iter().filter_map(T::to_possible_value)) {

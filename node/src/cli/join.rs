@@ -56,7 +56,8 @@ pub(super) fn run(Join { token, machine, consent }: &Join) -> anyhow::Result<()>
     joining::finish(path)
 }
 
-/// If the cluster runs at CTDB's addresses, it expects this node at its own one, whatever the routes say.
+/// Chooses this node's address. If the cluster uses CTDB's node addresses, this is the local address in
+/// CTDB's list. Otherwise the route to the cluster decides.
 fn own_address(token: &Token) -> anyhow::Result<String> {
     let of_ctdb =
         from_ctdb::nodes().ok().filter(|nodes| nodes.iter().any(|node| node.address == token.address));

@@ -1,7 +1,8 @@
 //! Finds the shares on this machine's own disks, which `holdfast init` excludes from protection.
 //!
-//! The type of the file system does not decide that. A volume that moves has a local type too, and on a
-//! standby its mount point is a directory of the system's disk. A share in doubt stays protected.
+//! The file system type is not enough to tell. A volume that moves between nodes also has a local type, and
+//! on a standby its mount point is just a directory on the system disk. When in doubt, a share stays
+//! protected.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,13 +14,15 @@ use support::mounts::{Mount, Mounts};
 /// Where installers put further partitions of the operating system.
 const SYSTEM_MOUNT_POINTS: [&str; 5] = ["/home", "/tmp", "/usr", "/var", "/var/tmp"];
 
-/// The directory of `[print$]` is below this one. Samba's package creates it, and may leave it empty.
+/// Samba's state directory, which contains the directory of `[print$]`. Samba's package creates it, and may
+/// leave it empty.
 const SAMBA_STATE_DIR: &str = "/var/lib/samba";
 
 /// The modules for which a share's path is not a directory of this machine.
 const STORAGE_MODULES: [&str; 3] = ["ceph", "ceph_new", "glusterfs"];
 
-/// Where files are. The greatest location among the parts of a share is that of the share.
+/// Where files are stored. If the parts of a share have different locations, the one declared last here
+/// applies to the whole share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Location {
     Local,
@@ -30,9 +33,9 @@ enum Location {
 /// The names of the shares that are not on shared storage now.
 #[derive(Debug, Default)]
 pub(super) struct LocalShares {
-    /// These are on the disks of the operating system.
+    /// The shares that are on the operating system's disks.
     pub(super) certain: Vec<String>,
-    /// These may also be on a volume that moves, or on storage that is not mounted.
+    /// The shares that look local, but may be on a volume that moves or on storage that is not mounted.
     possible: Vec<String>,
 }
 
@@ -122,7 +125,8 @@ impl Disks {
         if may_lead_elsewhere { location.max(Location::Unknown) } else { location }
     }
 
-    /// An empty directory may be the mount point of a cluster manager, which needs no entry in `/etc/fstab`.
+    /// Locates the root of a share. An empty directory is in doubt: a cluster manager may mount a volume
+    /// there without an entry in `/etc/fstab`.
     fn of_share_root(&self, root: &Path) -> Location {
         let has_entries = || root.read_dir().is_ok_and(|mut entries| entries.next().is_some());
         match self.of_directory(root) {
@@ -143,7 +147,7 @@ impl Disks {
             let uid: u32 = fields.nth(2)?.parse().ok()?;
             fields.nth(2).filter(|home| uid >= UID_MIN && uid != NOBODY && *home != "/nonexistent")
         });
-        // An account need not have its directory. But if none has, `/home` may be a volume that is not
+        // A single missing home directory is normal. If all are missing, `/home` may be a volume that is not
         // mounted.
         let is_missing = |home: &&str| {
             Path::new(home).parent() == Some(Path::new("/home"))
@@ -155,7 +159,7 @@ impl Disks {
         homes.into_iter().chain(["/home"]).map(|home| self.of_directory(Path::new(home))).max()
     }
 
-    /// Asks the tables first, because an access to shared storage can hang.
+    /// Locates a directory. The mount tables are consulted first, because accessing shared storage can hang.
     fn of_directory(&self, directory: &Path) -> Location {
         match self.by_tables(directory) {
             Location::Local => {
@@ -165,7 +169,7 @@ impl Disks {
         }
     }
 
-    /// Judges by all that is or may be mounted above and below a directory.
+    /// Locates a directory from the mount table and `/etc/fstab` alone, using the entries above and below it.
     fn by_tables(&self, directory: &Path) -> Location {
         let expected = self.fstab.iter().map(|entry| entry.point.as_path()).chain(self.mounts.points());
         let unmounted = expected

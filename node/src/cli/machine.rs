@@ -45,7 +45,8 @@ impl Machine {
     /// The given address, or else the one that `find` returns. Both are `host:port`.
     pub(super) fn address(&self, find: impl FnOnce() -> anyhow::Result<String>) -> anyhow::Result<String> {
         let Some(address) = self.address.clone() else { return find() };
-        // A prepared configuration may listen elsewhere, as behind a NAT.
+        // With an existing configuration, the address need not be local. For example, the node may be behind
+        // a NAT.
         ensure!(
             is_here(&address) || self.config.exists(),
             "{address} is not the address of a network interface of this machine: correct --address, or /etc/hosts"
@@ -76,8 +77,8 @@ pub(super) fn is_here(address: &str) -> bool {
     is_loopback(address) || resolved.any(|ip| !ip.is_loopback() && own.contains(&ip))
 }
 
-/// This machine's only IPv4 address, or else its only IPv6 address. Among several, one may be an address that
-/// moves, so none is guessed.
+/// Returns this machine's only IPv4 address, or else its only IPv6 address. Fails if there are several,
+/// because a guess could pick a floating address.
 pub(super) fn only_address() -> anyhow::Result<String> {
     let mut own = own_addresses().context("cannot list the addresses of this machine; give --address")?;
     own.retain(|address| match address {

@@ -8,7 +8,8 @@ use proto::pb::ops::v1::StatusResponse;
 
 use super::output::printable;
 
-/// The names by id. A command talks to one cluster, so the names are not passed to each formatter.
+/// The node names by id. A command talks to only one cluster, so a global saves passing them to every
+/// formatter.
 static NAMES: Mutex<BTreeMap<u64, String>> = Mutex::new(BTreeMap::new());
 
 /// Remembers the names in a status.
@@ -29,7 +30,7 @@ pub(super) fn id(node: &str) -> anyhow::Result<u64> {
     id.with_context(|| format!("the cluster has no node called {node:?}: see `holdfast nodes`"))
 }
 
-/// Adds the name after each "node 2" in a sentence of a sidecar.
+/// Inserts the node's name after each reference such as "node 2" in a message from a sidecar.
 pub(super) fn added_to(sentence: &str) -> String {
     let with_name = |(index, part): (usize, &str)| {
         let (id, rest) = part.split_at(part.find(|c: char| !c.is_ascii_digit()).unwrap_or(part.len()));

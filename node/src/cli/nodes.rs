@@ -119,7 +119,8 @@ fn drain(Drain { query, dry_run, force, wait, node: id }: &Drain) -> anyhow::Res
             if output == Output::Table {
                 print(&warning_lines(&warnings))?;
             }
-            (checked.drain, checked.warnings) = (drain, warnings);
+            checked.drain = drain;
+            checked.warnings = warnings;
         }
         let moved = match checked.drain.filter(|_| !dry_run) {
             Some(drain) => Some(follow(node, id, drain, output, QUIET_FOR).await?),
@@ -131,7 +132,8 @@ fn drain(Drain { query, dry_run, force, wait, node: id }: &Drain) -> anyhow::Res
         moved.as_ref().map(|moved| format!("\nNode {id} is drained. {}", timeline(moved, HANDLES_MAX)));
     query.print([drain_json(id, &checked, moved.as_ref())], &text.unwrap_or_default())?;
     match moved {
-        // The client of a dirty handle may not have asked yet.
+        // Count refused handles too. A dirty handle counts as lost only once its client has tried to reclaim
+        // it.
         Some(moved) if moved.lost + moved.refused > 0 => Err(NeedsAttention::as_printed().into()),
         Some(_) => Ok(()),
         None if dry_run && checked.warnings.is_empty() => Ok(()),
@@ -233,7 +235,8 @@ pub(super) async fn follow(
             if output == Output::Table {
                 print(&progress)?;
             }
-            (shown, changed_at) = (progress, Instant::now());
+            shown = progress;
+            changed_at = Instant::now();
         }
         if !hooks_have_run && emptied_at.elapsed() >= HOOKS_TIMEOUT {
             bail!(

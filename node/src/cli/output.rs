@@ -129,8 +129,8 @@ pub(super) fn printable(name: &str) -> String {
     name.chars().map(escaped).collect()
 }
 
-/// Escapes the same characters in a whole output, except for line breaks and tabs. Any part of it may come
-/// from another node. The syntax is that of JSON, so that a document keeps its meaning.
+/// Escapes the same characters as [`printable`] in a command's whole output, since any part may come from
+/// another node. Line breaks and tabs are kept. The escapes use JSON syntax, so JSON output stays valid.
 pub(super) fn without_controls(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {

@@ -33,7 +33,7 @@ pub(super) struct Ready {
 #[derive(Debug, PartialEq, Eq)]
 enum Answer {
     Ready,
-    /// `smbd` needs no sidecar.
+    /// The cluster is in observe mode, so `smbd` does not depend on the sidecar.
     Observing,
     /// The node is not ready, but its `smbd` has or can get a lease, and clients have no other node to go to.
     LastServer,
@@ -78,7 +78,7 @@ fn answer_from(status: &StatusResponse) -> Answer {
         let is_file_server = node.up || node.report.as_ref().is_some_and(|report| report.has_samba);
         is_file_server && node.is_ready && node.drain.is_none()
     };
-    // A peer without a report may be well: the fault can be in this node's network.
+    // A peer that has sent no report may be healthy, because the fault can be in this node's network.
     let is_unknown = |node: &NodeStatus| node.is_reachable && node.report.is_none() && node.drain.is_none();
     let has_alternative = status.nodes.iter().any(|node| could_serve(node) || is_unknown(node));
     match status.nodes.iter().find(|node| node.node_id == status.node_id) {
@@ -93,7 +93,8 @@ fn answer_from(status: &StatusResponse) -> Answer {
     }
 }
 
-/// A cluster manager moves the clients of a node that is not ready. Only remediation may decide that.
+/// Whether a node reports ready in order to keep its clients. A cluster manager moves the clients of a node
+/// that is not ready, but only remediation may decide on such a move.
 fn keeps_its_clients(node: &NodeStatus) -> bool {
     let has_clients = node.report.as_ref().is_some_and(|report| report.clients > 0 || report.has_connections);
     has_clients && node.up && node.votes && node.drain.is_none() && node.remedy() != RemediationStep::Yield

@@ -28,7 +28,7 @@ use super::{events, failovers, status};
 /// How long one part may take. Samba's programs hang while its cluster has no quorum.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How much of each history is collected, from its end.
+/// The limits on how many of the newest entries of each history are collected.
 const EVENTS_MAX: u64 = 1000;
 const FAILOVERS_MAX: usize = 10;
 const JOURNAL_LINES_MAX: usize = 10_000;
@@ -52,7 +52,7 @@ pub(super) struct Report {
     output: Output,
 }
 
-/// The parts so far.
+/// The parts of the report that have been collected so far.
 struct Parts {
     filter: Filter,
     archive: Archive,
@@ -141,7 +141,7 @@ impl Parts {
             let lines = printed.lines().filter_map(|line| self.filter.smb_conf_line(line));
             self.add("smb.conf", lines.map(|line| line + "\n").collect());
         }
-        // The checks get a thread that nothing joins, because they can hang in the storage.
+        // The checks run on a detached thread, because they can hang while accessing the storage.
         let (sender, checked) = mpsc::channel();
         thread::spawn(move || {
             let mut findings = Findings::default();
@@ -156,7 +156,8 @@ impl Parts {
 
     fn add_document(&mut self, name: &'static str, document: anyhow::Result<Value>) {
         if let Some(mut document) = self.or_missing(name, document) {
-            // The first pass learns the names, which a sentence may use before the field that has them.
+            // Filter twice. The first pass only collects names, because a sentence may mention a name before
+            // the field that defines it.
             self.filter.document("", &mut document.clone());
             self.filter.document("", &mut document);
             self.add(name, format!("{document:#}\n"));
@@ -192,7 +193,7 @@ async fn newest_failovers(node: &Connection) -> anyhow::Result<Value> {
     Ok(all.into())
 }
 
-/// The versions and the load of this machine. None of these lines has a name.
+/// Describes this machine's software versions and load. The text contains no private names.
 fn system() -> String {
     let now = rfc3339(support::os::unix_ms()).unwrap_or_default();
     let cores = thread::available_parallelism().map_or(0, usize::from);
@@ -234,7 +235,8 @@ async fn journal([one, other]: [&str; 2]) -> anyhow::Result<String> {
     Ok(log)
 }
 
-/// The message of an entry of the journal. The sidecar's messages have their time, and the others get it.
+/// Extracts the message of a journal entry. Adds a timestamp, except to the sidecar's messages, which have
+/// their own.
 fn journal_line(entry: &str) -> Option<String> {
     let entry: Value = serde_json::from_str(entry).ok()?;
     let message = entry["MESSAGE"].as_str()?;

@@ -1,8 +1,8 @@
 //! `holdfast restore`: makes an empty machine the node of a backup.
 //!
-//! The archive is not trusted with paths, and all checks come before the first write. No file is ever
-//! replaced. The configuration is written last, because no service starts without it. So an interrupted
-//! restore leaves no node that lacks its membership, and the same command completes it.
+//! Paths in the archive are not trusted, and all checks run before the first write. No file is ever replaced.
+//! The configuration is written last, because no service starts without it. An interrupted restore therefore
+//! cannot leave a node that starts without its membership. Repeating the command completes the restore.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
@@ -44,11 +44,11 @@ pub(super) struct Restore {
     allow: Vec<PathBuf>,
 }
 
-/// What a backup asks to write.
+/// The files and directories that restoring a backup would write.
 struct Plan {
     manifest: Manifest,
     cluster_id: u64,
-    /// By absolute paths without `..`.
+    /// The entries, keyed by absolute paths that contain no `..`.
     entries: BTreeMap<PathBuf, Entry>,
 }
 
@@ -66,7 +66,7 @@ pub(super) fn run(restore: &Restore) -> anyhow::Result<()> {
     restore.backup.print(&plan.manifest, &advice)
 }
 
-/// The certificate may have expired since the backup.
+/// Checks the restored node, whose certificate may have expired since the backup.
 fn check_node(config: &Path) -> anyhow::Result<()> {
     let node = Config::load(config)?.node;
     if node.plain_text { Ok(()) } else { Tls::load(&node.tls).map(drop) }
@@ -82,7 +82,8 @@ impl Plan {
             .into_iter()
             .filter_map(|(name, entry)| Some((Path::new("/").join(name.strip_prefix(FILES).ok()?), entry)))
             .collect();
-        // Each path of the manifest must be among the entries, so that their checks apply to it.
+        // Every path in the manifest must be an entry of the archive, so that it is validated like the other
+        // entries.
         let is_file = |path| entries.get(path).map(|entry| entry.content.is_some());
         ensure!(is_file(&manifest.config) == Some(true), "it has no configuration");
         ensure!(manifest.databases.iter().all(|dir| is_file(dir) == Some(false)), "it lacks its databases");
@@ -90,7 +91,7 @@ impl Plan {
             let name = path.strip_prefix(&manifest.data_dir).ok()?;
             Some((name.display().to_string(), entry.content.clone()?))
         });
-        // The sidecar checks the addresses whenever it reads them.
+        // The address list needs no check here, because the sidecar checks it on every read.
         let cluster_id = state::check(of_state.filter(|(name, _)| name != ADDRESSES).collect())?;
         Ok(Self { manifest, cluster_id, entries })
     }
@@ -124,7 +125,8 @@ impl Plan {
         Ok(())
     }
 
-    /// Fails if this machine has a node, running or not. What an interrupted restore has left is accepted.
+    /// Fails if this machine already has a node, running or not. Files left by an interrupted restore are
+    /// accepted.
     fn check_machine(&self) -> anyhow::Result<()> {
         let socket = &self.manifest.operator_socket;
         ensure!(

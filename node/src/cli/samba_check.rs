@@ -164,15 +164,16 @@ smbd.display(), functions.join(", ")
         }
     }
 
-    /// `None` if `smb.conf` cannot be read, which is then a finding.
+    /// Reads `smb.conf`. If that fails, records a finding and returns `None`.
     fn read_smb_conf(&mut self, samba: &SambaConfig) -> Option<samba::config::SambaConfig> {
         let awaits_clusterd = samba.clusterd_paths().is_some_and(|paths| !paths.samba_socket().exists());
-        // The quick reading does not wait for minutes if the file is on storage that hangs.
+        // Try the read with the short timeout first, in case the file is on storage that hangs.
         let read = samba::config::SambaConfig::read_quickly(&samba.testparm, &samba.smb_conf)
             .and_then(|_| samba::config::SambaConfig::read(&samba.testparm, &samba.smb_conf));
         match read.and_then(|conf| conf.with_defaults_of(&samba.smbd)) {
             Ok(conf) => return Some(conf),
-            // Not after a timeout: this process would hang in the storage, too.
+            // Look at the file only if `testparm` has failed. If it timed out, this process would hang on the
+            // storage too.
             Err(ConfigError::Testparm(CommandError::Failed { .. }))
                 if !samba.smb_conf.try_exists().unwrap_or(true) =>
             {
@@ -181,7 +182,7 @@ smbd.display(), functions.join(", ")
                 let found = format!("{} does not exist now", samba.smb_conf.display());
                 self.warning("smb.conf", found, advice);
             }
-            // A registry in the cluster's databases.
+            // The configuration is in Samba's registry, which cannot be read until `clusterd` runs.
             Err(error) if awaits_clusterd && chain(&error).to_string().contains("ctdb") => {
                 let advice = "expected until holdfast-clusterd runs: then run `holdfast samba check`";
                 self.warning("smb.conf", chain(&error), advice);
@@ -193,29 +194,7 @@ smbd.display(), functions.join(", ")
 
     fn smb_conf(&mut self, cluster: &ClusterConfig, samba: &SambaConfig) {
         let Some(conf) = self.read_smb_conf(samba) else { return };
-        let unprotected = samba.unprotected();
-        let protected = conf.shares.iter().filter(|share| !unprotected.contains(&share.name));
-        for share in protected.clone().filter(|share| share.is_relaxed) {
-            self.warning(
-                "smb.conf",
-                format!(
-                    "[{}] has \"holdfast:durability = relaxed\": a handle is lost if its node dies while its changes are not synced",
-                    share.name
-                ),
-                "remove the line for write-through, if clients cannot afford that",
-            );
-        }
-        for overlap in conf.unprotected_overlaps(&unprotected) {
-            self.warning("smb.conf", overlap, Overlap::ADVICE);
-        }
-        let problems: Vec<_> = protected.flat_map(|share| &share.problems).collect();
-        if problems.is_empty() {
-            self.ok("smb.conf", "every protected share can give durable handles");
-        }
-        for problem in problems {
-            let advice = "change it, or name the share in [samba] unprotected_shares";
-            self.problem("smb.conf", problem, advice);
-        }
+        self.protected_shares(samba, &conf);
         if let Some(problem) = conf.address_problem.as_ref().filter(|_| !cluster.public_addresses.is_empty())
         {
             let advice = "change it: smbd has to listen on public addresses that are added after its start";
@@ -255,6 +234,33 @@ smbd.display(), functions.join(", ")
             );
         }
         self.identity(samba);
+    }
+
+    /// Checks that the options of each protected share allow durable handles.
+    fn protected_shares(&mut self, samba: &SambaConfig, conf: &samba::config::SambaConfig) {
+        let unprotected = samba.unprotected();
+        let protected = conf.shares.iter().filter(|share| !unprotected.contains(&share.name));
+        for share in protected.clone().filter(|share| share.is_relaxed) {
+            self.warning(
+                "smb.conf",
+                format!(
+                    "[{}] has \"holdfast:durability = relaxed\": a handle is lost if its node dies while its changes are not synced",
+                    share.name
+                ),
+                "remove the line for write-through, if clients cannot afford that",
+            );
+        }
+        for overlap in conf.unprotected_overlaps(&unprotected) {
+            self.warning("smb.conf", overlap, Overlap::ADVICE);
+        }
+        let problems: Vec<_> = protected.flat_map(|share| &share.problems).collect();
+        if problems.is_empty() {
+            self.ok("smb.conf", "every protected share can give durable handles");
+        }
+        for problem in problems {
+            let advice = "change it, or name the share in [samba] unprotected_shares";
+            self.problem("smb.conf", problem, advice);
+        }
     }
 
     /// Checks whether the running smbd, if any, is protected.

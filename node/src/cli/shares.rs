@@ -57,7 +57,7 @@ fn unprotect(path: &Path, names: &[String]) -> anyhow::Result<()> {
         text = with_unprotected(&text, &name)
             .with_context(|| format!("cannot change {file}: edit [samba] unprotected_shares by hand"))?;
         message += &format!("[{name}] is in unprotected_shares of {file}.\n");
-        // This is no error, because a share may exist on another file server only.
+        // An unknown share is not an error, because it may exist only on another file server.
         if conf.as_ref().is_some_and(|conf| conf.shares.iter().all(|share| share.name != name)) {
             message += &format!("This machine's smb.conf has no section [{name}]. Check the spelling.\n");
         }

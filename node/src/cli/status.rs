@@ -31,7 +31,8 @@ pub(super) fn status(Status { query, verbose }: &Status) -> anyhow::Result<Sever
     Ok(severity(&status))
 }
 
-/// Whether an operator has to act. What the operator has chosen does not count: a drain, or a relaxed share.
+/// Decides whether an operator has to act. Deliberate choices, such as a drain or a relaxed share, need no
+/// action.
 pub(super) fn severity(status: &StatusResponse) -> Severity {
     let is_planned = status.nodes.iter().any(|node| node.drain.is_some() && !node.is_sick);
     match status.condition() {

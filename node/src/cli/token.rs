@@ -69,7 +69,7 @@ fn duration(text: &str) -> anyhow::Result<Duration> {
 
 /// The command with which a machine joins.
 pub(super) fn command(token: &join::Token) -> String {
-    // A shell takes the brackets of an IPv6 address for a pattern.
+    // Quote an IPv6 address, because a shell would treat its brackets as a glob pattern.
     let quote = if token.address.contains('[') { "'" } else { "" };
     format!("holdfast join {quote}{token}{quote}")
 }

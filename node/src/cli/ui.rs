@@ -111,7 +111,8 @@ impl Page {
     }
 
     async fn status(&self) -> anyhow::Result<Value> {
-        // The sidecar's own reports are recent enough. New ones would wait for the slowest node.
+        // Use the reports that the sidecar already has. Requesting fresh ones would mean waiting for the
+        // slowest node.
         let status = self.node.status().await.inspect(super::names::learn)?;
         let failovers = failovers::fetch(&self.node, None).await?;
         let failovers = failovers.iter().map(failovers::failover_json);

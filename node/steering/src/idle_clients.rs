@@ -7,9 +7,9 @@
 //! sidecar sends a *tickle ACK* for each listed connection that the local kernel does not know. The client
 //! responds with an ACK, the kernel responds with a RST, and the client reconnects.
 //!
-//! This needs no declaration on the dead node, and works with any tool that moves the address: Pacemaker,
-//! keepalived, CTDB or an administrator. The lists bypass the Raft log, because they change with every
-//! connection and are useless after a cluster restart.
+//! This does not wait for the dead node to be declared down, and works with any tool that moves the address:
+//! Pacemaker, keepalived, CTDB or an administrator. The lists bypass the Raft log, because they change with
+//! every connection and are useless after a cluster restart.
 //!
 //! | module | what |
 //! |---|---|

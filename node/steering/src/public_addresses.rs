@@ -16,8 +16,8 @@
 //!
 //! An address has a short lifetime in the kernel, renewed only while the service has a lease. So it expires
 //! on a node that is partitioned or has lost its sidecar. That takes a few seconds, during which two nodes
-//! may have the address. This is safe: the old node is fenced, and the new one announces the address for
-//! longer than the overlap. A duplicate that remains must be removed by an administrator.
+//! may have the address. This is safe: the old node's `smbd` has self-fenced, and the new node announces the
+//! address for longer than the overlap. A duplicate that remains must be removed by an administrator.
 //!
 //! In observe mode, each address stays where it is, and does not expire. When protection begins, a node that
 //! already has an address on an interface acquires it before any other node can.
@@ -87,7 +87,8 @@ const LAST_RESORT_AFTER: Duration = Duration::from_secs(5);
 /// How often this node probes for duplicates of its addresses.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How often this node passes an address without clients on. Each attempt reads all TCP connections.
+/// How often this node tries to hand an unused address to a better node. Each attempt reads all TCP
+/// connections.
 const SPREAD_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The timeout for a proposal. It is short, because no address is renewed while a proposal is pending.
@@ -120,7 +121,7 @@ struct Machine {
     /// The addresses that this node acquired but could never add, with the time and the error.
     failed: BTreeMap<IpAddr, Failure>,
     checked_at: Option<Instant>,
-    /// The addresses of the last check. This node acquires no others.
+    /// The address list at the time of the last check. This node acquires only addresses from this list.
     checked: Arc<[PublicAddressConfig]>,
     /// Why this machine has no interface for an address.
     unreachable: BTreeMap<IpAddr, String>,
@@ -142,9 +143,10 @@ struct Held {
     /// When the address was first added. `None` if that never succeeded.
     added_at: Option<Instant>,
     extended_at: Option<Instant>,
-    /// Where the address was last added. The list no longer says so when the address has been removed.
+    /// The interface to which the address was last added. It is needed to clean up after the address is
+    /// removed from the list.
     interface: Option<Interface>,
-    /// Since when renewal fails, and why.
+    /// Since when renewing the address has been failing, and why.
     failure: Option<Failure>,
     /// Why the address could not be announced.
     not_announced: Option<String>,
@@ -297,31 +299,12 @@ impl OwnAddresses {
         let list = self.list.get();
         let mut wanted = if *is_withdrawn { BTreeSet::new() } else { self.own() };
         if self.replica.read(State::mode) == Mode::Observe {
-            for address in held.keys().copied().collect::<Vec<_>>() {
-                let extended = match &held[&address].interface {
-                    Some(interface) => interface.set_lifetime(FOREVER).await,
-                    None => Ok(()),
-                };
-                match extended {
-                    Ok(()) => drop(held.remove(&address)),
-                    Err(error) => {
-                        debug!(%address, %error, "failed to make a public address permanent; retrying")
-                    }
-                }
-            }
+            Self::make_permanent(held).await;
             return;
         }
         // After a restart during a drain, do not add an address again that was already withdrawn.
         wanted.retain(|address| !is_drained || held.contains_key(address));
-        for address in held.keys().filter(|address| !wanted.contains(*address)).copied().collect::<Vec<_>>() {
-            let interface = held.remove(&address).and_then(|held| held.interface);
-            info!(%address, "released public address");
-            if let Some(interface) = interface
-                && let Err(error) = interface.remove().await
-            {
-                debug!(%address, %error, "failed to remove public address; it will expire");
-            }
-        }
+        Self::remove_unwanted(held, &wanted).await;
         let lifetime = self.lifetime();
         let announced_for = self.announced_for();
         for entry in list.iter().filter(|entry| wanted.contains(&entry.address)) {
@@ -364,6 +347,36 @@ impl OwnAddresses {
         }
     }
 
+    /// Removes the held addresses that are not in `wanted` from their interfaces.
+    async fn remove_unwanted(held: &mut BTreeMap<IpAddr, Held>, wanted: &BTreeSet<IpAddr>) {
+        for address in held.keys().filter(|address| !wanted.contains(*address)).copied().collect::<Vec<_>>() {
+            let interface = held.remove(&address).and_then(|held| held.interface);
+            info!(%address, "released public address");
+            if let Some(interface) = interface
+                && let Err(error) = interface.remove().await
+            {
+                debug!(%address, %error, "failed to remove public address; it will expire");
+            }
+        }
+    }
+
+    /// Stops managing the held addresses, and leaves them on their interfaces. An address whose lifetime
+    /// cannot be changed stays in `held`, so that the next call tries again.
+    async fn make_permanent(held: &mut BTreeMap<IpAddr, Held>) {
+        for address in held.keys().copied().collect::<Vec<_>>() {
+            let extended = match &held[&address].interface {
+                Some(interface) => interface.set_lifetime(FOREVER).await,
+                None => Ok(()),
+            };
+            match extended {
+                Ok(()) => drop(held.remove(&address)),
+                Err(error) => {
+                    debug!(%address, %error, "failed to make a public address permanent; retrying")
+                }
+            }
+        }
+    }
+
     /// How long an address stays on an interface without renewal.
     fn lifetime(&self) -> Duration {
         lifetime(self.replica.timeouts().now().self_fence_after())
@@ -374,9 +387,9 @@ impl OwnAddresses {
         self.lifetime() + 2 * EXTEND_INTERVAL
     }
 
-    /// Passes addresses without clients on to better nodes.
+    /// Hands addresses that have no clients over to better nodes.
     async fn spread(&self, able_to_take_over: impl Fn() -> Vec<NodeId>) -> Infallible {
-        // Each incarnation gets an address only once, because it may be unable to use it.
+        // Offer an address to each incarnation only once, because the incarnation may be unable to use it.
         let mut offered = BTreeSet::new();
         let mut owners = BTreeMap::<IpAddr, Option<Owner>>::new();
         let read = |state: &State| {
@@ -394,7 +407,8 @@ impl OwnAddresses {
                 continue;
             }
             let able = able_to_take_over();
-            // An address that has left a serving node was moved on purpose, perhaps by an operator.
+            // If an address came here from a node that still serves, it was moved on purpose, perhaps by an
+            // operator. Mark it as offered to all nodes, so that it stays here.
             let serving = self.replica.read(candidates);
             for (address, from) in before.into_iter().filter(|(address, _)| owners.get(address) == Some(&own))
             {
@@ -460,7 +474,8 @@ impl OwnAddresses {
     fn check(&self, machine: &mut Machine) {
         machine.checked_at = Some(Instant::now());
         let list = self.list.get();
-        // An error may have come from options that have changed.
+        // Forget the errors of an address whose options have changed, because the old options may have caused
+        // them.
         let is_unchanged = |address: &IpAddr| {
             list.iter().any(|entry| entry.address == *address && machine.checked.contains(entry))
         };
@@ -483,6 +498,12 @@ impl OwnAddresses {
                 machine.foreign.entry(address).or_insert_with(Instant::now);
             }
         }
+        let warning = self.first_warning(machine, &list);
+        self.warning.set(warning);
+    }
+
+    /// Describes the most important problem with the public addresses on this machine, if there is any.
+    fn first_warning(&self, machine: &Machine, list: &[PublicAddressConfig]) -> Option<String> {
         let is_clustered = self.replica.read(|state| has_ctdbd(state, self.replica.id()));
         let is_foreign = |(address, since): (&IpAddr, &Instant)| {
             // An earlier sidecar may have added the address. In that case it expires after one lifetime.
@@ -491,10 +512,10 @@ impl OwnAddresses {
                 format!("this machine has the public address {address}, which Holdfast has not added: remove it from the configuration of its network, or run `holdfast addresses remove {address}`")
             })
         };
-        // If none can be used, the rehearsal says so.
+        // With Samba, the rehearsal already reports the case that no address is usable, so do not warn twice.
         let is_partial = !self.has_samba || machine.unreachable.len() < list.len();
         let unreachable = machine.unreachable.iter().next().filter(|_| is_partial);
-        let warning = is_clustered
+        is_clustered
             .then(|| {
                 "public addresses have no effect beside CTDB, which moves addresses itself: run `holdfast addresses remove`"
                     .to_owned()
@@ -508,11 +529,11 @@ impl OwnAddresses {
             .or_else(|| machine.held.values().find_map(|held| Some(held.failure.as_ref()?.message.clone())))
             .or_else(|| machine.failed.values().next().map(|failure| failure.message.clone()))
             .or_else(|| machine.held.values().find_map(|held| held.duplicate.clone()))
-            .or_else(|| machine.held.values().find_map(|held| held.not_announced.clone()));
-        self.warning.set(warning);
+            .or_else(|| machine.held.values().find_map(|held| held.not_announced.clone()))
     }
 
-    /// The proposal that frees an address of this node which has left the list and the interface.
+    /// Returns a command that releases one of this node's addresses after it was removed from both the list
+    /// and the interface.
     fn release_of_removed(&self, machine: &Machine) -> Option<Command> {
         let own = self.serving()?;
         let listed = machine.checked.iter().map(|entry| &entry.address);
@@ -669,8 +690,9 @@ pub fn are_all_active(state: &State) -> bool {
     !arbiters.is_empty() && arbiters.iter().all(|arbiter| *arbiter == Arbiter::SmbCluster)
 }
 
-/// An address, its owner, and a better one, for which `is_wanted` holds. A better one is the preferred node,
-/// or else one with at least two addresses less. `None` unless all nodes are active.
+/// Finds an address that should move, and returns it with its current and its new owner. The new owner is the
+/// preferred node, or else a node with at least two fewer addresses. Only moves that `is_wanted` accepts are
+/// considered. Returns `None` unless all nodes are active.
 pub fn next_move(
     state: &State,
     configured: &[PublicAddressConfig],

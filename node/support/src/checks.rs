@@ -1,4 +1,5 @@
-//! The newest result of each probe on which remediation may act. Probes only write here.
+//! Holds the newest result of each probe, as input for remediation. Probes record their results here and take
+//! no action themselves.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -11,16 +12,17 @@ use statedb::{Millis, ShareName};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-/// How many failing shares a report has. One fault of the storage can make thousands fail.
+/// The maximum number of failing shares in a report. A single storage fault can make thousands fail.
 const FAILING_SHARES_MAX: usize = 8;
 
 /// The longest reason, in bytes. It may contain a program's output, and goes into the log.
 const REASON_LEN_MAX: usize = 400;
 
-/// The pause between two attempts while the cluster finds out whether a new fault is one node's.
+/// The shorter pause between attempts while the cluster determines whether a new fault affects only one node.
 pub const HURRIED_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A longer pause between two attempts may hide a fault.
+/// The longest pause between two attempts that still counts as continuous observation. A longer one may hide
+/// a fault.
 const PAUSE_MAX: Duration = Duration::from_secs(3);
 
 /// Something that each file server tries in the same way, so that the results can be compared.
@@ -57,7 +59,7 @@ impl Probe {
         }
     }
 
-    /// Whether it tries the storage.
+    /// Whether the probe tests the storage.
     pub fn is_of_storage(&self) -> bool {
         matches!(self, Self::Mount(_) | Self::Share(_))
     }
@@ -90,7 +92,7 @@ impl Check {
         is_fault(self.result)
     }
 
-    /// Whether clients that are connected and depend on this probe's subject fail.
+    /// Whether the fault also affects clients that are already connected, and not only new ones.
     pub fn is_outage(&self) -> bool {
         is_outage(self.result)
     }
@@ -146,12 +148,14 @@ fn bounded(reason: &str) -> String {
     reason[..reason.floor_char_boundary(REASON_LEN_MAX)].to_owned()
 }
 
-/// The probes that fail on some node, or have kept one out of service. All nodes try and report them.
+/// The probes that fail on some node, or that have kept a node out of service. Every node runs and reports
+/// them, so that the results can be compared.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Suspects {
-    /// All of them.
+    /// All suspect probes.
     pub all: BTreeSet<Probe>,
-    /// Those that have only just begun to fail. Clients may be waiting for the comparison.
+    /// The probes that have only just begun to fail. They are urgent, because clients may be waiting while
+    /// the nodes compare results.
     pub new: BTreeSet<Probe>,
 }
 
@@ -159,7 +163,7 @@ pub struct Suspects {
 #[derive(Debug, Default)]
 pub struct Checks {
     results: Mutex<BTreeMap<Probe, Noted>>,
-    /// Set from the reports of all nodes.
+    /// The suspect probes, computed from the reports of all nodes.
     pub suspects: watch::Sender<Suspects>,
 }
 
@@ -171,7 +175,8 @@ struct Noted {
     changed_at: Instant,
     resumed_at: Instant,
     has_failed: bool,
-    /// The identity of the subject when it last worked. `None` if it never has.
+    /// Identifies what the probe tested when it last succeeded, such as a share's root. `None` if it has
+    /// never succeeded.
     worked_as: Option<u32>,
 }
 
@@ -181,10 +186,12 @@ impl Checks {
     pub fn note(&self, probe: Probe, tried_at: Instant, result: CheckResult, reason: &str) {
         let mut results = self.results.lock();
         let before = results.get(&probe);
-        // A broken storage may give errors and timeouts in turn.
+        // Errors and timeouts count as one continuous outage, because broken storage may alternate between
+        // them.
         let continued = before
             .filter(|before| before.result == result || (is_outage(before.result) && is_outage(result)));
-        // An attempt that succeeds after it has hung began before its failure ended.
+        // An attempt may hang and then succeed. Date the new result from the last time that the hang was
+        // noted, not from the start of the attempt.
         let new_since = before.map_or(tried_at, |before| before.tried_at.max(tried_at));
         let worked_as = before.and_then(|before| before.worked_as);
         let noted = Noted {
@@ -201,21 +208,22 @@ impl Checks {
         results.insert(probe, noted);
     }
 
-    /// Says that a probe has worked, possibly before this sidecar started, and on which subject.
+    /// Records that a probe has succeeded in the past, possibly before this sidecar started. `identity`
+    /// identifies what it tested.
     pub fn note_has_worked(&self, probe: &Probe, identity: u32) {
         if let Some(noted) = self.results.lock().get_mut(probe) {
             noted.worked_as = Some(identity);
         }
     }
 
-    /// Drops the results of the probes that cannot be tried now. It is still known whether they have worked.
+    /// Discards the results of probes that cannot run now, but remembers whether they have ever succeeded.
     pub fn suspend(&self, is_suspended: impl Fn(&Probe) -> bool) {
         for (_, noted) in self.results.lock().iter_mut().filter(|(probe, _)| is_suspended(probe)) {
             noted.result = CheckResult::Unspecified;
         }
     }
 
-    /// Drops all about a probe whose subject was removed, or is another one now.
+    /// Forgets a probe completely, because the thing that it tests was removed or replaced.
     pub fn forget(&self, probe: &Probe) {
         self.results.lock().remove(probe);
     }
@@ -228,8 +236,8 @@ impl Checks {
         let _ = timeout(usual.saturating_sub(HURRIED_INTERVAL), is_new).await;
     }
 
-    /// The checks for this node's report. There may be thousands of shares, so it has only the suspects, the
-    /// failing ones that matter most, and one that serves clients.
+    /// Selects the checks for this node's report. There may be thousands of shares, so only a few are
+    /// included: the suspects, the most important failing shares, and one share that serves clients.
     pub fn report(&self, now: Instant, demand: impl Fn(&Probe) -> Demand) -> Vec<Check> {
         let suspects = self.suspects.borrow();
         let results = self.results.lock();

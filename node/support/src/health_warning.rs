@@ -8,7 +8,7 @@ use tracing::warn;
 
 /// Builds a finding that gets its [`Topic`] later. `text` is one sentence that names the remedy.
 pub fn finding(cost: Cost, text: impl Into<String>) -> Finding {
-    // The output of a program may be part of it.
+    // Join the lines, because the text may include a program's output.
     let text = Vec::from_iter(text.into().lines().map(str::trim)).join(" ");
     Finding { cost: cost.into(), text, ..Finding::default() }
 }
@@ -97,7 +97,7 @@ impl Topic {
         self.mark(finding(cost, text))
     }
 
-    /// Gives this topic to a finding that has none.
+    /// Assigns this topic to a finding, unless the finding already has a topic.
     pub fn mark(self, found: Finding) -> Finding {
         if found.id.is_empty() {
             Finding { id: self.id().into(), step: self.step().into(), ..found }
@@ -122,7 +122,7 @@ pub struct Kind {
     pub advice: &'static str,
     /// What a difference impairs.
     pub cost: Cost,
-    /// Whether a value that a node lacks is a difference.
+    /// Whether it counts as a difference if a node lacks a value.
     pub is_complete: bool,
 }
 

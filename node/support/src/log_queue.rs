@@ -30,7 +30,7 @@ pub static LOG: LogQueue = LogQueue::new(QUEUED_BYTES_MAX);
 #[derive(Debug)]
 pub struct LogQueue {
     bytes_max: usize,
-    /// Never held during a write.
+    /// This lock is never held while writing to the output, which may block.
     state: Mutex<State>,
     changed: Condvar,
 }
@@ -136,7 +136,7 @@ mod tests {
         assert_eq!(queue.state().lines, [b"line 0\n", b"line 1\n"]);
         assert_eq!(queue.state().dropped, 8);
 
-        // No thread writes, and this returns all the same.
+        // `finish` must return even though no thread writes the lines.
         queue.finish(Some("failed\n".to_owned()));
         assert_eq!(queue.state().lines, [b"failed\n"]);
     }

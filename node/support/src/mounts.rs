@@ -21,10 +21,10 @@ use tracing::warn;
 
 use crate::os;
 
-/// The kernel's list.
+/// The kernel's mount table.
 const MOUNTINFO: &str = "/proc/self/mountinfo";
 
-/// The types of file systems that only one machine has at a time.
+/// The file system types that only one machine can mount at a time.
 const LOCAL_FILE_SYSTEMS: &[&str] = &[
     "bcachefs",
     "btrfs",
@@ -131,7 +131,7 @@ impl MountTable {
     pub async fn ways_to(&self, directory: &Directory) -> (BTreeSet<Directory>, bool) {
         let (mounts, is_current) = self.current().await;
         let directory = directory.clone();
-        // On another thread, because there may be thousands of mounts.
+        // Search on a blocking thread, because there may be thousands of mounts.
         (os::run_blocking(move || mounts.ways_to(&directory)).await, is_current)
     }
 
@@ -183,7 +183,8 @@ impl Mounts {
         fs::read(format!("/proc/{pid}/mountinfo")).map(|mounts| Self::parse(&mounts))
     }
 
-    /// The mount that has a directory. For an automount that is its trigger, which stays when it expires.
+    /// Returns the mount that contains a directory. For an automount, returns the autofs mount, which remains
+    /// when the real mount expires.
     pub fn lasting_of(&self, directory: &Path) -> Option<&Mount> {
         let above = || self.0.iter().filter(|mount| directory.starts_with(mount.point.as_str()));
         let trigger = above().find(|mount| mount.file_system == "autofs");
@@ -205,13 +206,13 @@ impl Mounts {
         self.0.iter().map(|mount| Path::new(mount.point.as_str()))
     }
 
-    /// The mounts that do not outlast the replacement of one: those inside it, and its bind mounts.
+    /// Returns the mounts that break if `mount` is replaced: the mounts inside it, and its bind mounts.
     pub fn depending_on<'a>(&'a self, mount: &'a Mount) -> impl Iterator<Item = &'a Mount> {
         let others = self.0.iter().filter(|other| other.point != mount.point);
         others.filter(|other| other.device == mount.device || mount.point.contains(&other.point))
     }
 
-    /// The mount that has a directory, and those below it.
+    /// Returns the mount that contains a directory, and all mounts below the directory.
     pub fn with_files_of(&self, directory: &Path) -> impl Iterator<Item = &Mount> {
         let is_below = move |mount: &&Mount| {
             Path::new(mount.point.as_str()).parent().is_some_and(|parent| parent.starts_with(directory))
@@ -293,8 +294,8 @@ fn upwards(directory: &Directory) -> impl Iterator<Item = &str> {
 }
 
 impl Mount {
-    /// Whether the type of the file system is one that only one machine has at a time. That includes a volume
-    /// that moves between machines. An unknown type is not local.
+    /// Whether only one machine at a time can mount this type of file system. This includes volumes that move
+    /// between machines. An unknown type does not count as local.
     #[must_use]
     pub fn is_local_disk(&self) -> bool {
         LOCAL_FILE_SYSTEMS.contains(&self.file_system.as_str())

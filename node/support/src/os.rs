@@ -16,7 +16,7 @@ thread_local! {
 /// Runs `work` on a blocking thread, and propagates its panic.
 pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     let (sender, mut result) = tokio::sync::oneshot::channel();
-    // Not generic, because tokio compiles its whole task for each type.
+    // Box the work, so that tokio's task code is not compiled again for every closure type.
     run_boxed(Box::new(move || drop(sender.send(work())))).await;
     result.try_recv().expect("the work is done")
 }
@@ -58,8 +58,9 @@ pub fn boot_id() -> &'static str {
     ID.trim()
 }
 
-/// Names this start of the machine or container, within which process ids have a meaning: the [`boot_id`], a
-/// slash, and the start time of process 1. The inode of a PID namespace would not do, because it is reused.
+/// Identifies this start of the machine or container. Process ids are meaningful only within one start. The
+/// value is the [`boot_id`], a slash, and the start time of process 1. The inode of the PID namespace is
+/// unsuitable, because the kernel reuses it.
 pub fn start_id() -> &'static str {
     static ID: LazyLock<String> = LazyLock::new(|| {
         let first_process = ProcStat::of(1).ok().flatten();

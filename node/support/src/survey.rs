@@ -30,7 +30,7 @@ pub struct Found {
     pub findings: Vec<Finding>,
     /// The values that must be equal on all nodes.
     pub facts: Vec<Facts>,
-    /// See `Proof.faults`.
+    /// How many parts of the probe failed in a way that prevented trying the later takeover steps.
     pub faults: u32,
     /// When the probe's input was read, if that was before its run.
     pub read_at: Option<Instant>,
@@ -57,7 +57,7 @@ struct Results {
 struct Probed {
     found: Option<Arc<Found>>,
     running_since: Option<Instant>,
-    /// When the attempt with this result began, and the last one that worked.
+    /// When the newest attempt began. `worked_at` is the same for the newest successful attempt.
     tried_at: Option<Instant>,
     worked_at: Option<Instant>,
 }
@@ -81,7 +81,8 @@ impl Survey {
                 let is_urgent;
                 (probe, is_urgent) = os::run_detached(move || {
                     let found = probe();
-                    // A cluster manager moves the clients if such a finding lasts.
+                    // Do not back off after a finding that prevents service. If it lasts, a cluster manager
+                    // moves the clients.
                     let is_urgent = found.findings.iter().any(|finding| finding.cost() == Cost::Service);
                     survey.prove(what, started_at, found);
                     (probe, is_urgent)
@@ -99,7 +100,7 @@ impl Survey {
         self.prove(what, Instant::now(), found);
     }
 
-    /// Drops a result that has ceased to hold.
+    /// Discards a result that is no longer valid.
     pub fn forget(&self, what: Topic) {
         self.replace(what, None, Found::default());
     }
@@ -109,7 +110,7 @@ impl Survey {
         self.replace(what, Some(began_at), found);
     }
 
-    /// The last attempt at a topic, as the proof of its step.
+    /// Describes the last attempt for a topic, as evidence of whether its takeover step works.
     pub fn proof(&self, what: Topic) -> Option<Proof> {
         let results = self.0.lock();
         let ago = |at: Instant| statedb::Millis::from(at.elapsed()).0;

@@ -91,8 +91,8 @@ pub struct TcpCounters {
 static OWN_CONNECTIONS: AtomicU64 = AtomicU64::new(0);
 
 impl TcpCounters {
-    /// Notes that this process has connected to its own machine. Once that connection has ended, the
-    /// counters are as before.
+    /// Records that this process has connected to its own machine, so that the connection does not count as a
+    /// change once it has ended.
     pub fn ignore_own_connection() {
         OWN_CONNECTIONS.fetch_add(1, Ordering::Relaxed);
     }

@@ -42,7 +42,7 @@ fn a_second_sidecar_with_the_same_configuration_cannot_listen() {
     running.assert_lives();
 }
 
-/// As systemd passes the sockets of a socket unit, or those that it has kept during a restart.
+/// The test passes the socket as systemd does for a socket unit, or across a restart.
 #[test]
 fn a_port_that_the_service_manager_holds_is_used() {
     let site = Site::alone();

@@ -36,7 +36,7 @@ fn fill_log(site: &Site, name_len: usize) -> BTreeSet<String> {
 
 fn assert_says_full(site: &Site, log: &str, cause: &str) {
     let data_dir = site.data_dir.display().to_string();
-    // Not always the last line, because sled may log an error of its own later.
+    // Search for the error. It is not always the last line, because sled may log its own error later.
     let error = log.lines().rfind(|line| line.starts_with("holdfast: ")).unwrap_or_default();
     assert_says(
         error,

@@ -17,7 +17,7 @@ use crate::smbd::{Smbd, encoded, hello, hello_of, store_open};
 /// The environment variable with the run directory for the child of [`other_users_are_refused`].
 const STRANGER_RUN_DIR: &str = "HOLDFAST_TEST_STRANGER_RUN_DIR";
 
-/// Tells that process what to expect.
+/// The environment variable that tells the child process which result to expect.
 const STRANGER_EXPECTS: &str = "HOLDFAST_TEST_STRANGER_EXPECTS";
 
 /// A correct process must be served within this time, even if many other connections are silent.
@@ -109,7 +109,7 @@ fn a_process_with_a_false_hello_is_refused_with_a_remedy() {
         assert_eq!(smbd.ask(&hello).expect("an answer"), Some(Reply::Refuse { tdb_error: TdbError::Io }));
         assert_says(&site.status()["warnings"].to_string(), &[remedy]);
     }
-    // The same while an smbd is served, which must not be affected.
+    // Repeat the invalid input while the sidecar serves an smbd, which must not be affected.
     assert_serves(&mut sidecar, &site);
     let mut smbd = Smbd::connect(&site.run_dir).expect("it listens");
     let refusal = Some(Reply::Refuse { tdb_error: TdbError::Io });

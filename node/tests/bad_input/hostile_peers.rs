@@ -188,7 +188,7 @@ async fn errors_for_invalid_messages_name_the_field() {
     let headless = peer.install_snapshot(tokio_stream::iter([records])).await;
     assert_refused(headless, Code::InvalidArgument, &["head"]);
 
-    // Without a vote. The sender must be faulty, so the node closes the peer stream without an answer.
+    // This request has no vote. Its sender must be faulty, so the node closes the stream without an answer.
     let mut entries = node.peer_stream(pb::PeerStream::Entries);
     entries.say(&pb::AppendRequest::default());
     assert_eq!(entries.hear::<pb::AppendResponse>(), None);
@@ -368,7 +368,7 @@ async fn an_invalid_frame_only_ends_its_peer_stream() {
         ("what is no message", [length(3), vec![0xff; 3]].concat()),
         ("a field longer than its frame", [length(2), vec![0x12, 0x7f]].concat()),
     ] {
-        // Sent instead of the hello, and after it.
+        // Send the invalid bytes both instead of the hello and after it.
         let mut hello = PeerStream(node.connect());
         hello.send(PREFACE);
         hello.send(&bytes);
@@ -394,10 +394,10 @@ async fn an_invalid_frame_only_ends_its_peer_stream() {
 fn a_node_survives_and_reports_a_lack_of_file_descriptors() {
     let site = Site::alone();
     let mut sidecar = Sidecar::spawn_until(site.run_after("ulimit -n 128"), "a new cluster is formed");
-    // The election needs descriptors.
+    // Wait for the election first, because it needs file descriptors.
     wait::blocking_until!(site.status()["role"] == "leader", "its election");
-    // Without a pause, because the node closes a silent connection after some seconds. All fit into the
-    // backlog.
+    // Connect without pausing, because the node closes a silent connection after a few seconds. All
+    // connections fit into the backlog.
     let silent = [(); 128].map(|()| TcpStream::connect(site.address()).expect("it listens"));
     sidecar.wait_for_log("cannot accept a connection from a peer or an operator error=Too many open files");
     sidecar.assert_lives();

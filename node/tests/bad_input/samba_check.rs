@@ -37,7 +37,7 @@ fn sound_site() -> Site {
     site
 }
 
-/// Any library, because the loader can preload each of them.
+/// Returns a library to stand in for the shim. Any library will do, because the loader can preload them all.
 fn library() -> PathBuf {
     let found = [
         "/lib/x86_64-linux-gnu/libz.so.1",

@@ -16,8 +16,8 @@ use tonic::transport::{Channel, Endpoint};
 /// The name of the cluster in every test.
 pub(crate) const CLUSTER: &str = "bad-input";
 
-/// Times for a node without peers: it is elected at once, and its SMB service is never declared down on a
-/// busy machine. A sidecar kills the processes of an `smbd` that is declared down, and here this is the test
+/// The timeouts for a node without peers. It is elected at once, and its SMB service is never declared down,
+/// even on a busy machine. That matters because the sidecar would then kill `smbd`, which is the test process
 /// itself.
 const TIMING: &str = "heartbeat_interval_ms = 20\nleader_lease_ms = 120\n\
                       self_fence_after_ms = 10000\nnode_down_after_ms = 20000\n";
@@ -146,7 +146,7 @@ impl Site {
         command
     }
 
-    /// The same after a shell command, such as `ulimit`.
+    /// A command that runs this node after a shell command, such as `ulimit`.
     pub(crate) fn run_after(&self, shell: &str) -> Command {
         let mut command = Command::new("sh");
         command.arg("-c").arg(format!("{shell}; exec \"$0\" run --config \"$1\""));
@@ -183,7 +183,7 @@ impl Site {
         self.try_status().unwrap_or_else(|error| panic!("no status: {error}"))
     }
 
-    /// The same for a node that may not be running.
+    /// Like [`Self::status`], but returns an error if the node is not running.
     pub(crate) fn try_status(&self) -> Result<serde_json::Value, String> {
         let address = self.address().to_string();
         let ended = end(holdfast(["status", "--output", "json", "--address", &address]));
@@ -259,7 +259,7 @@ impl Sidecar {
         sidecar
     }
 
-    /// With a `log`, [`Self::log`] stays empty.
+    /// Starts a command. If `log` is given, the command logs there, and [`Self::log`] stays empty.
     pub(crate) fn spawn_logging_to(mut command: Command, log: Option<Stdio>) -> Self {
         let output = tempfile::tempdir().expect("a directory");
         // Files instead of pipes, so that the command never blocks on its output.

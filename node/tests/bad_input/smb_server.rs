@@ -85,7 +85,7 @@ async fn a_stream_continues_after_an_invalid_request() {
         request(incarnation, 1, None),
         request(incarnation, 2, Some(Request::Grant(Box::default()))),
         request(incarnation, 3, Some(Request::ReleaseShare("x".repeat(1024 * 1024)))),
-        // There is no such open, which the cluster decides.
+        // The request is well-formed, so it reaches the cluster, which finds no such open.
         request(incarnation, 4, Some(Request::Close(4))),
     ];
     let stream = client.handle(tokio_stream::iter(requests)).await.expect("a stream");
@@ -125,7 +125,7 @@ async fn some_errors_end_the_stream_with_the_reason() {
             "not attached",
         ),
         (
-            // So many that the first one cannot be answered before the second one is read.
+            // Send many requests, so that a duplicate is read while an earlier request is still unanswered.
             "one number for two requests",
             (0..1000).map(|_| request(incarnation, 7, close())).collect(),
             Code::InvalidArgument,

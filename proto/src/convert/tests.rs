@@ -61,7 +61,7 @@ fn every_request_of_an_smb_server_comes_back() {
 }
 
 #[test]
-fn every_event_comes_back() {
+fn every_event_is_decoded_as_it_was_encoded() {
     let description = golden::first_description();
     let open = description.durable_file_id;
     let with = DurableFileId(7);

@@ -14,7 +14,7 @@ use statedb::{
 /// How many clients share the opens.
 const CLIENTS: u64 = 10_000;
 
-/// How many shares have their files.
+/// The number of shares over which the files are spread.
 const SHARES: u64 = 16;
 
 /// How many requests of an SMB server are unanswered at the same time.

@@ -30,15 +30,15 @@ pub enum CloseReason {
     SambaRefused,
     /// The storage fence of its node has failed, so a late write may still change its file.
     FenceFailed,
-    /// It is not protected: the opens of its user have used up their budget.
+    /// The open is not protected, because its user's opens have used up their budget.
     UserBudget,
-    /// It is not protected: the opens of the cluster have used up their budget.
+    /// The open is not protected, because the cluster's budget for opens is used up.
     ClusterBudget,
-    /// It is not protected: it has too many locks, or its records are too large.
+    /// The open is not protected, because it has too many locks or its records are too large.
     TooLarge,
-    /// It is not protected: the disks have no space.
+    /// The open is not protected, because the disks for the Raft log are full.
     DiskFull,
-    /// It is not protected: its records cannot be decoded, or contradict each other.
+    /// The open is not protected, because its records cannot be decoded or contradict each other.
     NotReplicated,
 }
 

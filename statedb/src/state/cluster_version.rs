@@ -14,10 +14,11 @@ use derive_more::Display;
 pub struct ClusterVersion(pub u32);
 
 impl ClusterVersion {
-    /// The storage fence, sick nodes, timeouts that stand still while clients wait, and fewer conflicts.
+    /// Adds the storage fence and the automatic drain of unhealthy nodes. Timeouts pause while clients wait,
+    /// and fewer reports count as conflicts.
     pub const STORAGE_FENCE: Self = Self(4);
 
-    /// Every automatic step is a remedy that the leader has decided on.
+    /// From this version on, the leader decides every automatic step and commits it as a remedy.
     pub const REMEDIATION: Self = Self(5);
 
     /// The newest version that this release supports.

@@ -34,8 +34,9 @@ pub enum Command {
         node: NodeId,
         /// The dead incarnation. Later ones are not affected.
         incarnation: Incarnation,
-        /// The missed heartbeats that led to this declaration. `None` if the node's own sidecar has reported
-        /// the end of its SMB service. No rule depends on this field.
+        /// The missed heartbeats for which the leader declares the incarnation down. `None` if the node's own
+        /// sidecar has reported the end of its SMB service. If this is set, the node's `clusterd` is expelled
+        /// too. The values themselves are only for the failover history.
         silence: Option<Silence>,
     },
     /// Closes the disconnected opens whose deadline has passed. One entry handles at most
@@ -96,7 +97,7 @@ pub enum Command {
     ChangeDatabases(DatabaseChange),
     /// A step of the storage fence. Needs [`ClusterVersion::STORAGE_FENCE`].
     ChangeStorage {
-        /// The node whose client of the storage changes.
+        /// The node whose access to the storage changes.
         node: NodeId,
         /// The client's [`changed_at`](super::StorageClient::changed_at), or 0 if the node has no client.
         /// With another value, the command has no effect.
@@ -104,7 +105,7 @@ pub enum Command {
         /// The step.
         change: StorageChange,
     },
-    /// A node describes itself for its storage fence. Needs [`ClusterVersion::REMEDIATION`].
+    /// A node records what other nodes need to know to fence it. Needs [`ClusterVersion::REMEDIATION`].
     ChangeFenceTarget(TargetChange),
     /// A step against a node's fault. Needs [`ClusterVersion::REMEDIATION`].
     Remediate(Box<Remedy>),
@@ -122,7 +123,7 @@ pub enum Command {
         /// The new value.
         wait: bool,
     },
-    /// A request of an SMB server. Fenced by incarnation, and applied exactly once.
+    /// A request of an SMB server. It is applied exactly once, and only if its incarnation is up.
     FromSmbServer {
         /// Where it comes from.
         origin: Origin,

@@ -26,7 +26,8 @@ const ROW_OVERHEAD: u64 = 96;
 /// How many persistent databases there may be. Samba has about 20.
 const DATABASES_MAX: usize = 128;
 
-/// The name of the database of staged rows. No real one is empty. An empty row there is a deletion.
+/// The database name under which staged rows are kept. No real database has an empty name. An empty staged
+/// row stands for a deletion.
 pub(super) const STAGED: &str = "";
 
 /// The `clusterd`s that share Samba's databases.
@@ -38,9 +39,10 @@ pub struct DatabaseCluster {
     pub revision: u64,
     /// Identifies the key with which the rows are encrypted. Empty before the first join.
     pub key_id: Vec<u8>,
-    /// The first member, once it has committed the initial contents. Until then it is the only member.
+    /// The first member, set once it has committed the initial contents of the databases. No other member may
+    /// join before then.
     pub origin: Option<Instance>,
-    /// In the order of their joins. A node has at most one.
+    /// The members, in the order in which they joined. A node has at most one member.
     pub members: Vec<DatabaseMember>,
     /// The large transaction in progress.
     pub staged: Option<Staged>,
@@ -53,9 +55,9 @@ pub struct DatabaseMember {
     pub node: NodeId,
     /// The random id of this start.
     pub instance: Instance,
-    /// The view that its join began. No other member has the same.
+    /// The number of the view that began when this member joined. It is unique among the members.
     pub joined_at: u64,
-    /// Whether it is removed as soon as the SMB service of its node is down.
+    /// Whether the member is expelled. It is then removed once its node's SMB service is down.
     pub is_expelled: bool,
 }
 
@@ -68,22 +70,22 @@ pub struct Transaction {
     pub sequence: u64,
     /// A random number, by which the writer recognises its transaction.
     pub id: u64,
-    /// The rows to store or delete, in order. The state does not keep those of a [`Staged`] one here.
+    /// The rows to store or delete, in order. The rows of a [`Staged`] transaction are kept elsewhere.
     pub rows: Vec<SealedRow>,
 }
 
-/// The one large transaction whose rows are not in their database yet.
+/// A large transaction whose rows are not in their database yet. There is at most one at a time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Staged {
-    /// Its writer. `None` once a part was refused.
+    /// The member that writes the transaction. `None` after one of its parts was refused.
     pub writer: Option<Instance>,
-    /// [`Transaction::database`].
+    /// The name of the database that the transaction changes.
     pub database: Arc<str>,
-    /// [`Transaction::id`].
+    /// The random id of the transaction.
     pub id: u64,
-    /// How many rows are still to come. With 0, it is committed.
+    /// How many rows are still to come. The transaction is committed when this reaches 0.
     pub missing: u64,
-    /// By how many bytes its rows so far enlarge the database, at most.
+    /// An upper bound on the bytes that the rows received so far add to the database.
     pub growth: u64,
 }
 
@@ -104,27 +106,28 @@ pub type RowKey = (Arc<str>, [u8; 16]);
 /// A change of the cluster databases. Each is idempotent, and has no effect unless its conditions hold.
 #[derive(Clone, Debug, PartialEq, Eq, Display)]
 pub enum DatabaseChange {
-    /// Adds a member. Its node must have none, and the cluster must not be in observe mode.
+    /// Adds a member. The node must not have a member yet, and the cluster must not be in observe mode.
     #[display("join-databases {node} view={view}")]
     Join {
         /// Its node.
         node: NodeId,
         /// Its id.
         instance: Instance,
-        /// The view to whose members it is connected. It must be the current one.
+        /// The view for which the new member has connected to all other members. It must still be the current
+        /// view.
         view: u64,
         /// Identifies its key, which must be the cluster's.
         key_id: Vec<u8>,
     },
-    /// Expels the member of a node. If the SMB service of that node is up, `by` must have a member that is
-    /// not expelled. So two members that cannot reach each other do not both end.
+    /// Expels the member of a node. If that node's SMB service is up, `by` must itself have a member that is
+    /// not expelled. This keeps two members that cannot reach each other from expelling each other.
     #[display("expel-from-databases {node} by={by} view={view}")]
     Expel {
         /// The member's node.
         node: NodeId,
         /// The node that proposes this.
         by: NodeId,
-        /// Must be the current view.
+        /// The view in which the proposer decided. It must still be the current view.
         view: u64,
     },
     /// Applies a member's transaction, if it is the next one of its database and fits the budget.
@@ -135,8 +138,8 @@ pub enum DatabaseChange {
         /// The change.
         transaction: Transaction,
     },
-    /// Adds the next part of a large transaction. No effect while another one is staged. This and the next
-    /// two need [`ClusterVersion::STORAGE_FENCE`].
+    /// Adds the next part of a large transaction. Has no effect while another transaction is staged. `Stage`,
+    /// `Leave` and `ChangeKey` need [`ClusterVersion::STORAGE_FENCE`].
     #[display("stage {} sequence={} missing={missing}", part.database, part.sequence)]
     Stage {
         /// The writer.
@@ -151,7 +154,7 @@ pub enum DatabaseChange {
     /// Expels the member of a node, if [`State::is_drained_from_databases`].
     #[display("leave-databases {node}")]
     Leave {
-        /// That node.
+        /// The drained node.
         node: NodeId,
     },
     /// Sets the key for new rows and for joins.
@@ -159,13 +162,13 @@ pub enum DatabaseChange {
     ChangeKey {
         /// Identifies the key.
         key_id: Vec<u8>,
-        /// The view whose members all have it. It must be the current one.
+        /// The view in which all members were found to have the key. It must still be the current view.
         view: u64,
     },
     /// The first member declares the initial contents complete.
     #[display("initialize-databases")]
     Initialize {
-        /// That member.
+        /// The instance of the first member.
         member: Instance,
     },
 }
@@ -174,7 +177,8 @@ pub enum DatabaseChange {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Databases {
     pub(super) cluster: DatabaseCluster,
-    /// A writer waits for all members, so a member usually lacks only this transaction of a database.
+    /// The newest transaction of each database. A writer waits for all members, so this is usually all that a
+    /// member needs to catch up.
     pub(super) newest: BTreeMap<Arc<str>, Transaction>,
     pub(super) rows: BTreeMap<RowKey, Arc<[u8]>>,
     bytes: u64,
@@ -251,7 +255,8 @@ impl Databases {
         is_next && growth <= DATABASE_BYTES_MAX.saturating_sub(self.bytes)
     }
 
-    /// Only growth counts, so that a password can be changed in a full database.
+    /// How many bytes a transaction adds. Only growth counts against the budget, so that a password can be
+    /// changed even in a full database.
     pub(super) fn growth(&self, Transaction { database, rows, .. }: &Transaction) -> u64 {
         let growth = rows.iter().filter(|row| !row.is_deleted).map(|row| {
             let before = self.row(&(Arc::clone(database), row.id));
@@ -272,8 +277,9 @@ impl State {
         &self.databases
     }
 
-    /// Whether a node is to have no member, because an operator has drained it and every new open would wait
-    /// for it. A sick node keeps its member, because only its `smbd` can show that it is healthy again.
+    /// Whether a node must leave the cluster databases because an operator has drained it. If it stayed,
+    /// every new open would wait for it. A node that was drained as unhealthy stays, because it needs a
+    /// running `smbd` to show that it has recovered.
     #[must_use]
     pub fn is_drained_from_databases(&self, node: NodeId) -> bool {
         self.has_version(ClusterVersion::STORAGE_FENCE)
@@ -341,7 +347,8 @@ impl State {
 
     fn join_databases(&mut self, node: NodeId, instance: Instance, key_id: &[u8]) {
         if self.databases.cluster.origin.is_none() {
-            // An earlier first member may have committed a part of its contents.
+            // Start with empty databases. A previous first member may have committed only part of the initial
+            // contents.
             let cluster = std::mem::take(&mut self.databases).cluster;
             self.databases.cluster = DatabaseCluster { key_id: key_id.to_vec(), staged: None, ..cluster };
         }
@@ -356,14 +363,15 @@ impl State {
         }
     }
 
-    /// Removes the expelled members whose SMB services are down, and can overwrite no newer data.
+    /// Removes each expelled member once its SMB service is down and can no longer overwrite newer data.
     pub(super) fn remove_expelled(&mut self) {
         let mut members = self.databases.cluster.members.clone();
         let may_write = |node| self.is_service_up(node) || self.late_writers().any(|dead| dead.node == node);
         members.retain(|member| !member.is_expelled || may_write(member.node));
         if members != self.databases.cluster.members {
             let cluster = self.revise();
-            (cluster.members, cluster.view) = (members, cluster.view + 1);
+            cluster.members = members;
+            cluster.view += 1;
         }
     }
 
@@ -479,7 +487,7 @@ mod tests {
     fn a_member_outlives_its_smbd_but_not_its_node() {
         let mut log = Log::serving();
         log.down(1, false);
-        // A late declaration about the same incarnation.
+        // The same incarnation is declared down again, late.
         log.down(1, true);
         log.down(2, true);
         assert_eq!(log.members(), [(1, false)]);
@@ -529,11 +537,11 @@ mod tests {
             log.0.databases.rows_of(&"passdb.tdb".into()).len()
         };
         let mut log = Log::serving();
-        // A small transaction comes between its parts.
+        // A small transaction is committed between the parts of a large one.
         assert_eq!(stage(&mut log, 1, 1, 0), 0);
         assert!(log.commit(2, 1, 1, 10));
         assert_eq!([1, 1].map(|part| stage(&mut log, 1, 1, part)), [1, 1]);
-        // Its writer dies.
+        // The writer of the large transaction dies.
         assert_eq!([(2, 0), (1, 1)].map(|(member, part)| stage(&mut log, member, 2, part)), [1, 1]);
         log.down(2, true);
         // Parts are repeated, and a row is deleted before it has moved.

@@ -26,7 +26,7 @@ pub struct DeletePending {
     pub arbiter: Arbiter,
     /// The image of the open that requested the deletion. Another SMB server uses it to identify the file.
     pub image: Arc<[u8]>,
-    /// The tag of that open.
+    /// The authentication tag of the open that requested the deletion.
     pub tag: Vec<u8>,
     /// The file state that the deleting client knew. If the file differs from this state, it was saved after
     /// the deletion was requested.

@@ -19,8 +19,8 @@ impl State {
         self.nodes.values().any(|node| node.can_serve() && node.drained_at.is_none())
     }
 
-    /// Drains a node, or makes a sick node's drain an operator's. Refused if all other nodes are drained,
-    /// because its clients would have nowhere to go.
+    /// Drains a node. If the node was already drained automatically, the drain now counts as an operator's.
+    /// Refused if all other nodes are drained, because the clients would have nowhere to go.
     pub(super) fn drain_node(&mut self, id: NodeId) -> Result<Outcome, Rejection> {
         let drained_at = self.applied().map(|log_id| log_id.index);
         if !self.is_drained(id) {
@@ -65,7 +65,7 @@ impl State {
         Ok(Outcome::Updated)
     }
 
-    /// Returns the node's newest incarnation.
+    /// Records whether the node is drained because it is unhealthy. Returns the node's newest incarnation.
     fn mark_unhealthy(&mut self, id: NodeId, is_sick: bool) -> Result<Owner, Rejection> {
         let node = self.nodes.get_mut(&id).ok_or(Rejection::NodeNotFound(id))?;
         node.is_sick = is_sick;
@@ -74,7 +74,8 @@ impl State {
 
     /// Sets or clears the drain of a node. Returns the node's newest incarnation.
     fn set_drained(&mut self, id: NodeId, drained_at: Option<u64>) -> Result<Owner, Rejection> {
-        // A release of the storage is valid only for the drain that has emptied the node.
+        // Invalidate any release of the storage that is still in flight. A release is valid only for the
+        // drain that emptied the node.
         self.restate_attached(id, StorageState::Attached);
         self.nodes.get_mut(&id).ok_or(Rejection::NodeNotFound(id))?.drained_at = drained_at;
         self.mark_unhealthy(id, false)

@@ -46,7 +46,8 @@ impl EventKind {
         self.opens().is_some_and(|(open, subject)| id == open || id == subject)
     }
 
-    /// The open to which the event happened, and the one that its [`Subject`] describes.
+    /// Returns two ids: the open to which the event happened, and the open that the event's [`Subject`]
+    /// describes.
     fn opens(&self) -> Option<(DurableFileId, DurableFileId)> {
         match *self {
             Self::Reclaimed { open, .. }
@@ -119,7 +120,7 @@ pub enum EventKind {
         /// Its incarnation.
         owner: Owner,
     },
-    /// An SMB service was declared down, and is fenced.
+    /// An SMB service was declared down, and may no longer act.
     NodeDown {
         /// The incarnation.
         owner: Owner,
@@ -131,13 +132,13 @@ pub enum EventKind {
         /// are 0.
         left: u64,
     },
-    /// The cluster takes a step against a node's fault, or holds one back.
+    /// Remediation has taken a step against a node's fault, or has withheld a step.
     Remediation {
         /// The newest incarnation of the node.
         owner: Owner,
-        /// The step. [`Step::Report`] if one is held back.
+        /// The step that was taken, or [`Step::Report`] if a step was withheld.
         step: Step,
-        /// Why, in a sentence for operators.
+        /// The reason for the step, as a sentence for operators.
         reason: Arc<str>,
     },
     /// A node was drained because it cannot serve. Follows [`Self::NodeDrained`].

@@ -1,5 +1,5 @@
-//! What a storage fence of a node would hit, and when. The node records this while it is healthy, because
-//! nobody can ask it afterwards.
+//! Describes which machine and sessions a node's storage fence cuts off, and when. The node records this
+//! while it is healthy, because it cannot be asked after it has failed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,13 +8,13 @@ use derive_more::Display;
 
 use crate::state::{Millis, NodeId};
 
-/// How many sessions a node may have. With Samba's modules, that is one for each client.
+/// The maximum number of sessions of one node. Samba's Ceph modules open one session for each SMB client.
 pub const SESSIONS_MAX: usize = 32_768;
 
 /// What the other nodes need to know to fence a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FenceTarget {
-    /// When and how it is fenced.
+    /// When and how the node is fenced.
     pub terms: FenceTerms,
     /// The sessions of its `smbd` with CephFS. Some may have ended.
     pub sessions: BTreeSet<StorageSession>,
@@ -29,7 +29,8 @@ pub struct FencedMachine {
     pub host: Arc<str>,
     /// Where its sidecar answers, as `host:port`.
     pub address: Arc<str>,
-    /// Shows that a file server has recorded this. Empty without a key.
+    /// An authentication tag, which proves that a file server wrote this record. Empty if that server had no
+    /// key.
     pub tag: Vec<u8>,
 }
 
@@ -39,14 +40,16 @@ pub struct FencedMachine {
     "grace={grace} orders_writes={orders_writes} is_identified={is_identified} is_stopped={is_stopped}"
 )]
 pub struct FenceTerms {
-    /// For how long after its `NodeDown` the node may stay silent before the fence discards its buffers.
+    /// How long the node may stay silent after it is declared down, before a fence discards its buffered
+    /// writes.
     pub grace: Millis,
-    /// Whether the storage keeps an older write of a living client from overwriting a newer one. Then the
-    /// fence only saves time, and only the dead node's files wait for it.
+    /// Whether the storage itself prevents a delayed write from overwriting newer data. If so, the fence only
+    /// speeds up the failover, and only the dead node's files wait for it.
     pub orders_writes: bool,
     /// Whether [`FenceTarget::sessions`] is complete.
     pub is_identified: bool,
-    /// Whether its sidecar was stopped on purpose. Its silence then says nothing about its mounts.
+    /// Whether the node's sidecar was stopped on purpose. If so, missing heartbeats do not mean that its
+    /// mounts are dead.
     pub is_stopped: bool,
 }
 
@@ -57,15 +60,17 @@ pub struct StorageSession {
     pub id: u64,
     /// The fsid of the Ceph cluster.
     pub cluster: Arc<str>,
-    /// The boot id of the node's kernel, and after a slash, which start of its container this is.
+    /// The boot id of the node's kernel, followed by a slash and an id for this start of its container.
     pub boot: Arc<str>,
-    /// Which of `[storage] mounts` it is. Empty if it is none of them.
+    /// The entry of `[storage] mounts` that uses this session. Empty if there is no such entry.
     pub mount_point: Arc<str>,
-    /// Whether it outlives `smbd`, and so may have buffers that can be saved: a mount, or libcephfsd.
+    /// Whether the session outlives `smbd`, as that of a mount or of libcephfsd does. Such a session may
+    /// still be able to flush its buffers.
     pub is_shared: bool,
     /// The process that has the session, if the node's sidecar can see one.
     pub process: Option<u32>,
-    /// Shows that a file server has recorded this. Empty without a key.
+    /// An authentication tag, which proves that a file server wrote this record. Empty if that server had no
+    /// key.
     pub tag: Vec<u8>,
 }
 
@@ -99,7 +104,7 @@ impl FenceTarget {
         self.sessions.iter().filter(|session| !(session.is_shared && self.terms.is_stopped))
     }
 
-    /// Whether the end of the node's SMB service leaves nothing to wait for.
+    /// Whether the storage counts as released as soon as the node's SMB service ends.
     pub(super) fn is_released_in_advance(&self) -> bool {
         self.terms.is_stopped && self.terms.orders_writes && self.sessions_to_end().next().is_none()
     }

@@ -33,8 +33,9 @@ pub struct FileState {
     pub is_dirty: bool,
     /// Whether another client has changed the data while this open's client still caches reads.
     pub is_stale: bool,
-    /// Whether a dirty mark is answered before a quorum has synced it. In return, the open counts as dirty
-    /// whenever the cluster may have lost entries. Needs cluster version 5.
+    /// Whether the cluster confirms that the open is dirty before a quorum has synced that log entry. Such an
+    /// open is assumed to be dirty whenever the log may have lost entries, as after a power failure. Needs
+    /// cluster version 5.
     pub is_relaxed: bool,
     /// The device number of the share's root, as the SMB server sees it. 0 if it is unknown.
     pub root_device: u64,

@@ -252,7 +252,8 @@ fn shares_are_released_before_they_move(before: &State, after: &State) {
     }
 }
 
-/// An incarnation that awaits its storage fence keeps its shares, and those of its opens that are not closed.
+/// Checks that an incarnation keeps its shares and opens while it awaits its storage fence. Its opens may be
+/// closed, but may not move.
 fn nothing_moves_before_the_fence(before: &State, after: &State) {
     for dead in after.awaiting_fence() {
         let held = before.opens().filter(|open| open.holder() == Some(dead));

@@ -11,11 +11,11 @@ use crate::state::{Millis, OpenDescription, Rejection, Sid, State};
 /// Bounds on the size of the state. They must be the same on every node, or the replicas would diverge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Bytes of all opens ([`OpenDescription::held_bytes`]) and pending deletions.
+    /// The maximum total size of all opens ([`OpenDescription::held_bytes`]) and pending deletions, in bytes.
     pub state_bytes_max: u64,
-    /// Bytes of the opens and pending deletions of one user.
+    /// The maximum total size of one user's opens and pending deletions, in bytes.
     pub user_bytes_max: u64,
-    /// Bytes of one open: its image and its other parts of variable length.
+    /// The maximum size of one open's image and other variable-length fields, in bytes.
     pub open_bytes_max: u64,
     /// How long an open may outlive its connection.
     pub durable_open_timeout_max: Millis,

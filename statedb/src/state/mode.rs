@@ -1,14 +1,14 @@
-//! Observe mode: the cluster acts on no open.
+//! Observe mode, in which the cluster records opens but never acts on them.
 //!
 //! ```text
-//!   Protect ──► Observe ──► Arming ── every node has armed its fence ──► Protect
+//!   Protect ──► Observe ──► Arming ── every self-fence is armed ──► Protect
 //!                  ▲───────────┘
 //! ```
 //!
 //! # What must stay true
 //!
 //! - There are orphans only in `Protect`. In the other modes, the cluster forgets the opens of a dead SMB
-//!   server, and deletes no file for them. Nothing fences that server, so it may still have the opens.
+//!   server, and deletes no file for them. Nothing stops that server, so it may still have the opens.
 //! - When `Protect` begins, there are no opens, and no incarnation from observe mode is up.
 
 use crate::state::{CloseReason, DurableFileId, Mode, NodeState, Open, Owner, State};

@@ -23,7 +23,7 @@ pub enum NodeState {
     /// Its current incarnation serves.
     #[display("up")]
     Up,
-    /// Its current incarnation was declared down, and is fenced. A new one may register.
+    /// Its current incarnation was declared down, and may no longer act. A new incarnation may register.
     #[display("down since={since}")]
     Down {
         /// When the incarnation was declared down.
@@ -59,11 +59,12 @@ pub struct Node {
     pub responses: BTreeMap<u64, Outcome>,
     /// The log index of the `DrainNode` command. `None` if the node is not drained.
     pub drained_at: Option<u64>,
-    /// Whether remediation has begun that drain, and may end it.
+    /// Whether remediation drained the node because it is unhealthy. Remediation may end such a drain, but
+    /// not an operator's.
     pub is_sick: bool,
-    /// Its client of the storage. `None` if the storage needs no fence.
+    /// The state of the node's access to the storage. `None` if the storage needs no fence.
     pub storage: Option<StorageClient>,
-    /// What its storage fence would hit. `None` until the node has recorded it.
+    /// The machine and sessions that fencing the node would cut off. `None` until the node has recorded them.
     pub fence_target: Option<Box<FenceTarget>>,
     /// Whether clients of its SMB service wait for the sidecar, for CTDB or for the storage.
     pub clients_wait: bool,
@@ -102,7 +103,7 @@ impl Node {
         Self {
             incarnation: Incarnation(self.incarnation.0 + 1),
             superseded,
-            // These concern the node, and so carry over to its new incarnation.
+            // The following fields describe the node itself, so they carry over to its new incarnation.
             dead_incarnations: self.dead_incarnations.clone(),
             drained_at: self.drained_at,
             is_sick: self.is_sick,
@@ -154,7 +155,7 @@ impl State {
             .is_some_and(|node| node.incarnation == owner.incarnation && node.state == NodeState::Up)
     }
 
-    /// The node of a proposer that may act. Any other proposer is refused as fenced.
+    /// Returns the proposer's node if the proposer is up. Otherwise fails with [`Rejection::Fenced`].
     pub(super) fn live_node(&mut self, owner: Owner) -> Result<&mut Node, Rejection> {
         if !self.is_up(owner) {
             return Err(self.fenced(owner));
@@ -229,7 +230,8 @@ impl State {
         let Ok(node) = self.live_node(owner) else {
             return Outcome::NodeDown { disconnected: Vec::new(), closed: Vec::new() };
         };
-        (node.state, node.clients_wait) = (NodeState::Down { since: now }, false);
+        node.state = NodeState::Down { since: now };
+        node.clients_wait = false;
         // All further requests of this incarnation are refused, so these responses are not needed any more.
         node.responses.clear();
 
@@ -250,8 +252,8 @@ impl State {
         Outcome::NodeDown { disconnected, closed }
     }
 
-    /// Leaves to other nodes what a dead incarnation had. Returns the opens that are orphans now, and those
-    /// that are closed.
+    /// Releases what a dead incarnation held, so that other nodes can take over. Returns the opens that
+    /// became orphans, and the opens that were closed.
     pub(super) fn hand_over(&mut self, dead: Owner) -> (Vec<DurableFileId>, Vec<DurableFileId>) {
         if let Some(node) = self.nodes.get_mut(&dead.node) {
             node.dead_incarnations.insert(dead.incarnation, self.now);

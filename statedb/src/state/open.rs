@@ -133,7 +133,8 @@ pub struct OpenDescription {
     pub file_state: Option<FileState>,
     /// What the SMB server needs to rebuild its own records; opaque here.
     pub image: Arc<[u8]>,
-    /// Shows that a file server has made this description; opaque here. Up to 64 bytes.
+    /// An authentication tag of up to 64 bytes, which proves that a file server made this description. The
+    /// state does not interpret it.
     pub tag: Vec<u8>,
 }
 
@@ -164,8 +165,8 @@ impl OpenDescription {
         self.file_state.is_some_and(|known| known.is_dirty)
     }
 
-    /// Whether its SMB server makes the open survive by itself, as Samba does with a persistent handle. The
-    /// cluster then only lists it for operators, and knows neither its records nor its access.
+    /// Whether the SMB server preserves the open by itself, as Samba does with a persistent handle. The
+    /// cluster then only lists the open for operators, and knows neither its records nor its access mask.
     #[must_use]
     pub fn is_only_listed(&self) -> bool {
         self.durability == Durability::Persistent && self.image.is_empty() && self.granted_access.0 == 0

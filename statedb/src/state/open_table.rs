@@ -36,7 +36,7 @@ pub(super) struct OpenTable {
     deleting: BTreeSet<DurableFileId>,
     /// The number of opens of each SMB server. Servers without opens have no entry.
     counts: BTreeMap<Owner, OpenCounts>,
-    /// The same counts for each share. Its orphans are counted under `None`.
+    /// The number of opens of each SMB server in each share. A share's orphans are counted under `None`.
     counts_in_share: UnorderedMap<ShareName, BTreeMap<Option<Owner>, OpenCounts>>,
     usage: Usage,
 }
@@ -45,7 +45,7 @@ pub(super) struct OpenTable {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Usage {
     pub(super) total: u64,
-    /// Users without opens have no entry.
+    /// The bytes of each user. Users without opens have no entry.
     by_user: UnorderedMap<Sid, u64>,
 }
 
@@ -517,7 +517,7 @@ mod tests {
         );
         assert_ne!(table, other, "another owner");
 
-        // No caller does this: a key of the open changes, and the index does not.
+        // Change an open's key without updating the index, which no real caller does.
         let mut stale = table.clone();
         let mut sound = table.clone();
         stale.edit(open.description.durable_file_id, |description| description.file.inode += 1);

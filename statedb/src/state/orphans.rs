@@ -1,6 +1,6 @@
 //! What happens to the opens of a dead SMB server.
 //!
-//! `NodeDown` fences the incarnation at once. Disconnecting an open takes a few microseconds, and all other
+//! `NodeDown` ends the incarnation at once. Disconnecting an open takes a few microseconds, and all other
 //! requests wait meanwhile. So the `NodeDown` entry disconnects at most
 //! [`opens_per_entry_max`](super::Limits::opens_per_entry_max) opens. If there are more, the leader proposes
 //! further entries until none is left ([`Command::OrphanOpens`](super::Command::OrphanOpens)).
@@ -44,7 +44,7 @@ impl State {
         urgent.iter().copied().chain(others).take(max).collect()
     }
 
-    /// For the file of each of `opens`, disconnects all opens that dead incarnations have of that file.
+    /// Disconnects all opens of dead incarnations that are on the same files as `opens`.
     pub(super) fn orphan_opens(&mut self, opens: &[DurableFileId]) -> Outcome {
         let mut disconnected = Vec::new();
         let mut closed = Vec::new();
@@ -68,17 +68,16 @@ impl State {
         }
     }
 
-    /// Disconnects the opens that dead incarnations have of the files of which this command has closed or
-    /// disconnected an open. Release 0.1.0 does so at the end of each command, and all replicas must make the
-    /// same orphans in the same entry.
+    /// Disconnects the opens of dead incarnations on each file in `touched_files`. Release 0.1.0 does this at
+    /// the end of each command, and all replicas must create the same orphans in the same entry.
     pub(super) fn orphan_opens_of_touched_files(&mut self) {
         while let Some(file) = self.touched_files.pop_first() {
             self.orphan_opens_of_file(file);
         }
     }
 
-    /// Disconnects the opens that dead incarnations have of a file. Returns those that are orphans now, and
-    /// those that are closed.
+    /// Disconnects the opens of dead incarnations on one file. Returns the opens that became orphans, and the
+    /// opens that were closed.
     pub(super) fn orphan_opens_of_file(&mut self, file: FileKey) -> (Vec<DurableFileId>, Vec<DurableFileId>) {
         if self.dead_incarnations().next().is_none() {
             return (Vec::new(), Vec::new());

@@ -17,8 +17,8 @@ pub enum Outcome {
         /// of the sidecar can still have in flight, so the requests of two runs cannot be confused.
         first_sequence: u64,
     },
-    /// The incarnation is fenced. If it was already fenced, nothing has changed. Opens that are not listed
-    /// here are listed in the responses to later `OrphanOpens` commands.
+    /// The incarnation is down. If it was down already, nothing has changed. Opens that are not listed here
+    /// are listed in the responses to later `OrphanOpens` commands.
     #[display("node-down disconnected={} closed={}", list(disconnected), list(closed))]
     NodeDown {
         /// The opens that are orphans now.
@@ -32,7 +32,7 @@ pub enum Outcome {
         /// The closed opens, ordered by deadline.
         closed: Vec<DurableFileId>,
     },
-    /// The open is recorded. The client may be told.
+    /// The open is recorded, so the SMB server may respond to its client.
     Granted,
     /// The changes, or the observation, are recorded.
     Updated,

@@ -12,8 +12,8 @@ mod ntstatus {
     pub(super) const INTERNAL_ERROR: u32 = 0xC000_00E5;
     pub(super) const FILE_CLOSED: u32 = 0xC000_0128;
     pub(super) const DUPLICATE_OBJECTID: u32 = 0xC000_022A;
-    /// The client should retry, here or at another node, and must not consider its handle lost. The cause is
-    /// that this node is fenced or drained, or that the open or its share is at another node.
+    /// The client should retry, here or at another node, and must not consider its handle lost. Either this
+    /// node is declared down or drained, or the open or its share is at another node.
     pub(super) const FILE_NOT_AVAILABLE: u32 = 0xC000_0467;
 }
 
@@ -49,7 +49,7 @@ with_ntstatus! {
     /// Why a request is refused.
     #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
     pub enum Rejection {
-        /// The proposer is fenced: it was declared down, superseded, or never registered.
+        /// The proposer may not act: it was declared down, was superseded, or never registered.
         #[error("{proposer} is fenced: {}", reason_of_fence(*.proposer, *.current))]
         Fenced {
             /// The proposer.

@@ -11,11 +11,13 @@ use crate::state::{
     Remedy, Repeated, State, Step, StorageClient, StorageState, Votes,
 };
 
-/// An action is no repetition if the previous one is this old: about three times the longest wait.
+/// After this time, a new action no longer counts as a repetition of the previous one. It is about three
+/// times the longest back-off.
 const SERIES_ENDS_AFTER: Millis = Millis(30 * 60_000);
 
 impl State {
-    /// Whether every automatic step is a [`Remedy`]. That begins when all nodes know the command.
+    /// Whether automatic steps must be committed as a [`Remedy`]. This is true once all nodes support that
+    /// command.
     #[must_use]
     pub fn has_remediation(&self) -> bool {
         self.settings.is_some_and(|settings| settings.version >= ClusterVersion::REMEDIATION)
@@ -52,7 +54,8 @@ impl State {
         moves.max_by_key(|(_, moved)| moved.index)
     }
 
-    /// Whether a quorum is left without a node, and without all nodes whose fence has begun.
+    /// Whether the cluster would keep its quorum if it lost `node`, along with every node that is already
+    /// being fenced.
     #[must_use]
     pub fn keeps_quorum_without(&self, node: NodeId, votes: &Votes) -> bool {
         let may_be_off = |voter: NodeId| {
@@ -77,7 +80,8 @@ impl State {
                     |client| StorageClient { state: StorageState::Fencing, is_only_ordered: true, ..client };
                 self.set_storage(owner.node, self.storage(owner.node).cloned().map(fencing));
             }
-            // The nodes read these from the record.
+            // These steps change nothing else in the state. The node sees them in its record and carries them
+            // out.
             Step::Report | Step::Cordon | Step::Yield | Step::EndSmbd | Step::Remount => {}
         }
         self.nodes.get_mut(&owner.node).expect("it was checked").remediation = Some(Box::new(record));
@@ -107,7 +111,8 @@ impl State {
         }
     }
 
-    /// The node's record after a remedy. Nothing but time ends a series, so nothing cancels a wait.
+    /// Returns the node's record as it is after a remedy. The repetition counts are reset only by the passage
+    /// of time, so no remedy can cancel a back-off.
     fn record_after(&self, remedy: &Remedy) -> Remediation {
         let index = self.applied.expect("a remedy is an applied entry").index;
         let before = self.remediation(remedy.owner.node).cloned().unwrap_or_default();
@@ -121,7 +126,8 @@ impl State {
         match remedy.step {
             Step::Report => record.held_back = Arc::clone(&remedy.reason),
             Step::Restore => record.in_force = None,
-            // The state of the storage keeps clients away until the node has mounted it again.
+            // A fence need not be recorded as in force. The node's storage state keeps clients away until it
+            // has mounted the storage again.
             Step::Fence => {}
             step @ (Step::Cordon | Step::Yield | Step::Drain | Step::EndSmbd | Step::Remount) => {
                 let escalates = record.in_force.as_ref().is_some_and(|in_force| in_force.step < step);

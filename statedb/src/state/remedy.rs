@@ -8,11 +8,11 @@ use derive_more::Display;
 
 use crate::state::{Incarnation, NodeId, Owner, Timestamp};
 
-/// A step of remediation. A later one is harsher.
+/// A step of remediation. The variants are ordered from mildest to harshest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Display)]
 #[display(rename_all = "kebab-case")]
 pub enum Step {
-    /// Records which step is held back, and why. An empty reason says that none is.
+    /// Records which step is withheld, and why. An empty reason means that no step is withheld any more.
     Report,
     /// Ends the steps that are in force: the node may have clients again.
     Restore,
@@ -74,8 +74,8 @@ impl RemediationLimit {
 /// A step that the leader has decided on. Nobody carries it out before it is committed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Remedy {
-    /// [`State::remediated_at`](super::State::remediated_at) as the leader knew it. With another value the
-    /// remedy is refused, so two decisions never rest on the same budget.
+    /// The value of [`State::remediated_at`](super::State::remediated_at) when the leader decided. The remedy
+    /// is refused if the value has changed, so that two decisions cannot spend the same budget.
     pub after: u64,
     /// The newest incarnation of the node. The remedy is refused if the node has another one by now.
     pub owner: Owner,
@@ -83,7 +83,7 @@ pub struct Remedy {
     pub step: Step,
     /// The name of the probe that has failed, such as `share data`. Empty if there is none.
     pub probe: Arc<str>,
-    /// Why, in a sentence for operators.
+    /// The reason for the step, as a sentence for operators.
     pub reason: Arc<str>,
     /// Whether the step disconnects clients, and so counts against the cluster's budget.
     pub moves_clients: bool,
@@ -105,15 +105,16 @@ pub struct Votes {
 pub struct Remediation {
     /// The log index of the last remedy.
     pub changed_at: u64,
-    /// The newest step, until the node is restored. Such a node gets no new clients.
+    /// The newest step, which stays in force until the node is restored. Meanwhile the node gets no new
+    /// clients.
     pub in_force: Option<InForce>,
-    /// Which step is held back, and why. Empty if none is.
+    /// Explains which step remediation is withholding, and why. Empty if no step is withheld.
     pub held_back: Arc<str>,
     /// When a step last came into force, and how often this node has needed one lately.
     pub last_step: Option<Repeated>,
     /// When clients were last moved away from this node, and how often the cluster has moved clients lately.
     pub last_move: Option<Repeated>,
-    /// The probe for which they were moved. Empty if the node has needed new mounts afterwards.
+    /// The failed probe that caused the last move of clients. Empty if the node needed new mounts afterwards.
     pub moved_for: Arc<str>,
 }
 
@@ -122,7 +123,7 @@ pub struct Remediation {
 pub struct InForce {
     /// The step.
     pub step: Step,
-    /// The node's incarnation at that time. [`Step::EndSmbd`] ends no other one.
+    /// The node's incarnation when the step was taken. [`Step::EndSmbd`] applies only to this incarnation.
     pub incarnation: Incarnation,
     /// See [`Remedy::probe`].
     pub probe: Arc<str>,

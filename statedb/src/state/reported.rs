@@ -42,8 +42,8 @@ impl State {
 
     pub(super) fn update(&mut self, owner: Owner, update: &Update) -> Result<Outcome, Rejection> {
         let mut updated = Vec::with_capacity(update.opens.len());
-        // For the budget check, each user is charged with the growth of the whole update. That may refuse too
-        // much, but a refused update is split anyway.
+        // For the budget check, each user is charged with the growth of the whole update. This may refuse an
+        // update that would fit, which is harmless because the proposer splits a refused update.
         let mut added = 0;
         let mut check_growth = |user, bytes| {
             added += bytes;

@@ -23,8 +23,8 @@ impl State {
         std::mem::take(&mut self.revoked)
     }
 
-    /// The only file whose revocations matter to a request. `None` if any may: a tree connect leads to all
-    /// files.
+    /// Returns the one file whose revocations matter to a request. `None` if any file may matter, as for a
+    /// tree connect.
     #[must_use]
     pub fn only_file_of(&self, request: &Request) -> Option<FileKey> {
         let of_open = |id| self.open(id).map(|open| open.description.file);

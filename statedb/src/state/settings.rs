@@ -63,8 +63,8 @@ use derive_more::Display;
 
 use crate::state::{ClusterVersion, Limits, Millis, Outcome, Rejection, RemediationLimit, State};
 
-/// The timeouts for heartbeats, leases and declarations. The sample configuration explains what each of them
-/// costs.
+/// The timeouts for heartbeats, for leases, and for declaring a node down. The sample configuration explains
+/// the trade-off of each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Display)]
 #[display(
     "heartbeat={heartbeat_interval} leader-lease={leader_lease} disk={disk_sync_max} \
@@ -87,7 +87,7 @@ pub struct Timing {
 }
 
 impl Timing {
-    /// Whether these timeouts guarantee that an SMB service is fenced before another service can get its
+    /// Whether these timeouts guarantee that an SMB service self-fences before another service can get its
     /// opens.
     #[must_use]
     pub fn is_safe(&self) -> bool {
@@ -154,7 +154,7 @@ pub struct Settings {
     pub mode: Mode,
     /// The log index at which the mode last became [`Mode::Arming`]; 0 if it never did.
     pub armed_at: u64,
-    /// A bitmap of the nodes that have armed their fence since `armed_at`. The bit number is the node's
+    /// A bitmap of the nodes that have armed their self-fence since `armed_at`. The bit number is the node's
     /// slot in the membership.
     pub armed_nodes: u32,
     /// The harshest step that the cluster may take by itself.
@@ -202,10 +202,10 @@ pub enum SettingsChange {
         limits: Limits,
         /// Whether to use observe mode. If false, the cluster protects handles once all nodes are armed.
         observes: bool,
-        /// Any value but the default needs [`ClusterVersion::REMEDIATION`].
+        /// The harshest automatic step. Any value but the default needs [`ClusterVersion::REMEDIATION`].
         remediation: RemediationLimit,
     },
-    /// A node has armed its fence: each of its `smbd` processes now serves only under a service lease.
+    /// A node has armed its self-fence: its `smbd` processes now serve only while they have a service lease.
     Armed {
         /// The node's slot in the membership, from 0.
         rank: u32,

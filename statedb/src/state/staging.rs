@@ -1,7 +1,8 @@
 //! Transactions that do not fit into one log entry.
 //!
-//! The rows arrive in parts, and are kept apart. The last part commits all of them: from then on they hide
-//! the older rows of their database. Each later log entry moves some of them there, so no entry takes long.
+//! The rows arrive in parts and are *staged*, that is, stored outside their database. The last part commits
+//! the whole transaction, and from then on the staged rows override the database's older rows. Each later log
+//! entry moves a batch of them into the database, so that no single entry takes long.
 
 use std::sync::Arc;
 
@@ -17,7 +18,7 @@ const PART_LEN: usize = 256 << 10;
 /// What the id and the framing add to a row, in bytes.
 const ROW_OVERHEAD: usize = 32;
 
-/// The rows for one log entry: at least one, if there is any.
+/// Returns the leading rows that fit into one log entry. The result is empty only if `rows` is empty.
 #[must_use]
 pub fn first_part(rows: &[SealedRow]) -> &[SealedRow] {
     let mut len = 0;
@@ -29,7 +30,8 @@ pub fn first_part(rows: &[SealedRow]) -> &[SealedRow] {
 }
 
 impl Databases {
-    /// Whether the staged rows are a part of this database.
+    /// Whether a staged transaction of this database is committed, so that its rows count as part of the
+    /// database.
     pub(super) fn has_staged_rows(&self, database: &str) -> bool {
         self.cluster
             .staged
@@ -41,7 +43,8 @@ impl Databases {
 impl State {
     /// Applies [`DatabaseChange::Stage`](super::DatabaseChange::Stage) of a member.
     pub(super) fn stage(&mut self, writer: Instance, part: &Transaction, missing: u64, is_first: bool) {
-        let growth = match &self.databases.cluster.staged {
+        // Only the part that is expected next has an effect, so that a retry is harmless.
+        let earlier_growth = match &self.databases.cluster.staged {
             None if is_first => 0,
             Some(staged)
                 if (staged.writer, staged.id, staged.missing) == (Some(writer), part.id, missing) =>
@@ -49,11 +52,13 @@ impl State {
                 staged.growth
             }
             _ => return,
-        } + self.databases.growth(part);
+        };
+        let growth = earlier_growth + self.databases.growth(part);
         let database = Arc::clone(&part.database);
         let mut staged = Staged { writer: None, database, id: part.id, missing, growth };
         if self.databases.accepts(part, growth) {
-            (staged.writer, staged.missing) = (Some(writer), missing.saturating_sub(part.rows.len() as u64));
+            staged.writer = Some(writer);
+            staged.missing = missing.saturating_sub(part.rows.len() as u64);
             for row in &part.rows {
                 let sealed = if row.is_deleted { Arc::default() } else { Arc::clone(&row.sealed) };
                 self.databases.set_row((STAGED.into(), row.id), Some(sealed));
@@ -65,7 +70,8 @@ impl State {
         self.revise().staged = Some(staged);
     }
 
-    /// Moves some rows of a committed transaction, or discards some of one that cannot be completed.
+    /// Processes a batch of staged rows. They move into their database if the transaction is committed, and
+    /// are discarded if it can no longer be completed.
     pub(super) fn clear_staged_rows(&mut self) {
         let cluster = &self.databases.cluster;
         let is_over = |staged: &&Staged| {

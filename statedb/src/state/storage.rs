@@ -1,9 +1,9 @@
 //! The storage fence: the step of a failover between `NodeDown` and the first orphan.
 //!
-//! The end of an SMB service does not stop its machine's client of the storage, which may still have writes
-//! in flight. So a dead incarnation keeps its opens and shares until its node has released the storage or
-//! another node has fenced it. Unless the storage orders writes by itself, it also keeps its addresses and
-//! its member of the cluster databases.
+//! When an SMB service ends, its machine may still have writes to the storage in flight. So a dead
+//! incarnation keeps its opens and shares until its node has released the storage or another node has fenced
+//! it. Unless the storage orders writes by itself, the incarnation also keeps its public addresses and its
+//! membership of the cluster databases.
 //!
 //! ```text
 //!   Released ──► Attached ── NodeDown ──► Due ──► Fencing ──► Fenced or Unfenced
@@ -11,8 +11,9 @@
 //!      └────────────┴──────────────────────┴───────────────────────────┘
 //! ```
 //!
-//! Every change is a compare-and-swap, so a late or repeated command has no effect. `Fencing` leads straight
-//! to `Released` only before the first attempt: one that has failed may still have cut the node off.
+//! Every change is a compare-and-swap, so a late or repeated command has no effect. `Fencing` can lead
+//! straight to `Released` only before the first attempt, because even a failed attempt may have cut the node
+//! off.
 
 use std::sync::Arc;
 
@@ -22,7 +23,7 @@ use crate::state::{
 };
 
 impl Node {
-    /// Whether its SMB service is up, and has its storage.
+    /// Whether the node's SMB service is up and can use the storage.
     #[must_use]
     pub fn can_serve(&self) -> bool {
         self.state == NodeState::Up
@@ -31,7 +32,7 @@ impl Node {
 }
 
 impl State {
-    /// A node's client of the storage. `None` if its storage needs no fence.
+    /// The state of the node's access to the storage. `None` if the storage needs no fence.
     #[must_use]
     pub fn storage(&self, node: NodeId) -> Option<&StorageClient> {
         self.node(node)?.storage.as_ref()
@@ -45,18 +46,20 @@ impl State {
         })
     }
 
-    /// Those of [`Self::awaiting_fence`] whose writes could overwrite newer data.
+    /// The incarnations that [await a fence](Self::awaiting_fence) and whose delayed writes could overwrite
+    /// newer data.
     pub fn late_writers(&self) -> impl Iterator<Item = Owner> {
         self.awaiting_fence().filter(|dead| !self.fence_terms(dead.node).orders_writes)
     }
 
-    /// Up to `max` opens of each incarnation for whose fence only its own files wait.
+    /// Returns up to `max` opens of each incarnation that awaits a fence on storage that orders writes. On
+    /// such storage, only that incarnation's files wait for the fence.
     pub fn opens_awaiting_fence(&self, max: usize) -> impl Iterator<Item = &Open> {
         let ordered = self.awaiting_fence().filter(|dead| self.fence_terms(dead.node).orders_writes);
         ordered.flat_map(move |dead| self.opens.some_held_by(dead).take(max))
     }
 
-    /// What a fence of a node would hit.
+    /// The machine and sessions that fencing the node would cut off. `None` until the node has recorded them.
     #[must_use]
     pub fn fence_target(&self, node: NodeId) -> Option<&FenceTarget> {
         self.node(node)?.fence_target.as_deref()
@@ -83,8 +86,8 @@ impl State {
         self.is_up(owner) || self.awaiting_fence().any(|dead| dead == owner)
     }
 
-    /// Whether another node attempts this node's fence. It then fences nobody, so that two nodes do not
-    /// switch each other off.
+    /// Whether another node is trying to fence this node. A node in that position must not fence others, or
+    /// two nodes could switch each other off.
     #[must_use]
     pub fn is_being_fenced(&self, node: NodeId) -> bool {
         self.storage(node).is_some_and(|client| client.fencer.is_some())
@@ -110,7 +113,8 @@ impl State {
         let Some(node) = self.node(id) else { return Outcome::Updated };
         let client = node.storage.as_ref();
         let is_drained = node.drained_at.is_some();
-        // The opens of an unfenced incarnation may be closed in several entries.
+        // After a failed fence, closing the incarnation's opens may take several log entries. The state must
+        // stay `Unfenced` until all are closed.
         let is_closing = |client: &StorageClient| {
             client.state == Unfenced && node.dead_incarnations.contains_key(&client.incarnation)
         };
@@ -157,13 +161,15 @@ impl State {
         let dead = self.awaiting_fence().find(|dead| dead.node == id);
         self.set_storage(id, changed);
         self.assign_unassigned_deletes();
+        // If the failover was waiting for this change, it continues now.
         let Some(dead) = dead.filter(|dead| !self.may_write(*dead)) else { return Outcome::Updated };
         let (disconnected, closed) = self.hand_over(dead);
         self.remove_expelled();
         Outcome::NodeDown { disconnected, closed }
     }
 
-    /// Gives an attached client this state. Even `Attached` invalidates the changes that are in flight.
+    /// Sets the storage state of a node that is attached. Even setting `Attached` again has an effect: it
+    /// invalidates the changes that are in flight.
     pub(super) fn restate_attached(&mut self, id: NodeId, state: StorageState) {
         if let Some(client) = self.storage(id).filter(|client| client.state == StorageState::Attached) {
             self.set_storage(id, Some(StorageClient { state, ..client.clone() }));

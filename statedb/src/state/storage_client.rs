@@ -1,4 +1,4 @@
-//! A node's client of the storage. The rules are in `storage`.
+//! The state of a node's access to the storage. The rules that change it are in `storage`.
 
 use std::sync::Arc;
 
@@ -6,44 +6,47 @@ use derive_more::Display;
 
 use crate::state::{Incarnation, NodeId};
 
-/// A node's client of storage that needs a fence.
+/// The state of a node's access to the storage. It is tracked only for storage that needs a fence.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StorageClient {
     /// The host name by which the storage and the fence agents know the machine.
     pub host: Arc<str>,
-    /// Whether it may write.
+    /// Whether the node may be writing to the storage.
     pub state: StorageState,
     /// The newest incarnation that was attached.
     pub incarnation: Incarnation,
     /// The node whose attempt at the fence is in progress.
     pub fencer: Option<NodeId>,
-    /// Whether a remedy has ordered its fence, and no attempt has begun. The node may then still release it.
+    /// Whether a remedy has ordered the fence, but no attempt has begun. Until one begins, the node may still
+    /// release the storage by itself.
     pub is_only_ordered: bool,
-    /// What the node needs to lift its fence. Opaque, and empty unless it is [`StorageState::Fenced`].
+    /// Opaque data that the node needs to lift its fence. Empty unless the state is [`StorageState::Fenced`].
     pub receipt: Arc<str>,
     /// The log index of the last change.
     pub changed_at: u64,
 }
 
-/// Whether a node's client of the storage may write.
+/// Whether the node may be writing to the storage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Display)]
 #[display(rename_all = "kebab-case")]
 pub enum StorageState {
-    /// It has no writes of an SMB service in flight. The node admits no client.
+    /// The node has no writes of an SMB service in flight, and admits no SMB clients.
     Released,
-    /// The node's SMB service uses it.
+    /// The node's SMB service is using the storage.
     Attached,
-    /// That service is down. The node may still report that its writes have ended.
+    /// The SMB service is down, so a fence is due. The node can still avoid it by reporting that its writes
+    /// have ended.
     Due,
-    /// Other nodes try to cut it off.
+    /// Other nodes are trying to cut the node off from the storage.
     Fencing,
-    /// It was cut off. The node has to replace it.
+    /// The node was cut off from the storage, and has to mount it again.
     Fenced,
-    /// The fence has failed for good, and the opens are closed. The node has to replace it.
+    /// The fence has failed permanently, so the node's opens are closed. The node has to mount the storage
+    /// again.
     Unfenced,
 }
 
-/// A change of a [`StorageClient`]. One that its state does not allow has no effect.
+/// A change of a [`StorageClient`]. A change that the current state does not allow has no effect.
 #[derive(Clone, Debug, PartialEq, Eq, Display)]
 #[display(rename_all = "kebab-case")]
 pub enum StorageChange {
@@ -60,7 +63,7 @@ pub enum StorageChange {
     /// A node begins an attempt at the fence.
     #[display("begin-fence by={by}")]
     BeginFence {
-        /// That node.
+        /// The node that makes the attempt.
         by: NodeId,
     },
     /// The attempt has succeeded, or an operator has confirmed the fence.
@@ -76,13 +79,14 @@ pub enum StorageChange {
 }
 
 impl StorageClient {
-    /// Whether its node's fence target may only grow, because the node has yet to replace what was hit.
+    /// Whether the node's fence target may only grow. This is the case until the node has replaced the
+    /// sessions that a fence cuts off.
     #[must_use]
     pub fn keeps_target(&self) -> bool {
         matches!(self.state, StorageState::Fencing | StorageState::Fenced | StorageState::Unfenced)
     }
 
-    /// Whether its fence is in progress, and may have cut the node off already.
+    /// Whether an attempt to fence the node has begun, so that it may be cut off already.
     #[must_use]
     pub fn has_fence_begun(&self) -> bool {
         self.state == StorageState::Fencing && !self.is_only_ordered

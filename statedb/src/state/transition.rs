@@ -125,7 +125,8 @@ mod tests {
         let not_durable = closed(None, Loss::SmbService(OWNER));
         assert_eq!(transitions(&mut server), [(1, orphaned), (2, orphaned), (4, not_durable)]);
 
-        (server.owner, server.now) = (OTHER, Timestamp(1_000));
+        server.owner = OTHER;
+        server.now = Timestamp(1_000);
         server.ask(serve());
         let create_guid = description(1).create_guid;
         let claim = Request::Claim(Reclaim { durable_file_id: DurableFileId(1), create_guid });

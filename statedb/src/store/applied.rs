@@ -25,14 +25,15 @@ use super::error::StoreError;
 use super::format::{self, Kind};
 use super::{free_bytes, open_unlocked};
 
-/// The directories in a data directory: of the checkpoint, of a complete one that replaces it, and of one
-/// that is being written.
+/// The names of three directories: the current checkpoint, a complete checkpoint that is about to replace it,
+/// and a checkpoint that is being written.
 const DIRECTORIES: [&str; 3] = ["applied", "applied.next", "applied.new"];
 
-/// The key of the number of the tree with the records. Only release 0.1.0 has used another number than 0.
+/// The key that stores the number of the sled tree which holds the records. The number is 0, except in data
+/// from release 0.1.0.
 const GENERATION_KEY: &[u8] = b"generation";
 
-/// The name of that tree: this prefix and its number.
+/// The tree that holds the records is named by this prefix and its number.
 const GENERATION_TREE_PREFIX: &str = "applied-";
 
 /// The key of the meta record. All other keys begin with another byte.
@@ -44,8 +45,8 @@ const CACHE_CAPACITY: u64 = 16 * 1024 * 1024;
 /// The free bytes that sled needs besides the records, even to open a database.
 const FREE_MIN: u64 = 8 * 1024 * 1024;
 
-/// How many times as large as its records a checkpoint can be. sled writes a record again when it splits a
-/// page.
+/// A checkpoint can be this many times as large as its records, because sled rewrites records when it splits
+/// a page.
 pub const SPACE_FACTOR: u64 = 3;
 
 /// The table of a record. 0 is reserved for the meta record.
@@ -94,7 +95,7 @@ pub struct Applied {
 pub struct AppliedStore {
     /// The [`DIRECTORIES`].
     paths: [PathBuf; 3],
-    /// Open and locked.
+    /// The data directory, which is kept open to hold its lock.
     data_dir: File,
     /// How many checkpoints this store has begun.
     begun: u64,
@@ -174,7 +175,7 @@ impl AppliedStore {
         let written = with_database(&dir, "write the applied state in", |db| {
             write(db, meta, records).map_err(|error| explain(&dir, "write", error))
         });
-        // What was written would keep the disk full.
+        // Remove a partial checkpoint, which would otherwise keep the disk full.
         written.inspect_err(|_| drop(remove(new)))?;
         let replaced = fs::rename(dir, next).and_then(|()| self.finish_replacing());
         replaced.map_err(|error| StoreError::io("replace", current, error))
@@ -242,7 +243,8 @@ fn write(db: &Db, meta: &[u8], records: impl IntoIterator<Item = StoredRecord>) 
     tree.insert(META_KEY, summary.seal_with(meta)).map(drop)
 }
 
-/// Opens or creates a database, uses it, and syncs and closes it. sled writes even if it only reads.
+/// Opens or creates a database, uses it, and then syncs and closes it. The sync is always needed, because
+/// sled writes even when it is only read.
 fn with_database<T>(
     dir: &Path,
     operation: &'static str,
@@ -251,7 +253,8 @@ fn with_database<T>(
     guarded(dir, operation, || {
         // Disable sled's background flush, which could not report a failure.
         let config = sled::Config::new().path(dir).flush_every_ms(None).cache_capacity(CACHE_CAPACITY);
-        // After a failure it stays open. sled would flush it, which can hang and block all other databases.
+        // Leak the database after a failure. Dropping it would make sled flush, which can hang and block all
+        // other databases.
         let db = ManuallyDrop::new(open_unlocked(|| {
             config.open().map_err(|error| explain_open_error(dir, error))
         })?);

@@ -118,7 +118,7 @@ impl From<Start> for u64 {
 pub struct ElectionStore {
     dir: PathBuf,
     vote: Mutex<VoteFile>,
-    /// Held during a sync.
+    /// This lock is held while the file is synced.
     file: Mutex<RecordFile>,
     /// A copy of the synced record in the file. This lock is held only briefly.
     record: Mutex<Record>,
@@ -366,7 +366,8 @@ impl ElectionStore {
         self.record().acknowledges_early
     }
 
-    /// The oldest log that a candidate may have to get this node's vote; see [`Self::elect_from`].
+    /// This node votes only for candidates whose log reaches at least this position. See
+    /// [`Self::elect_from`].
     #[must_use]
     pub fn oldest_log(&self) -> Option<LogId> {
         self.record().oldest_log

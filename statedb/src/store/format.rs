@@ -45,7 +45,7 @@ pub enum Kind {
     Election = 6,
     /// A change of the log, in the tail on tmpfs.
     TailChange = 7,
-    // Release 0.1.0 has used 8.
+    // Do not reuse 8: release 0.1.0 used it.
 }
 
 /// Frames `payload`. `context` is the key that it will be stored under.
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn every_shortening_is_noticed() {
+    fn a_truncated_frame_is_always_refused() {
         let framed = seal(Kind::LogEntry, b"", b"some payload");
         for len in 0..framed.len() {
             assert!(open(Kind::LogEntry, b"", &framed[..len]).is_err(), "{len} bytes");

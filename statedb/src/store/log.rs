@@ -144,7 +144,7 @@ struct Shared {
 enum Hurry {
     /// As soon as the sync in progress has ended.
     Now,
-    /// [`SYNC_PAUSE`] later.
+    /// [`SYNC_PAUSE`] after the sync in progress has ended.
     AfterPause,
 }
 
@@ -482,7 +482,8 @@ impl Shared {
         let len = self.wal.chunk_max_size.unwrap_or(CHUNK_SIZE_MAX) as u64;
         inner.left_in_chunk = len.saturating_sub(chunk.size);
         if inner.allocated.replace(chunk.global_start) != Some(chunk.global_start) {
-            // A very small disk must keep space for a checkpoint. A failure only loses the guarantee.
+            // Take at most a quarter of the free space, so that a small disk keeps room for a checkpoint. If
+            // the allocation fails, appends still work until the disk is full.
             let len = (len + CHUNK_OVERRUN.min(len)).min(free_bytes(&self.dir) / 4);
             let file = File::options().write(true).open(self.wal.chunk_path(chunk.chunk_id));
             let _ = file.map(|file| fallocate(file, FallocateFlags::KEEP_SIZE, 0, len));

@@ -56,7 +56,8 @@ impl<const LEN: usize> SlotFile<LEN> {
         for slot in 0..2 {
             let Some((sequence, value)) = slots.read(slot)? else { continue };
             if sequence > slots.sequence {
-                (slots.sequence, newest) = (sequence, Some(value));
+                slots.sequence = sequence;
+                newest = Some(value);
             }
         }
         Ok((slots, newest))

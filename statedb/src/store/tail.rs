@@ -235,7 +235,8 @@ impl LogEnd {
                 let Some(last) = self.entries.last().map(|entry| entry.position) else { return };
                 // As in `LogStore::purge`: entries of an earlier term cannot follow the purged position.
                 if upto.index >= last.index || upto > last {
-                    (self.first, self.entries) = (Some(upto.index + 1), Vec::new());
+                    self.first = Some(upto.index + 1);
+                    self.entries = Vec::new();
                 }
             }
         }
@@ -296,7 +297,7 @@ struct OpenTail {
     number: u64,
     /// How many changes were written.
     changes: u64,
-    /// How many of them are synced in the log.
+    /// How many of the written changes the log has synced.
     synced: u64,
 }
 

@@ -1,4 +1,5 @@
-//! No open has two owners: checks the answers, whatever code has made them.
+//! An independent check that no open has two owners. It uses only the answers, not the code that produced
+//! them.
 //!
 //! The reference does not know shares, deadlines, oplocks or locks. It only knows the reported owners, the
 //! fenced incarnations and the previous answers.

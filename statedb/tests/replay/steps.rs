@@ -51,7 +51,7 @@ pub(crate) enum Action {
     Orphan,
     /// An operator closes an open.
     CloseOpen(Index),
-    /// A node is drained, or no longer.
+    /// A node is drained or undrained.
     Drain(NodeId, bool),
     /// A node takes a public address, or gives it away.
     MoveAddress {
@@ -181,7 +181,7 @@ fn node() -> impl Strategy<Value = NodeId> {
     (1..=ARBITERS.len() as u64).prop_map(NodeId)
 }
 
-/// Mostly the newest incarnation.
+/// Generates how many incarnations ago a command was sent. Most commands come from the newest incarnation.
 fn incarnations_ago() -> impl Strategy<Value = u64> {
     prop_oneof![20 => Just(0), 1 => Just(1)]
 }
@@ -378,8 +378,10 @@ fn aimed(which: Index, owner: Owner, request: Request, state: &State) -> (Owner,
         Request::Update(mut update) => {
             // An update has to name the same open as the grant. A second open stays random.
             if let Some(first) = update.opens.first_mut() {
-                (first.durable_file_id, first.create_guid) = (id(open), target.create_guid);
-                (first.share, first.file) = (target.share.clone(), target.file);
+                first.durable_file_id = id(open);
+                first.create_guid = target.create_guid;
+                first.share = target.share.clone();
+                first.file = target.file;
             }
             update.locks.iter_mut().for_each(|change| change.open = id(open));
             (by, Request::Update(update))

@@ -1,4 +1,4 @@
-//! If disconnecting the opens of a dead node takes many entries, requests get the same answers as with one.
+//! Requests get the same answers whether a dead node's opens are disconnected in one log entry or in many.
 //!
 //! Goal: while the opens of a dead node become orphans one after the other, every request gets the same
 //! answer as if all of them were orphans already.
@@ -16,7 +16,7 @@ use super::steps::{Action, Proposers, Step};
 struct Comparison {
     /// Handles all opens of a dead node at once.
     at_once: State,
-    /// Handles them when they are requested, or by a command.
+    /// Handles a dead node's opens only when a request touches them, or a command names them.
     stepwise: State,
     now: Timestamp,
     log: Vec<String>,
@@ -101,7 +101,8 @@ pub(crate) fn check(steps: Vec<Step>) -> Result<u64, TestCaseError> {
         if matches!(action, Action::Expire) {
             continue;
         }
-        // If both nodes die, either open may describe the deletion: that of the first to be handled.
+        // If both nodes die, the deletion is recorded from whichever open is handled first, so the states may
+        // differ.
         if states.is_deleted_by_two_nodes() {
             states.orphan_all()?;
         }
@@ -117,7 +118,8 @@ pub(crate) fn check(steps: Vec<Step>) -> Result<u64, TestCaseError> {
             } => {
                 states.orphan_all()?;
             }
-            // The directories of an unserved share are forgotten with its last open, so later in one state.
+            // An unserved share's directories are forgotten when its last open goes, which happens later in
+            // the stepwise state.
             Command::FromSmbServer { request: Request::Grant(open), .. }
                 if states.at_once.directories_of(&open.share).is_none()
                     && states.stepwise.directories_of(&open.share).is_some() =>

@@ -58,7 +58,7 @@ pub(crate) fn text(value: &str) -> Result<String> {
     Ok(value.to_owned())
 }
 
-/// The one of `choices` that is displayed as `value`.
+/// Returns the element of `choices` that is displayed as `value`.
 pub(crate) fn one_of<T: Copy + Display>(choices: &[T], value: &str) -> Result<T> {
     let found = choices.iter().find(|choice| choice.to_string() == value);
     found.copied().ok_or_else(|| format!("{value} is none of the choices").into())

@@ -392,7 +392,7 @@ impl Runner {
                     (node.incarnation, node.state, node.drained_at.is_some(), node.storage.clone())
                 })
             };
-            // The stored answer alone is not shown.
+            // Do not show a node whose only change is a cached response.
             if summary(before) != summary(&self.state) {
                 self.show_node(*node, output)?;
             }

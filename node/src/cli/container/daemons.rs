@@ -17,12 +17,13 @@ use super::image::{Image, check_smb_conf, read_smb_conf};
 use super::processes::Processes;
 use super::{local_status, own_entry, retry};
 
-/// After [`SHORT_RUNS_MAX`] shorter runs in a row, a daemon is started only once in this time.
+/// A daemon that exits within this time has had a short run. After [`SHORT_RUNS_MAX`] short runs in a row,
+/// its starts are spaced this far apart.
 const SHORT_RUN: Duration = Duration::from_secs(1);
 const SHORT_RUNS_MAX: u32 = 3;
 
-/// How long Samba's processes may take to sync their files and exit. With a module for CephFS, they hold
-/// acknowledged writes, for which the sidecar allows them 20 s.
+/// How long Samba's processes may take to sync their files and exit. With a VFS module for CephFS they buffer
+/// acknowledged writes, and the sidecar gives them 20 s to flush.
 const SAMBA_GRACE: Duration = Duration::from_secs(25);
 
 /// How long a stopping sidecar may take to release the storage and its vote.
@@ -62,8 +63,9 @@ impl Daemon<'_> {
 }
 
 impl Daemons<'_> {
-    /// Runs the daemons until `work` ends, or `smb.conf` turns out to be unusable. Then stops Samba,
-    /// `clusterd` and the sidecar, which tells the other nodes of the former two.
+    /// Runs the daemons until `work` ends or `smb.conf` turns out to be unusable. Then stops Samba,
+    /// `clusterd` and the sidecar. The sidecar stops last, so that it can tell its peers that the other two
+    /// have stopped.
     pub(super) async fn run_during(
         &self,
         work: impl Future<Output = anyhow::Result<()>>,
@@ -134,7 +136,7 @@ impl Daemons<'_> {
         Ok(())
     }
 
-    /// Every program of Samba would hang or exit before that.
+    /// Waits until `clusterd` serves the databases. A Samba program that started earlier would hang or exit.
     async fn until_databases_serve(&self) {
         let Ok((paths, _)) = self.config.clusterd() else { return };
         let serve = async || {

@@ -17,13 +17,16 @@ use crate::cli::connect::{Connection, connect_to_socket};
 use crate::cli::output::Output;
 use crate::cli::{nodes, status};
 
-/// A process of `smbd` may need this long to sync its files. An earlier stop would lose its dirty opens.
+/// How long the drain may take. An `smbd` process may need this long to sync its files, and stopping it
+/// earlier would lose its dirty opens.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How long an empty node waits for the next reclaim. Later reclaims do not need this node.
+/// How long a node without clients waits for the next reclaim before it stops. Later reclaims do not need
+/// this node.
 const QUIET_FOR: Duration = Duration::from_secs(1);
 
-/// How long a drain goes on without a quorum or a target. The drain of a leader causes an election.
+/// How long a drain continues without a quorum or a node to take the clients. A short gap is normal, because
+/// draining the leader causes an election.
 const NO_TARGET_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Moves the clients away, if that is possible in time. Otherwise they fail over when `smbd` stops.
@@ -45,7 +48,7 @@ async fn drain(config: &Config, volume: &Volume) -> anyhow::Result<()> {
             Some(drain) => drain,
             None => begin(&node, own.node_id, volume).await?,
         };
-        // With this format, nothing is printed.
+        // The JSON format suppresses the progress output.
         nodes::follow(&node, own.node_id, drain, Output::Json, QUIET_FOR).await.map(drop)
     };
     tokio::select! {
@@ -55,7 +58,7 @@ async fn drain(config: &Config, volume: &Volume) -> anyhow::Result<()> {
 }
 
 async fn begin(node: &Connection, node_id: u64, volume: &Volume) -> anyhow::Result<u64> {
-    // First, because the container may be killed before the response.
+    // Record the drain before requesting it, because the container may be killed before the response arrives.
     volume.note_drain(Some(OwnDrain::Requested))?;
     let request = DrainNodeRequest { node_id, force: true, ..DrainNodeRequest::default() };
     let response = node.ops().drain_node(request).await;
@@ -88,8 +91,8 @@ async fn until_without_target(node: &Connection) -> anyhow::Error {
     }
 }
 
-/// Undoes the drain of the last stop. That drain may never appear, or only when a new leader commits it. So
-/// the caller runs this until the node serves, and then calls [`forget`].
+/// Undoes the drain that this node requested when it last stopped. A new leader may commit that request late,
+/// or never. So the caller keeps this running until the node serves, and then calls [`forget`].
 pub(super) async fn undo(config: &Config, volume: &Volume) -> Infallible {
     retry("the end of the last stop's drain", async || try_undo(config, volume).await).await;
     forget(volume);
@@ -124,7 +127,7 @@ async fn current_status(node: &Connection) -> anyhow::Result<StatusResponse> {
     Ok(status)
 }
 
-/// From now on, any drain of this node counts as an operator's.
+/// Removes the record of this node's own drain, so that any later drain counts as an operator's.
 pub(super) fn forget(volume: &Volume) {
     if let Err(error) = volume.note_drain(None) {
         warn!(error = format!("{error:#}"), "failed to remove the note of the last drain");

@@ -1,8 +1,9 @@
-//! Finds out which node a container with an empty volume is.
+//! Determines the node id of a container whose volume is empty.
 //!
-//! It asks the founders. If they have a cluster, it takes the id that its name has there, or adds itself.
-//! Otherwise a founder starts its sidecar with its position in the list as its id. That is safe even if a
-//! cluster exists and is unreachable: the sidecars form one only if every founder responds and is new.
+//! The container asks the founders, which are the nodes in `HOLDFAST_PEERS`. If they already have a cluster,
+//! it takes the id that belongs to its name there, or adds itself as a new node. If they have none, a founder
+//! uses its position in the list as its id. This is safe even if an unreachable cluster exists, because the
+//! sidecars form a new cluster only if every founder responds and is new.
 
 use std::future::pending;
 use std::path::Path;
@@ -63,7 +64,7 @@ pub(super) async fn find_id(environment: &Environment, volume: &Volume) -> anyho
     Ok(retry("a cluster to join", attempt).await)
 }
 
-/// Returns if this founder waits under an `id` that the existing cluster does not have.
+/// Returns when this founder discovers an existing cluster in which it does not have the given `id`.
 pub(super) async fn until_id_is_refuted(
     environment: &Environment,
     volume: &Volume,
@@ -96,7 +97,8 @@ fn of_founder(environment: &Environment) -> NodeFile {
     }
 }
 
-/// The first founder with a quorum, or else any that is a member: the quorum may need this node.
+/// Finds the first founder that has a quorum. Falls back to any founder that is a cluster member, because the
+/// cluster may need this node to regain its quorum.
 async fn find_cluster(environment: &Environment, tls: &Path) -> anyhow::Result<Contact> {
     let others = environment.founders.iter().filter(|founder| **founder != environment.own);
     let mut responses = FuturesUnordered::from_iter(others.map(|founder| ask(&founder.address, tls)));

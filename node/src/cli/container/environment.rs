@@ -36,15 +36,15 @@ Environment (see docs/operating/entry-point.md):
 
 pub(super) const SECRET: &str = "HOLDFAST_SECRET";
 
-/// The longest file with a secret, in bytes. A device such as /dev/zero has no end.
+/// The maximum size of a secret file, in bytes. Without a limit, reading /dev/zero would never end.
 const SECRET_LEN_MAX: u64 = 1 << 16;
 
 /// The checked values of the [`VARIABLES`].
 pub(super) struct Environment {
     pub(super) secret: Secret,
-    /// With their ids in a new cluster.
+    /// The nodes that form a new cluster, with the ids that they get in it.
     pub(super) founders: Vec<Peer>,
-    /// One of the founders, or a node with the id 0.
+    /// This node. Its id is 0 unless it is one of the founders.
     pub(super) own: Peer,
     pub(super) topology: Topology,
     pub(super) storage: Option<StorageKind>,
@@ -180,7 +180,7 @@ fn first_label(host: &str) -> &str {
     host.split(['.', ':']).next().unwrap_or(host)
 }
 
-/// Whether two entries cannot be different nodes of one cluster.
+/// Whether two entries conflict, so that they cannot describe two different nodes.
 pub(super) fn clash(one: &Peer, other: &Peer) -> bool {
     one.name.eq_ignore_ascii_case(&other.name) || one.address == other.address
 }
@@ -194,10 +194,11 @@ fn of_host(founders: &[Peer], host: &str) -> anyhow::Result<Peer> {
     }
 }
 
-/// The founder that `own` stands for, or else `own`.
+/// Returns the founder that matches `own`, or `own` itself if no founder matches.
 fn among(founders: &[Peer], own: Peer) -> anyhow::Result<Peer> {
     let Some(founder) = founders.iter().find(|founder| clash(founder, &own)) else {
-        // After the loss of its volume, a single founder could ask nobody whether its cluster exists.
+        // Refuse a single founder. After losing its volume, it would have no peer to ask whether the cluster
+        // already exists.
         ensure!(
             founders.len() > 1,
             "{} is not in HOLDFAST_PEERS, and a cluster with one founder cannot grow: found it with three",

@@ -1,6 +1,7 @@
 //! Health and metrics of the container.
 //!
-//! The entry point has the port, so that no probe fails because the sidecar restarts or has not started yet.
+//! The entry point listens on the health port itself, so that a probe does not fail merely because the
+//! sidecar is restarting or has not started yet.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -29,8 +30,8 @@ pub(super) const SIDECAR: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCA
 const SIDECAR_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// If no node can take over for this long, the cause is not this node's start. Clients are then better off
-/// with unprotected handles than without a server.
+/// How long the container waits while no node at all can take over. After this time, the cause cannot be that
+/// this node is starting. Clients are then better off with unprotected handles than without a server.
 const UNPROTECTED_AFTER: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Copy, Default)]
@@ -78,7 +79,7 @@ async fn ask_sidecar(path: &str) -> (StatusCode, String) {
     }
 }
 
-/// Uses HTTP/1.0, whose body ends with the connection.
+/// Fetches a path from the sidecar. HTTP/1.0 keeps this simple: the body ends when the connection closes.
 async fn get(path: &str) -> Option<(StatusCode, String)> {
     let mut stream = TcpStream::connect(SIDECAR).await.ok()?;
     stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").as_bytes()).await.ok()?;
@@ -101,7 +102,8 @@ pub(super) async fn until_able_to_take_over(config: &Config) {
         ensure!(own.up, "its smbd does not serve yet");
         if !own.can_take_over {
             let why = own.obstacles.join("; ");
-            // A rolling restart would go on, and stop a node whose handles nobody could take.
+            // Keep waiting while other nodes have handles. Otherwise a rolling restart would stop a node
+            // whose handles no node could take over.
             let has_handles = |node: &NodeStatus| node.node_id != own.node_id && node.opens > 0;
             ensure!(
                 !status.nodes.iter().any(|node| node.up && (node.can_take_over || has_handles(node))),

@@ -32,14 +32,14 @@ pub(super) struct Image {
     pub(super) holdfast: PathBuf,
     pub(super) shim: PathBuf,
     pub(super) smbd: PathBuf,
-    /// `None` if it is not to run.
+    /// The path of `winbindd`, or `None` if it should not run.
     pub(super) winbindd: Option<PathBuf>,
     /// The storage of the shares, if it is recognised before the node starts.
     pub(super) storage: Option<StorageKind>,
 }
 
 impl Image {
-    /// Changes nothing. Blocks.
+    /// Checks the image without changing anything. This call blocks.
     pub(super) fn examine(environment: &Environment) -> anyhow::Result<Self> {
         let has_clusterd = environment.topology.has_clusterd();
         let smbd = program("smbd")?;
@@ -68,7 +68,7 @@ impl Image {
         };
         // A configuration in the registry cannot be read yet. It is checked before Samba starts.
         let conf = read_smb_conf(&samba).ok();
-        // The command may still write the configuration.
+        // Skip this check if there is a `HOLDFAST_PREPARE` command, which may still write `smb.conf`.
         if environment.prepare.is_none() {
             ensure!(samba.smb_conf.exists(), "{} is missing: mount it there", samba.smb_conf.display());
             conf.iter().try_for_each(|conf| check_smb_conf(&samba, conf, environment.topology))?;
@@ -90,7 +90,8 @@ fn program(name: &str) -> anyhow::Result<PathBuf> {
     })
 }
 
-/// The dynamic loader ignores a library that it cannot load, and `smbd` would run without protection.
+/// Checks that `smbd` can load the shim. The dynamic loader skips a library that it cannot preload, so `smbd`
+/// would otherwise run without protection.
 fn check_libraries(smbd: &Path, shim: &Path) -> anyhow::Result<()> {
     let mut findings = Findings::default();
     findings.libraries(smbd, shim);
@@ -104,12 +105,12 @@ fn check_libraries(smbd: &Path, shim: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Blocks.
+/// Reads `smb.conf`. This call blocks.
 pub(super) fn read_smb_conf(samba: &SambaConfig) -> Result<SmbConf, ConfigError> {
     SmbConf::read_quickly(&samba.testparm, &samba.smb_conf)?.with_defaults_of(&samba.smbd)
 }
 
-/// Fails with the lines that `conf` lacks.
+/// Fails if `conf` lacks required lines. The error lists them.
 pub(super) fn check_smb_conf(samba: &SambaConfig, conf: &SmbConf, topology: Topology) -> anyhow::Result<()> {
     let file = samba.smb_conf.display();
     let site = Site { shares_opens: topology != Topology::ActivePassive, ..Site::default() };
@@ -131,13 +132,14 @@ pub(super) fn check_smb_conf(samba: &SambaConfig, conf: &SmbConf, topology: Topo
     Ok(())
 }
 
-/// Makes the directories and links that a boot with systemd would provide. No daemon may run.
+/// Creates the directories and links that systemd would provide at boot. Call it only while no daemon runs.
 pub(super) fn arrange(config: &Config) -> anyhow::Result<()> {
     let run_dir = &config.samba.as_ref().context("the configuration has no [samba]")?.run_dir;
     let in_run = || {
         fs::create_dir_all(run_dir)?;
         fs::create_dir_all("/run/samba")?;
-        // /run may outlive a container. The lease there names a process id that is now another process's.
+        // Remove a lease left in /run by an earlier container. Its process id may now belong to another
+        // process.
         config.lease_page().iter().try_for_each(|page| remove(page))?;
         if config.clusterd().is_ok() {
             for socket in ["ctdbd.socket", "eventd.socket"] {
@@ -147,7 +149,8 @@ pub(super) fn arrange(config: &Config) -> anyhow::Result<()> {
         io::Result::Ok(())
     };
     in_run().context("cannot write below /run; mount a tmpfs there")?;
-    // An empty volume may hide the directory of the image. Samba says so if it needs the directory.
+    // An empty volume may hide the image's directory. Errors are ignored, because Samba reports a missing
+    // directory itself.
     let _ = fs::create_dir_all("/var/lib/samba/private");
 
     let usual = Path::new(PACKAGED_CONFIG);

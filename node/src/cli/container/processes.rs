@@ -37,7 +37,7 @@ pub(super) struct Session {
 }
 
 impl Processes {
-    /// Makes this process the parent of all descendants that lose theirs, even if it is not process 1.
+    /// Makes this process adopt all orphaned descendants, even if it is not process 1.
     pub(super) fn new() -> anyhow::Result<Self> {
         prctl::set_child_subreaper(true).context("cannot become a subreaper")?;
         Ok(Self(RefCell::default()))
@@ -75,7 +75,7 @@ impl Processes {
                     && let Some(report) = self.0.borrow_mut().remove(&pid)
                     && let Ok(status) = status
                 {
-                    // Nobody listens after `Session::end`.
+                    // The send fails if `Session::end` has dropped the receiver, which is harmless.
                     let _ = report.send(status);
                 }
             }

@@ -15,7 +15,7 @@ const SOCKET: &str = "/dev/log";
 /// Longer messages are cut.
 const MESSAGE_LEN_MAX: usize = 8192;
 
-/// Returns at once if the container has a syslog daemon.
+/// Copies syslog messages to standard output. Returns at once if the container has its own syslog daemon.
 pub(super) async fn forward() {
     if let Err(error) = try_forward().await {
         warn!(%error, "cannot read /dev/log; the messages of the library in smbd are lost");
@@ -32,7 +32,7 @@ async fn try_forward() -> io::Result<()> {
     // There may be a stale socket or link. If it stays, the next call fails.
     let _ = fs::remove_file(SOCKET);
     let socket = UnixDatagram::bind(SOCKET)?;
-    // A process of `smbd` has the uid of its client.
+    // Every user must be able to log, because an `smbd` process runs with its client's uid.
     fs::set_permissions(SOCKET, Permissions::from_mode(0o666))?;
     let mut buffer = vec![0; MESSAGE_LEN_MAX];
     loop {

@@ -1,5 +1,5 @@
-//! Decides what a report may contain. Every rule here admits something, and the rest becomes [`OMITTED`]. So
-//! a new message or field cannot leak a name or a secret.
+//! Decides what a report may contain. The rules form an allow-list, and all other text is replaced by
+//! [`OMITTED`]. So a new message or field cannot leak a name or a secret.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,7 +8,7 @@ use std::io;
 use chrono::DateTime;
 use serde_json::{Map, Value};
 
-/// What stands in the place of anything else.
+/// The placeholder for text that is not on the allow-list.
 const OMITTED: &str = "…";
 
 /// The fixed parts of Holdfast's own messages, one on each line. `node/build.rs` collects them.
@@ -27,7 +27,7 @@ const OTHER_PHRASES: [&str; 6] = [
 /// The highest error number of Linux.
 const ERRNO_MAX: i32 = 133;
 
-/// The fields of the log whose value is a number. Not the GUIDs and lease keys, which reclaim a handle.
+/// The numeric log fields. GUIDs and lease keys are left out, because they could be used to reclaim a handle.
 const NUMBER_FIELDS: &str = "barrier durable_file_id failover incarnation log_index newest node_id nodes \
     opens pid pnn process status term version view";
 
@@ -62,12 +62,14 @@ const NAME_OPTIONS: [&str; 7] =
 /// The allow-list.
 pub(super) struct Filter {
     with_names: bool,
-    /// The phrases by their first words. A phrase comes before its own prefixes.
+    /// The allowed phrases, indexed by their first word. A phrase sorts before its prefixes, so the longest
+    /// one matches.
     phrases: BTreeMap<String, BTreeSet<Reverse<String>>>,
 }
 
 impl Filter {
-    /// `with_names` admits names too. Nothing admits the output of other programs, which may have passwords.
+    /// Builds the filter. With `with_names`, names are kept too. The output of other programs is never kept,
+    /// because it may contain passwords.
     pub(super) fn new(with_names: bool) -> Self {
         let mut filter = Self { with_names, phrases: BTreeMap::new() };
         PHRASES.lines().chain(OTHER_PHRASES).for_each(|phrase| filter.admit(phrase));
@@ -80,8 +82,8 @@ impl Filter {
         self.phrases.entry(first_word(phrase).to_owned()).or_default().insert(Reverse(phrase.to_owned()));
     }
 
-    /// Filters the strings of a document that this program has made. `field` is the key of `value`. The names
-    /// that it keeps are from now on also kept in sentences.
+    /// Filters the strings in a JSON document that this program has produced. `field` is the key of `value`.
+    /// Any name that is kept here is also kept in later sentences.
     pub(super) fn document(&mut self, field: &str, value: &mut Value) {
         match value {
             Value::Object(fields) => fields.iter_mut().for_each(|(field, value)| self.document(field, value)),
@@ -132,7 +134,7 @@ impl Filter {
             |word| DateTime::parse_from_rfc3339(word).is_ok(),
             |word| ["TRACE", "DEBUG", "INFO", "WARN", "ERROR"].contains(&word),
             is_target,
-            // The only message of one word.
+            // "starting" is the only log message that consists of a single word.
             |word| word == "starting",
         ];
         for is_expected in head {
@@ -147,7 +149,7 @@ impl Filter {
         kept + &self.text(rest)
     }
 
-    /// Admits the fields of a line that have names. A value extends to the next field.
+    /// Adds the names in a log line's fields to the allow-list. A field's value extends to the next field.
     fn admit_names_of(&mut self, line: &str) {
         let words = Vec::from_iter(line.split(' '));
         for field in words.chunk_by(|_, next| !next.contains('=')) {
@@ -200,8 +202,8 @@ fn is_target(word: &str) -> bool {
     is_path && is_known && word.ends_with(':')
 }
 
-/// The number with which `rest` begins, with its label or unit. Without either, it could be the name of a
-/// user or of a file.
+/// Returns the number at the start of `rest`, provided that it has a label or a unit. A bare number could be
+/// the name of a user or a file.
 fn number_at<'a>(before: &str, rest: &'a str) -> Option<&'a str> {
     let word = first_word(rest);
     let token = rest.split([' ', ',', ':', ';', '/']).next()?;

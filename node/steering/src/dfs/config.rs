@@ -58,7 +58,7 @@ pub struct DfsServer {
 pub enum Priority {
     /// First among all targets.
     First,
-    /// By the cost of reaching its site.
+    /// The server is ranked by the cost of reaching its site.
     #[default]
     Normal,
     /// Last among all targets.
@@ -188,7 +188,7 @@ impl DfsConfig {
 
         let mut names = BTreeSet::new();
         for link in &self.links {
-            let DfsLink { name, nodes: those, .. } = link;
+            let DfsLink { name, nodes: link_nodes, .. } = link;
             require(names.insert(name), format!("links: {name:?} is given twice"));
             let is_part = |part: &str| !["", ".", ".."].contains(&part) && !part.contains(['\\', '\0']);
             require(
@@ -200,11 +200,11 @@ impl DfsConfig {
                 !share.is_empty() && !share.contains([',', '/', '\\', '\0']),
                 format!("links: {share:?} cannot be the name of a share in a link"),
             );
-            for node in those.iter().filter(|node| !nodes.contains(*node)) {
+            for node in link_nodes.iter().filter(|node| !nodes.contains(*node)) {
                 require(false, format!("links: {name:?} names node {node}, which is not among the servers"));
             }
             require(
-                self.servers.iter().any(|server| those.is_empty() || those.contains(&server.node)),
+                self.servers.iter().any(|server| link_nodes.is_empty() || link_nodes.contains(&server.node)),
                 format!("links: {name:?} has no target: none of its nodes is among the servers"),
             );
         }
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn every_problem_is_named() {
+    fn every_problem_of_a_dfs_configuration_is_reported() {
         let dfs = config(
             r#"
             share = ""

@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_else_is_touched() {
+    fn files_that_are_not_dfs_links_are_never_replaced() {
         let dir = tempfile::tempdir().expect("a directory");
         let [file, link, directory] = ["file", "link", "directory"].map(|name| dir.path().join(name));
         fs::write(&file, "text").expect("a file");

@@ -196,7 +196,7 @@ mod tests {
 
     const NORMAL: Priority = Priority::Normal;
 
-    /// A hub, four sites around it, and the clients in a further one.
+    /// The sites are a hub, four sites linked to the hub, and one more site with the clients.
     #[test]
     fn when_the_hub_is_down_clients_get_the_sites_around_it_by_their_costs() {
         let servers = ["hub", "a", "b", "c", "d"].map(|site| (site, NORMAL));

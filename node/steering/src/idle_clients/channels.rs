@@ -18,8 +18,8 @@ use support::tcp_table::socket_descriptors;
 
 use super::connection::{self, Connection};
 
-/// A search reads all descriptors of `smbd`. The pause before the next search is this multiple of its
-/// duration.
+/// The pause after a search for channels is this many times as long as the search took. Searching is
+/// expensive, because it reads all file descriptors of `smbd`.
 const PAUSE_FACTOR: u32 = 20;
 
 /// One of several connections of a client.

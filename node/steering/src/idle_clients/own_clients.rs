@@ -11,9 +11,9 @@ use super::channels::Channel;
 use super::connection::{self, Connection, LISTED_MAX};
 use super::{Network, REMEMBERED_FOR};
 
-/// If an address leaves within this time after a connection has ended, its client may not know of that end.
-/// CTDB's `releaseip` resets only the server's end of an SMB connection, and removes the address afterwards.
-/// This is its `EventScriptTimeout`.
+/// If an address leaves this machine within this time after a connection has ended, the client may still
+/// consider the connection open. CTDB's `releaseip` resets only the server's end, and removes the address
+/// afterwards. The value is CTDB's `EventScriptTimeout`.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The clients of this node's SMB service.

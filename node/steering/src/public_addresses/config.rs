@@ -199,7 +199,8 @@ pub fn problems(addresses: &[PublicAddressConfig], members: &[Peer], are_separat
     problems.iter().map(|problem| format!("[cluster] public_addresses: {problem}")).collect()
 }
 
-/// The problems that depend on the list alone. A list without them stays valid when the nodes change.
+/// Returns the problems that do not depend on the cluster's membership, and so cannot arise later when nodes
+/// change.
 pub(super) fn problems_in_any_cluster(addresses: &[PublicAddressConfig]) -> Vec<String> {
     if addresses.len() > PublicAddress::COUNT_MAX {
         return vec![format!(
@@ -310,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn every_problem_is_named() {
+    fn every_problem_of_an_address_list_is_reported() {
         let list = r#"{ address = "192.0.2.10", preferred_node = 1 }, { address = "192.0.2.10" },
                       { address = "192.0.2.11", preferred_node = 2 },
                       { address = "192.0.2.3", shares = ["a"] },

@@ -32,9 +32,9 @@ pub struct Interface {
     pub fixed_address: Option<IpAddr>,
     /// Its hardware address. `None` if it has none.
     pub(super) link: Option<LinkAddr>,
-    /// The public address as it is added. Beside a fixed address it is a /32 or /128, so it is not a source
-    /// address for outgoing connections, and the routes are unaffected. Otherwise it has its prefix, which
-    /// gives the machine its route to the clients.
+    /// The public address with the prefix length that it gets on the interface. If the interface has a fixed
+    /// address, this is /32 or /128, which leaves routes and source addresses unaffected. Otherwise it is the
+    /// configured prefix, which gives the machine its route to the clients.
     public: IpNet,
 }
 
@@ -118,7 +118,8 @@ impl Interface {
         self.ip("replace", &[&lifetimes[..], more].concat()).await
     }
 
-    /// Without this setting, the kernel removes all IPv4 addresses of a subnet together with the first one.
+    /// Enables `promote_secondaries`. Otherwise, removing the first IPv4 address of a subnet would remove all
+    /// the others too.
     fn promote_secondaries(&self) -> io::Result<()> {
         let path = |name: &str| format!("/proc/sys/net/ipv4/conf/{name}/promote_secondaries");
         let is_set = |name: &str| fs::read(path(name)).is_ok_and(|value| value == b"1\n");

@@ -1,7 +1,7 @@
 //! The list of public addresses that this node uses.
 //!
-//! The list belongs to the replicated state. [`ClusterAddresses::accept`] is the only way from there, and
-//! [`ClusterAddresses::proposal`] the only way to there.
+//! The list is part of the replicated state. It is read from there only through [`ClusterAddresses::accept`],
+//! and changed only through [`ClusterAddresses::proposal`].
 //!
 //! Each node saves the list that it has accepted. A restarted sidecar needs it before the state is loaded,
 //! and `holdfast quorum force` discards the state. While the state has no list, a node uses its saved one, or
@@ -32,7 +32,8 @@ pub const FILE: &str = "addresses.json";
 /// How long to wait after a list could not be accepted or saved.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The purpose of the list's tag. Without one, a voter could make a file server take any address.
+/// The purpose string in the list's authentication tag. Without the tag, a voter could make a file server
+/// take any address.
 const PURPOSE: &str = "a list of public addresses";
 
 /// A checked list of public addresses.
@@ -61,7 +62,7 @@ impl KnownAddresses {
     }
 
     fn decode(bytes: &[u8]) -> anyhow::Result<Self> {
-        // The parser's message could quote any text of another node.
+        // Drop the parser's error message, because it could quote arbitrary text from another node.
         let entries: Vec<_> = serde_json::from_slice(bytes).ok().context("it is malformed")?;
         if let Some(problem) = config::problems_in_any_cluster(&entries).first() {
             bail!("{problem}");
@@ -93,7 +94,8 @@ impl ClusterAddresses {
         }
     }
 
-    /// The current addresses. This does not read the state, so a reader of the state may call it.
+    /// The current addresses. This does not lock the replicated state, so it is safe to call while reading
+    /// that state.
     pub fn get(&self) -> Arc<[PublicAddressConfig]> {
         Arc::clone(&self.known.borrow().entries)
     }
@@ -108,8 +110,8 @@ impl ClusterAddresses {
         [self.not_accepted.get(), self.not_saved.get()].concat()
     }
 
-    /// Takes the replicated list, if there is one. If it is invalid, this node keeps its last good list and
-    /// warns, and the result is false.
+    /// Adopts the list in the replicated state, if there is one. If that list is invalid, keeps the last good
+    /// list, raises a warning and returns false.
     pub fn accept(&self) -> bool {
         let Some(list) = self.replica.read(|state| state.address_list().cloned()) else { return true };
         let checked = if self.replica.authenticator().accepts(PURPOSE, &list.entries, &list.tag) {
@@ -191,7 +193,8 @@ impl ClusterAddresses {
         }
         let mut problems = config::problems_in_any_cluster(&entries);
         problems.extend(entry.problems_with(&Vec::from_iter(self.replica.members().entries())));
-        // Separate servers may have a `clusterd` too, for their users.
+        // `clusterd` does not imply that all nodes are active: separate servers may use it to share their
+        // users.
         if !has_clusterd || self.replica.read(are_separate) {
             problems.extend(config::conflicting_preferences(&entries));
         }
@@ -210,7 +213,8 @@ impl ClusterAddresses {
         tokio::join!(self.follow(), self.keep_saved(&data_dir), self.propose_first(), self.add_missing_tag());
     }
 
-    /// A cluster from release 0.2.0 may adopt its list before it has a key.
+    /// Authenticates a list that has no tag yet. A cluster upgraded from 0.2.0 may commit its list before it
+    /// has a key.
     async fn add_missing_tag(&self) {
         let authenticator = self.replica.authenticator();
         while self.has_samba && !authenticator.is_required() {
@@ -263,7 +267,8 @@ impl ClusterAddresses {
 
     async fn propose_first(&self) {
         let known = self.known.borrow().clone();
-        // An empty list of the cluster counts, so that no old configuration brings removed addresses back.
+        // An empty list that came from the cluster is proposed too. Otherwise an old configuration file could
+        // bring removed addresses back.
         if !self.has_samba || (known.entries.is_empty() && !known.is_of_cluster) {
             return;
         }

@@ -55,8 +55,9 @@ impl State {
         }
     }
 
-    /// Whether the report gives a known open no further access or caching, and so cannot cause a conflict.
-    /// An open that is being closed has left its lease, and would seem to conflict with the lease's others.
+    /// Whether the report adds no access or caching to a known open, and so cannot cause a conflict. This
+    /// matters during a close: the open has already left its lease, and would appear to conflict with the
+    /// lease's other opens.
     fn gains_nothing(&self, reported: &OpenDescription) -> bool {
         self.opens.get(reported.durable_file_id).is_some_and(|Open { description: before, .. }| {
             let cached = before.oplock.caching();

@@ -39,8 +39,9 @@ impl FileState {
 enum Relation {
     /// The process serves the open.
     Own,
-    /// The change comes from the open's client: the process serves another open of the same lease, or has
-    /// served this one. The last request of a killed process may commit after its opens are disconnected.
+    /// The change comes from the open's own client. Either the process serves another open of the same lease,
+    /// or it used to serve this open: a killed process's last request may be committed after its opens are
+    /// disconnected.
     SameClient,
     /// The open belongs to the process's SMB server, which has decided whether to break the open's caching.
     Known,
@@ -93,14 +94,14 @@ impl State {
         Outcome::Updated
     }
 
-    /// Whether a dirty mark for these opens is safe before a quorum has synced it.
+    /// Whether these opens may be marked as dirty without waiting for a quorum to sync the log entry.
     #[must_use]
     pub fn are_relaxed(&self, opens: &[DurableFileId]) -> bool {
         !opens.is_empty() && opens.iter().all(|id| self.open(*id).is_some_and(is_relaxed))
     }
 
-    /// Assumes that a dirty mark of each relaxed open is among the lost entries. That includes disconnected
-    /// opens, because their reclaim may be lost too.
+    /// Marks every relaxed open as dirty, because the entry that marked it may have been lost. Disconnected
+    /// opens are included, because the entry with their reclaim may have been lost too.
     pub(crate) fn assume_lost_dirty_marks(&mut self) {
         let relaxed = self.opens().filter(|open| is_relaxed(open));
         for id in Vec::from_iter(relaxed.map(|open| open.description.durable_file_id)) {

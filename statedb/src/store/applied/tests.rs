@@ -8,7 +8,7 @@ const OTHER: Table = Table::new(2);
 /// The environment variable with the directory for a child process, which runs this test binary again.
 const CHILD_DIR: &str = "HOLDFAST_TEST_APPLIED_DIR";
 
-/// The variable with its first checkpoint, if that is not the next one.
+/// The environment variable that overrides the number of the child's first checkpoint.
 const CHILD_START: &str = "HOLDFAST_TEST_APPLIED_START";
 
 fn record(table: Table, key: u64, value: &[u8]) -> StoredRecord {
@@ -83,12 +83,14 @@ fn a_lost_or_foreign_record_is_noticed() {
     }
 }
 
-/// sled rolls back if it finds damage. No state at all is noticed later, if the log has been purged.
+/// sled rolls back if it finds damage, so the result may be an empty state. The node notices that later if
+/// its log has been purged.
 #[test]
 fn a_damaged_byte_leads_to_no_other_state() {
-    // A prime, so that every part of a record is hit somewhere.
+    // The distance between damaged bytes. It is a prime, so that the damage hits different parts of the
+    // records.
     const STEP: usize = 81_929;
-    // More than one of sled's segments of half a megabyte.
+    // Write enough to fill more than one of sled's half-megabyte segments.
     let dir = written(300);
     let sound = fs::read(dir.path().join("applied/db")).expect("readable");
     let mut damaged = 0;

@@ -18,7 +18,7 @@ fn log(term: u64) -> LogState {
     LogState { vote: Some(vote(term)), last, ..LogState::default() }
 }
 
-/// A start of which a peer is told.
+/// Opens the store, and records that a peer was told of this start.
 fn open(dir: &Path, boot: u128, log: &LogState) -> Result<ElectionStore, StoreError> {
     let store = ElectionStore::open(dir, boot, NONCE, log, true)?;
     store.tell_start().map(|()| store)
@@ -32,7 +32,7 @@ fn a_killed_process_has_forgotten_nothing() {
     store.peer_started(2, start(5)).expect("written");
     store.peer_started(2, start(4)).expect("written");
     drop(store);
-    // It was killed before the vote was in the log.
+    // The process was killed before the vote reached the log.
     let store = open(dir.path(), BOOT, &log(4)).expect("opens");
     assert_eq!((store.vote(), store.forgotten()), (Some(vote(7)), LostState::Nothing));
     assert_eq!((store.start(), store.start_of(2), store.start_of(3)), (start(2), start(5), Start::default()));

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::*;
 
-/// Small enough that a test fills several chunks.
+/// The chunk size for tests, small enough that a test fills several chunks.
 const SMALL_CHUNK: usize = 512;
 
 /// How long a test waits for the disk at most.
@@ -305,7 +305,7 @@ fn child_that_appends_until_it_cannot() {
             };
             if let Err(error) = log.append([entry(1, index)], on_synced) {
                 drop(sender);
-                // Until the last append that was accepted is answered.
+                // Wait until every accepted append has been answered.
                 receiver.into_iter().for_each(report);
                 eprintln!("stopped {error}");
                 return;

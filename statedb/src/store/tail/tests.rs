@@ -55,7 +55,8 @@ fn changes(choices: &[(u8, u8)]) -> Vec<Change> {
             2 => {
                 term += 1;
                 let upto = LogId { term, index: next(&entries, purged) + u64::from(amount % 3) };
-                (purged, entries) = (Some(upto), Vec::new());
+                purged = Some(upto);
+                entries = Vec::new();
                 changes.push(Change::Purge(upto));
             }
             _ => {
@@ -71,8 +72,8 @@ fn changes(choices: &[(u8, u8)]) -> Vec<Change> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 50, ..ProptestConfig::default() })]
 
-    /// A process is killed when its log has only a part of the changes. The tail begins with any change up to
-    /// there.
+    /// The process is killed when only some of the changes have reached its log. The tail may begin at any
+    /// change up to that point.
     #[test]
     fn a_tail_restores_the_log(choices in prop::collection::vec(any::<(u8, u8)>(), 1..60), cut: (u8, u8)) {
         let changes = changes(&choices);
@@ -105,7 +106,7 @@ fn two_files_take_turns_and_have_every_change_that_is_not_synced() {
     for index in 0..60 {
         let entry = Entry { position: LogId { term: 1, index }, payload: std::sync::Arc::clone(&payload) };
         let number = tail.write([Change::Append(entry.clone())]).expect("written");
-        // Later on, the files may not take turns any more.
+        // Stop reporting syncs after a while, so that the tail can no longer switch files.
         if index < 40 {
             log.append([entry], Box::new(drop)).expect("appended");
             tail.synced(number);
