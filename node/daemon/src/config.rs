@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, ensure};
 use cluster::config::{LimitsConfig, Peer, TimingConfig, WrittenTiming};
 use serde::{Deserialize, Serialize};
-use smbd::setup::config::SambaConfig;
+use smbd::config::SambaConfig;
 use steering::public_addresses::{self, PublicAddressConfig};
 use storage::config::StorageConfig;
 use support::config::{Problems, is_loopback, too_long_for_a_socket};

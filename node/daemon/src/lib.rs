@@ -38,11 +38,11 @@ use proto::pb::ops::v1::ops_client::OpsClient;
 use proto::pb::ops::v1::{NodeReport, StatusRequest};
 use proto::pb::raft::v1::{ConnectedClients, ReportRequest};
 use smbd::checks::rehearsal::Site;
+use smbd::clusterd_link::Clusterd;
 use smbd::history::History;
 use smbd::lifecycle::mode::{ModeFiles, Switch};
 use smbd::process::processes::Processes;
 use smbd::service::{self, SmbService};
-use smbd::setup::clusterd::Clusterd;
 use statedb::{ClusterVersion, DurableFileId, NodeId, Owner};
 use steering::dfs;
 use steering::public_addresses::{self, ClusterAddresses, KnownAddresses, OwnAddresses};
@@ -149,7 +149,7 @@ pub fn run_clusterd(config: &Config) -> anyhow::Result<()> {
             // Report readiness before joining the cluster, so that the machine's boot does not wait for other
             // nodes. Samba itself waits until `clusterd` has joined.
             sd_notify::notify(&[sd_notify::NotifyState::Ready])?;
-            smbd::setup::clusterd::network::network(transport, &socket)
+            smbd::clusterd_link::network::network(transport, &socket)
         };
         let server = clusterd::Server::run(node, key, paths, version, network);
         // Spawn the server as a task, so that it is scheduled right after the task that wakes it.
@@ -488,7 +488,7 @@ async fn serve_smb(
 ) -> anyhow::Error {
     let lease = Arc::clone(&parts.smbd.lease);
     if parts.smbd.clusterd.is_none() {
-        spawn_until(stop, "without-clusterd", smbd::setup::clusterd::stay_out(parts.smbd.replica.clone()));
+        spawn_until(stop, "without-clusterd", smbd::clusterd_link::stay_out(parts.smbd.replica.clone()));
     }
     let Some(samba) = &parts.config.samba else {
         info!("no [samba] section: this node votes, and accepts an SMB server over gRPC");
@@ -525,7 +525,7 @@ async fn serve_smb(
     lease.serves_again();
     info!(run_dir = %samba.run_dir.display(), "waiting for smbd");
     let fenced = Arc::clone(&service);
-    let fence = async move { lease.run_fencing(|owner| fenced.fence(owner)).await };
+    let fence = async move { lease.run_fencing(|owner| fenced.self_fence(owner)).await };
     spawn_until(stop, "fence", fence);
     spawn_lasting(
         "smbd-socket",

@@ -1,5 +1,5 @@
-//! What only this node knows of the history: its counters, its own steps in failovers, and recent closes. It
-//! observes applied entries, and affects no decision. The lasting history is [`ReplicatedHistory`].
+//! The local part of the history: this node's counters, its steps in failovers, and recently closed opens. It
+//! is lost at a restart. The permanent history is [`ReplicatedHistory`].
 
 pub mod failovers;
 pub mod opens;
@@ -27,7 +27,7 @@ pub struct History {
     pub failovers: FailoverReports,
     /// Counts of reclaims.
     pub reclaims: Reclaims,
-    /// For each serving node: when another node last requested one of its shares, and was refused.
+    /// Records, for each serving node, when another node was last refused one of its shares.
     pub wanted_from: watch::Sender<BTreeMap<NodeId, Instant>>,
 }
 

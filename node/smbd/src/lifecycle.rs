@@ -1,4 +1,4 @@
-//! One start of `smbd`, from its registration to its drain or its death.
+//! Follows each run of `smbd` from its registration until it is drained or dies.
 
 pub(crate) mod departed_addresses;
 pub(crate) mod drain;

@@ -25,6 +25,10 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
 use crate::checks::{probes, rehearsal, startup};
+use crate::config::SambaConfig;
+pub use crate::context::{ClusterResults, Context};
+use crate::installation::{SmbServiceError, SmbdSetup};
+use crate::key_filter::KeyFilter;
 use crate::lifecycle::drain::Drainer;
 use crate::lifecycle::incarnation::Incarnation;
 use crate::lifecycle::mode::{Route, Switch};
@@ -35,17 +39,14 @@ use crate::opens::tree_connects::Journal;
 use crate::process::connection::{ConnectionError, Hello, SmbdConnection};
 use crate::process::processes::{Linux, is_ending};
 use crate::process::{admission, strangers, unprotected};
-use crate::setup::config::SambaConfig;
-pub use crate::setup::context::{ClusterResults, Context};
-use crate::setup::installation::{SmbServiceError, SmbdSetup};
-use crate::setup::key_filter::KeyFilter;
 
-/// Pause after a connection could not be accepted.
+/// The pause after a connection could not be accepted.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How often the fence's timer follows a lease that has no time to spare. Each tick wakes a real-time thread
-/// in every process, of which a node may have thousands.
-const FENCE_TICK_NS: u64 = 100_000_000;
+/// How often each `smbd` process resets its self-fence timer when little of the service lease remains. A
+/// shorter interval would be expensive, because each tick wakes a real-time thread in what may be thousands
+/// of processes.
+const SELF_FENCE_TICK_NS: u64 = 100_000_000;
 
 /// How long a shutdown waits for pending commits. Without a quorum they would never complete.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -69,9 +70,10 @@ pub struct SmbService {
     config: SambaConfig,
     /// See [`Self::strangers`].
     strangers: Arc<HealthWarning>,
-    /// The shares that had `relaxed` clients when the previous sidecar ended. Empty once `smbd` is connected.
+    /// The shares that had `relaxed` clients when the previous sidecar ended. The set is cleared once `smbd`
+    /// has reconnected.
     earlier_relaxed: Mutex<BTreeSet<ShareName>>,
-    /// Locked as long as this service exists: a second sidecar must not write to the same page.
+    /// Keeps the run directory locked, so that a second sidecar cannot write to the same shared page.
     _run_dir_lock: File,
 }
 
@@ -102,7 +104,7 @@ impl SmbService {
         context: Context,
         stop: &CancellationToken,
     ) -> Result<(Arc<Self>, UnixListener), SmbServiceError> {
-        // smbd may respond slowly. Other tasks of this thread, such as Raft's, must not wait for it.
+        // Samba's programs may be slow, so they must not block this thread, which also runs Raft's tasks.
         let of_samba = samba.clone();
         let of_node = context.clone();
         let smbd = Arc::new(os::run_blocking(move || SmbdSetup::read(&of_samba, &of_node, &Linux)).await?);
@@ -120,7 +122,7 @@ impl SmbService {
         let journal = Journal::of_relaxed(&smbd);
         let relaxed = match os::run_blocking(move || journal.entries()).await {
             Ok(entries) => entries.into_values().collect(),
-            // `TreeConnects::read` reports the error.
+            // To be safe, treat every share as relaxed. `TreeConnects::read` logs the error later.
             Err(_) => smbd.shares.config().shares.iter().map(|section| section.name.clone()).collect(),
         };
         let (registrar, reconciler) = Registrar::new(context, smbd, Arc::clone(&key_filter), mounts);
@@ -162,11 +164,13 @@ impl SmbService {
         while let Some((accepted, permit)) = stop.run_until_cancelled(accept()).await {
             match accepted {
                 Ok((stream, _)) => {
-                    let (service, route) = (Arc::clone(&self), route.clone());
+                    let service = Arc::clone(&self);
+                    let route = route.clone();
                     tasks::spawn("smbd-connection", async move {
-                        // A process whose client has only connected may exit before its welcome.
+                        // A broken pipe is normal: if a client disconnects at once, its process may exit
+                        // before the sidecar has replied to its hello.
                         if let Err(error) = service.serve(stream, permit, route).await
-                            && !matches!(&error, ConnectionError::Io(it) if it.kind() == io::ErrorKind::BrokenPipe)
+                            && !error.is_broken_pipe()
                         {
                             warn!(error = %chain(&error), "closing a connection of smbd");
                         }
@@ -182,7 +186,7 @@ impl SmbService {
     }
 
     fn start_tasks(&self, addresses: Arc<OwnAddresses>, stop: &CancellationToken) {
-        let Registrar { context, smbd, crashed_processes, ctdb, .. } = &*self.registrar;
+        let Registrar { context, smbd, crashed_processes, coordination, .. } = &*self.registrar;
         let registrar = || Arc::clone(&self.registrar);
         tasks::spawn("unclaimed-lease", registrar().end_unclaimed_lease());
         let drainer = Drainer::new(registrar(), addresses, Arc::clone(&self.emptied_for));
@@ -195,7 +199,8 @@ impl SmbService {
         let waiting = context.clone().report_waiting_clients();
         tasks::spawn_until(stop, "waiting-clients", waiting);
         let ending = registrar();
-        ctdb.start(context, crashed_processes, move |owner| ending.end_incarnation(owner), stop);
+        let end_incarnation = Box::new(move |owner| ending.end_incarnation(owner));
+        coordination.start(context, crashed_processes, end_incarnation, stop);
         let found = Arc::default();
         let search = strangers::watch(
             self.config.clone(),
@@ -249,7 +254,7 @@ impl SmbService {
         opens.inspect_err(failed).ok()
     }
 
-    /// The other `smbd`s of this machine that serve protected files, a sentence for each.
+    /// Returns a message for each other `smbd` on this machine that serves protected files.
     pub fn strangers(&self) -> Vec<String> {
         self.strangers.get()
     }
@@ -264,14 +269,14 @@ impl SmbService {
                 earlier.clear();
                 running.gate.tree_connects().relaxed_shares()
             }
-            // `smbd` may serve before it has connected to a restarted sidecar.
+            // After a restart of this sidecar, `smbd` may be serving clients before it has reconnected.
             None if node == Some(NodeState::Up) => earlier.clone(),
             None => BTreeSet::new(),
         })
     }
 
-    /// The [`drained_at`](statedb::Node::drained_at) of the drain that is complete on this node: all clients
-    /// are gone and the hooks have run. 0 if there is none.
+    /// Identifies the drain that has emptied this node by its [`drained_at`](statedb::Node::drained_at), or
+    /// returns 0. The node is empty when all clients are gone and the hooks have run.
     pub fn emptied_for(&self) -> u64 {
         self.emptied_for.load(Ordering::Relaxed)
     }
@@ -281,7 +286,7 @@ impl SmbService {
         Some(self.registrar.running()?.gate.processes().len())
     }
 
-    /// Whether a drain has killed processes that still do not exit.
+    /// Whether any process that a drain has killed has still not exited.
     pub fn has_stuck_processes(&self) -> bool {
         let running = self.registrar.running();
         running.is_some_and(|smbd| {
@@ -289,13 +294,13 @@ impl SmbService {
         })
     }
 
-    /// Whether this node confirms to a peer that the records of an open are final, according to the log up to
-    /// `applied` at least.
+    /// Answers a peer that asks whether the records of an open are final. The answer takes the log into
+    /// account at least up to the index `applied`.
     pub async fn is_settled(&self, open: DurableFileId, applied: u64) -> bool {
-        self.registrar.ctdb.is_settled(open, applied).await
+        self.registrar.coordination.is_settled(open, applied).await
     }
 
-    /// Whether this node confirms to a peer that no late write can come from these processes.
+    /// Answers a peer that asks whether it is safe from delayed writes by these processes.
     pub fn are_writers_settled(&self, writers: &[u32]) -> bool {
         self.registrar.running().is_some_and(|smbd| smbd.are_writers_settled(writers))
     }
@@ -310,11 +315,11 @@ impl SmbService {
 
     /// Whether the main process of `smbd` has exited, and its incarnation has not ended yet.
     pub fn is_ending(&self) -> bool {
-        self.registrar.running().is_some_and(|it| is_ending(it.processes.main_process))
+        self.registrar.running().is_some_and(|running| is_ending(running.processes.main_process))
     }
 
     /// Ends an incarnation that the cluster has declared down.
-    pub fn fence(&self, owner: Owner) {
+    pub fn self_fence(&self, owner: Owner) {
         error!(incarnation = %owner.incarnation, "this node was declared down; ending its smbd processes");
         self.end(owner);
     }
@@ -324,16 +329,24 @@ impl SmbService {
         self.registrar.end_incarnation(owner);
     }
 
-    /// The sections of the protected shares.
+    /// The `smb.conf` sections of the protected shares.
     pub fn protected_shares(&self) -> Vec<samba::config::ShareSection> {
         let shares = &self.registrar.smbd.shares;
-        shares.config().shares.iter().filter(|it| !shares.is_named_unprotected(&it.name)).cloned().collect()
+        shares
+            .config()
+            .shares
+            .iter()
+            .filter(|share| !shares.is_named_unprotected(&share.name))
+            .cloned()
+            .collect()
     }
 
-    /// The reply to an `smbd` that is not this node's own, or `None` for this node's. A foreign `smbd` must
-    /// not be registered, because that would end the incarnation of this node's `smbd`.
+    /// Returns the reply for a process that belongs to a different `smbd`, or `None` if it belongs to this
+    /// node's `smbd`. Registering a different `smbd` would end the current incarnation.
     async fn reply_to_stranger(&self, hello: &Hello) -> Option<Reply> {
-        let (pid, main_process, theirs) = (hello.pid, hello.main_process, hello.smb_conf.clone());
+        let pid = hello.pid;
+        let main_process = hello.main_process;
+        let theirs = hello.smb_conf.clone();
         if self.registrar.running().is_some_and(|running| running.processes.main_process == main_process) {
             return None;
         }
@@ -342,7 +355,8 @@ impl SmbService {
         let pid_directory = self.registrar.smbd.shares.config().pid_directory.clone();
         os::run_blocking(move || {
             if may_differ && admission::has_other_smb_conf(main_process, &theirs, &ours) {
-                // The smbd in this node's PID file counts as this node's own. A stranger would not be fenced.
+                // Treat the smbd in this node's PID file as our own anyway. As a stranger, it would run
+                // without a self-fence.
                 if samba::running::pid_in(&pid_directory) == Some(main_process) {
                     if pid == main_process {
                         warn!(main_process, smb_conf = %theirs.display(), "the smb.conf of this node's smbd differs from [samba] smb_conf");
@@ -353,7 +367,7 @@ impl SmbService {
                 return Some(Reply::Stranger);
             }
             // A second smbd with the same smb.conf has the same shares, so it is refused. Processes of an old
-            // smbd that is exiting go on to the registrar, which fences them.
+            // smbd that is exiting are passed to the registrar, which tells them to exit.
             (!is_ending(main_process) && admission::is_second_smbd(main_process, &pid_directory)).then(|| {
                 warn!(main_process, "refusing a second smbd with this node's smb.conf and another pid directory");
                 Reply::Refuse { tdb_error: TdbError::Io }
@@ -370,7 +384,8 @@ impl SmbService {
         mut routes: watch::Receiver<Route>,
     ) -> Result<(), ConnectionError> {
         let peer = stream.peer_cred()?;
-        let (pid, uid) = (peer.pid().and_then(|pid| u32::try_from(pid).ok()).unwrap_or(0), peer.uid());
+        let pid = peer.pid().and_then(|pid| u32::try_from(pid).ok()).unwrap_or(0);
+        let uid = peer.uid();
         let mut connection = SmbdConnection::new(stream, pid)?;
         // Close the connection at once, so that it does not count against `PENDING_HELLO_MAX`.
         if !admission::is_trusted(uid) {
@@ -381,7 +396,8 @@ impl SmbService {
         if let Some(reply) = self.reply_to_stranger(&hello).await {
             return connection.reply(&reply).await;
         }
-        let (theirs, ours) = (hello.protocol, frame::frame::PROTOCOL);
+        let theirs = hello.protocol;
+        let ours = frame::frame::PROTOCOL;
         if !(frame::frame::PROTOCOL_MIN..=ours).contains(&theirs) {
             self.registrar.context.problems.report(format!(
                 "the library that smbd has loaded uses version {theirs} of the protocol, \
@@ -448,13 +464,15 @@ async fn serve_requests(
     incarnation: &Incarnation,
     connection: &mut SmbdConnection,
 ) -> Result<(), ConnectionError> {
-    let (context, mut in_storage) = (&incarnation.context, None);
+    let context = &incarnation.context;
+    let mut in_storage = None;
     while let Some(request) = connection.next_request().await? {
         if let Request::TimerKill { pid } = request {
             context.timer_kills.note(pid);
             continue;
         }
-        let (started_at, _pending) = (Instant::now(), context.requests.begin());
+        let started_at = Instant::now();
+        let _pending = context.requests.begin();
         drop(in_storage.take());
         let is_tree_connect = matches!(request, Request::TreeConnect { .. });
         let has_client = !matches!(request, Request::Rehearse { .. });
@@ -465,7 +483,8 @@ async fn serve_requests(
         {
             context.note_reclaim(crate::process::file_state::open_of(*open));
         }
-        // After these replies, `smbd` goes to the storage, and asks again before its client gets a response.
+        // After these replies, `smbd` accesses the storage and then sends another request. Its client counts
+        // as waiting until that request arrives.
         let goes_to_storage = match reply {
             Some(Reply::Proceed) => is_tree_connect,
             Some(Reply::Claimed { known: Some(_) }) => true,
@@ -484,10 +503,10 @@ async fn serve_requests(
 
 /// Opens the page that `smbd` shares with this sidecar, and publishes the service lease there.
 pub(crate) fn open_page(run_dir: &Path, context: &Context) -> anyhow::Result<KeyFilter> {
-    /// What a small open counts against the budget.
+    /// The number of bytes that a small open takes from the budget of the replicated state.
     const OPEN_BYTES: u64 = 2048;
     let opens_max = (context.replica.read(|state| state.limits().state_bytes_max) / OPEN_BYTES) as usize;
-    let limits = frame::Limits { fence_tick_ns: FENCE_TICK_NS, opens_max };
+    let limits = frame::Limits { fence_tick_ns: SELF_FENCE_TICK_NS, opens_max };
     let page = PageWriter::open(&run_dir.join(frame::PAGE_FILE), limits)
         .context("cannot use the memory page shared with smbd")?;
     context.lease.show_in(page.lease());

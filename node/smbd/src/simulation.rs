@@ -1,4 +1,4 @@
-//! Samba's path in one thread, on a simulated clock.
+//! Simulates the SMB service and its surroundings in one thread, on a simulated clock.
 //!
 //! ```text
 //!  clients ──► model of smbd ── frames ──► capture, gate, orphans, registrar, ──► model of the log
@@ -7,9 +7,9 @@
 //! ```
 //!
 //! Three separate servers have a `strict` and a `relaxed` share. A *script* (`node/smbd/scripts`) plays one
-//! scenario, and shows each response and each log entry. A *seed* chooses the requests, delays each message,
-//! and between any two of them kills a process, an `smbd`, a sidecar or a machine, cuts a node off, or drains
-//! it. In both:
+//! scenario, and shows each response and each log entry. A *seed* produces a random run with random requests
+//! and delays. Between any two messages, it may kill a process, an `smbd`, a sidecar or a machine, partition
+//! a node, or drain a node. Both kinds of run check that:
 //!
 //! - a reclaim returns every acknowledged write and lock, and no lease that another client has broken;
 //! - a reclaim is refused only if its open was dirty or deferred, or if another client has taken the file;
@@ -21,7 +21,8 @@
 //!
 //! - Raft, which the crate `cluster` simulates. This log never loses its quorum or an entry.
 //! - Samba clusters, hooks, deletions, breaks that are acknowledged, and a node's own mounts.
-//! - The shim's code, and on purpose its comparison of the file, which would hide mistakes of the sidecar.
+//! - The shim's code. Its check for a changed file is not modelled either, because it would hide sidecar
+//!   bugs.
 
 mod clients;
 mod sidecar;
@@ -41,28 +42,45 @@ use self::world::{NODES, TICK_MS, Task, World, below, world};
 
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts");
 
-/// The clients of a seed. Those with even numbers use the `relaxed` share.
+/// The number of clients in a random run. Clients with even numbers use the `relaxed` share.
 const CLIENTS: u64 = 4;
 
-/// Seeds from this one on also have a reader and a writer of one file. The earlier ones stay reproducible.
+/// Seeds from this number on add a reader and a writer that share one file. Lower seeds leave them out, so
+/// that they still reproduce the bugs that they once found.
 const SEEDS_WITH_BREAKS: u64 = 1_000_000;
 
-/// How many faults a seed has.
+/// The number of faults in a random run.
 const FAULTS: usize = 10;
 
-/// Each fault, what repairs it, and after how many ms at most. The lease outlasts the short ones.
-const REPAIRS: [(&str, &str, u64); 8] = [
-    ("kill-process", "", 1),
-    ("kill-smbd", "start", 500),
-    ("kill-sidecar", "start", 100),
-    ("kill-sidecar", "start", 1000),
-    ("power-off", "start", 1500),
-    ("cut-off", "reconnect", 300),
-    ("cut-off", "reconnect", 2000),
-    ("drain", "undrain", 1000),
+/// A kind of fault, and the event that repairs it.
+#[derive(Clone, Copy)]
+struct Fault {
+    event: &'static str,
+    repair: &'static str,
+    repaired_within_ms: u64,
+}
+
+/// The faults from which a seed chooses. Some appear twice, so that one variant ends before the service lease
+/// expires.
+const FAULT_KINDS: [Fault; 8] = [
+    Fault { event: "kill-process", repair: "", repaired_within_ms: 1 },
+    Fault { event: "kill-smbd", repair: "start", repaired_within_ms: 500 },
+    Fault { event: "kill-sidecar", repair: "start", repaired_within_ms: 100 },
+    Fault { event: "kill-sidecar", repair: "start", repaired_within_ms: 1000 },
+    Fault { event: "power-off", repair: "start", repaired_within_ms: 1500 },
+    Fault { event: "cut-off", repair: "reconnect", repaired_within_ms: 300 },
+    Fault { event: "cut-off", repair: "reconnect", repaired_within_ms: 2000 },
+    Fault { event: "drain", repair: "undrain", repaired_within_ms: 1000 },
 ];
 
-/// What runs in the [`World`].
+/// A fault or a repair that happens to a node at a given time.
+struct Scheduled {
+    at_ms: u64,
+    event: &'static str,
+    node: u64,
+}
+
+/// The sidecars and tasks that run in the [`World`].
 struct Simulation<'a> {
     smb_conf: &'a SambaConfig,
     sidecars: BTreeMap<u64, Sidecar>,
@@ -74,9 +92,9 @@ impl Simulation<'_> {
         world(World::tick);
         self.sidecars.values_mut().for_each(Sidecar::tick);
         world(|world| self.tasks.append(&mut world.new_tasks));
-        self.tasks.retain_mut(|(process, task)| {
+        self.tasks.retain_mut(|Task { process, future }| {
             process.is_none_or(|pid| world(|world| world.processes.contains_key(&pid)))
-                && task.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending()
+                && future.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending()
         });
         assert_eq!(seeds::first_panic(), None);
     }
@@ -93,7 +111,7 @@ impl Simulation<'_> {
         }
     }
 
-    /// Lets a fault or its repair happen to a node. False if there is no such event.
+    /// Applies a fault or a repair to a node. Returns false if `event` is not a known event.
     fn happen(&mut self, event: &str, node: u64) -> bool {
         match event {
             "start" => {
@@ -105,11 +123,14 @@ impl Simulation<'_> {
                 self.sidecars.remove(&node);
                 world(|world| world.power_off(node));
             }
-            "kill-smbd" => world(|world| world.kill(|it| it.node == node)),
+            "kill-smbd" => world(|world| world.kill(|process| process.node == node)),
             "kill-process" => world(|world| {
-                let newest = world.processes.values().rfind(|it| it.node == node && it.pid != it.main);
-                let newest = newest.map(|it| it.pid);
-                world.kill(|it| Some(it.pid) == newest);
+                let newest = world
+                    .processes
+                    .values()
+                    .rfind(|process| process.node == node && process.pid != process.main);
+                let newest = newest.map(|process| process.pid);
+                world.kill(|process| Some(process.pid) == newest);
             }),
             "cut-off" | "reconnect" => world(|world| world.machine(node).is_cut_off = event == "cut-off"),
             "break-fence" => world(|world| world.machine(node).has_broken_fence = true),
@@ -127,20 +148,21 @@ impl Simulation<'_> {
             clients::spawn(clients::work(smbd::READER));
             clients::spawn(clients::write_beside_reader());
         }
-        let mut repairs: Vec<(u64, &str, u64)> = Vec::new();
+        let mut repairs: Vec<Scheduled> = Vec::new();
         let mut faults = 0..FAULTS;
         while !faults.is_empty() || !repairs.is_empty() {
             let now_ms = world(|world| world.now_ms);
-            let mut due = Vec::from_iter(repairs.extract_if(.., |(at_ms, ..)| *at_ms <= now_ms));
+            let mut due = Vec::from_iter(repairs.extract_if(.., |repair| repair.at_ms <= now_ms));
             if below(80) == 0 && faults.next().is_some() {
-                let (fault, repair, within_ms) = REPAIRS[below(REPAIRS.len() as u64) as usize];
+                let fault = FAULT_KINDS[below(FAULT_KINDS.len() as u64) as usize];
                 let node = clients::node_for(below(2));
-                due.push((now_ms, fault, node));
-                // The service manager starts an `smbd` again that was fenced.
-                let at_ms = now_ms + below(within_ms);
-                repairs.extend([(at_ms, repair, node), (at_ms + 700, "start", node)]);
+                due.push(Scheduled { at_ms: now_ms, event: fault.event, node });
+                let at_ms = now_ms + below(fault.repaired_within_ms);
+                repairs.push(Scheduled { at_ms, event: fault.repair, node });
+                // The service manager restarts an `smbd` that has self-fenced.
+                repairs.push(Scheduled { at_ms: at_ms + 700, event: "start", node });
             }
-            for (_, event, node) in due {
+            for Scheduled { event, node, .. } in due {
                 world(|world| world.note(format!("{event} {node}")));
                 self.happen(event, node);
             }
@@ -154,14 +176,15 @@ impl Simulation<'_> {
     }
 }
 
-/// A command is an event with its node, a request with its client and perhaps a node, or `wait`. It runs
-/// until all is quiet, `until` a line of its output has that text, or for so many `ms`.
+/// Runs one script command. A command names an event and a node, names a request and a client, or is `wait`.
+/// By default, the simulation then runs until all clients are idle. With `until`, it runs until the given
+/// text appears in the output. With `ms`, it runs for that many milliseconds.
 impl goldenscript::Runner for Simulation<'_> {
     type Command = goldenscript::Command;
 
     fn run(&mut self, command: &Self::Command, _: &goldenscript::Context) -> Result<String, Box<dyn Error>> {
         let mut arguments = command.consume_args();
-        let subject = arguments.next_pos().map_or(Ok(0), |it| it.parse())?;
+        let subject = arguments.next_pos().map_or(Ok(0), |argument| argument.parse())?;
         let node = arguments.take_key("node").map(str::parse).transpose()?;
         let until = arguments.take_key("until");
         let ms = arguments.take_key("ms").map(str::parse).transpose()?;
@@ -182,7 +205,8 @@ impl goldenscript::Runner for Simulation<'_> {
 #[test]
 fn each_script_has_its_golden_output() {
     let scripts = Path::new(SCRIPTS).read_dir().expect("the scripts are there").flatten();
-    let failed: String = scripts.filter_map(|it| seeds::run(it.file_name().display()).err()).collect();
+    let failed: String =
+        scripts.filter_map(|script| seeds::run(script.file_name().display()).err()).collect();
     assert!(failed.is_empty(), "{failed}");
 }
 
@@ -190,7 +214,8 @@ fn each_script_has_its_golden_output() {
 fn no_fault_on_sambas_path_breaks_a_promise() {
     // In seed 314, a process is killed between the commit of a disconnect and its store. In 288, a claim
     // reaches a restarted sidecar before the report of its deferred open. In 540, a process dies at the gate.
-    // In 59, the dirty mark of a killed process is slow, and in 1799 its grant.
+    // In 59, a killed process's dirty mark is committed late. In 1799, a killed process's grant is committed
+    // late.
     seeds::assert_all_pass(seeds::named_or(
         (0..20).chain(SEEDS_WITH_BREAKS..SEEDS_WITH_BREAKS + 10).chain([59, 288, 314, 540, 1799]),
     ));
@@ -206,7 +231,8 @@ fn a_seed_does_the_same_in_each_run() {
 #[ignore = "the other tests start it, each time in a new process"]
 fn one_case() {
     let Some(case) = seeds::case() else { return };
-    let (seed, dir) = (case.parse().ok(), tempfile::tempdir().expect("a directory"));
+    let seed = case.parse().ok();
+    let dir = tempfile::tempdir().expect("a directory");
     let testparm = dir.path().join("testparm");
     crate::write_script(&testparm, "echo '[global]\n[strict]\npath = /strict\n[relaxed]\npath = /relaxed'");
     let smb_conf = SambaConfig::read(&testparm, dir.path()).expect("a configuration");

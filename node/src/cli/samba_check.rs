@@ -17,9 +17,9 @@ use samba::running::{self, RunningSmbd};
 use samba::tdb::Tdb;
 use samba::{CommandError, VersionError};
 use serde_json::json;
+use smbd::config::SambaConfig;
+use smbd::installation::VERSION_ADVICE;
 use smbd::process::unprotected::Flaw;
-use smbd::setup::config::SambaConfig;
-use smbd::setup::installation::VERSION_ADVICE;
 use steering::dfs;
 use support::error_chain::chain;
 

@@ -412,6 +412,10 @@ pub enum Reply {
     },
     /// Do not call libtdb, but return success. `smbd` will then detect by itself that it must not change the
     /// record, and will send its client the usual response.
+    ///
+    /// Three requests give this reply another meaning. After [`Request::TreeConnect`], the share is not
+    /// protected. After [`Request::Relaxed`], the tree connect must stay `strict`. After
+    /// [`Request::Changing`], the announcement was not recorded, so the process must sync each change.
     Skip,
     /// The sidecar needs these records before it can reply.
     Need {

@@ -9,7 +9,24 @@ use crate::{LAYERS as CRATES, files, is_comment};
 
 /// The top-level modules of a crate that are layers, from the top.
 const LAYERS: [(&str, &[&str]); 2] = [
-    ("node/smbd", &["service", "checks", "lifecycle", "opens", "process", "setup", "history"]),
+    (
+        "node/smbd",
+        &[
+            "service",
+            "checks",
+            "lifecycle",
+            "opens",
+            "process",
+            "installation",
+            "context",
+            "clusterd_link",
+            "hooks",
+            "key_filter",
+            "reporting",
+            "config",
+            "history",
+        ],
+    ),
     ("samba/shim", &["records", "module", "connection", "self_fence", "abi"]),
 ];
 

@@ -28,10 +28,10 @@ use tokio_util::sync::CancellationToken;
 use self::domain::Member;
 use self::starvation::Starvation;
 use super::startup;
-use crate::setup::config::SambaConfig;
-use crate::setup::context::Context;
-use crate::setup::installation::{SHIM, VERSION_ADVICE};
-use crate::setup::shares::Shares;
+use crate::config::SambaConfig;
+use crate::context::Context;
+use crate::installation::shares::Shares;
+use crate::installation::{SHIM, VERSION_ADVICE};
 
 const SERVER_OPTION: Kind = Kind {
     topic: Topic::Settings,

@@ -41,11 +41,11 @@ use self::job::Attempt;
 use self::plan::{Key, Plan};
 pub use self::reach::is_reachable;
 use self::reach::{Reach, Unreached};
+use crate::context::{Context, OwnResults, RehearsalRequest};
 use crate::lifecycle::incarnation::Incarnation;
 use crate::lifecycle::registrar::Registrar;
 use crate::opens::orphans::databases::with_databases;
 use crate::process::processes::is_ending_or_killed;
-use crate::setup::context::{Context, OwnResults, RehearsalRequest};
 
 const NEGOTIATE: Kind = Kind {
     topic: Topic::Negotiate,

@@ -19,9 +19,9 @@ use support::os;
 use tokio::time::sleep;
 use tracing::warn;
 
-use crate::setup::config::SambaConfig;
-use crate::setup::context::Context;
-use crate::setup::installation::SmbServiceError;
+use crate::config::SambaConfig;
+use crate::context::Context;
+use crate::installation::SmbServiceError;
 
 /// How often to check whether a missing `smb.conf` has appeared. In a failover, clients wait meanwhile.
 const MISSING_INTERVAL: Duration = Duration::from_millis(500);

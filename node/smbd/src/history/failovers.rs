@@ -19,29 +19,36 @@ use support::metrics::{Series, counters};
 use tokio::sync::Notify;
 use tracing::{info, warn};
 
-/// For how many failovers this node remembers its own steps.
+/// The number of failovers for which this node remembers its own steps.
 const FAILOVERS_MAX: usize = 128;
 
 /// Reports on failovers.
 #[derive(Debug, Default)]
 pub struct FailoverReports {
     kept: Mutex<Kept>,
-    /// Wakes [`Self::report`] when there are observations of this node.
+    /// Wakes [`Self::report`] when this node has new steps to report.
     has_observed: Notify,
 }
 
 #[derive(Debug, Default)]
 struct Kept {
-    /// The failovers since this process started, by their causes.
+    /// The number of failovers since this process started, by cause.
     deaths: BTreeMap<Cause, u64>,
-    /// Their opens, by their results.
+    /// The number of opens in all counted failovers, by result.
     opens: BTreeMap<OpenResult, u64>,
-    /// Their opens that clients have asked for in vain.
+    /// The number of opens that a client tried to reclaim after a failover, but was refused.
     lost: Counter,
     /// What this node has done for the orphans of each failover, by the failover's id.
     here: BTreeMap<u64, Here>,
     /// Observations that are not in the log yet.
-    unreported: Vec<(u64, ObservationKind)>,
+    unreported: Vec<Step>,
+}
+
+/// A step that this node has taken in a failover.
+#[derive(Debug, PartialEq)]
+struct Step {
+    failover: u64,
+    kind: ObservationKind,
 }
 
 /// What this node has done for the orphans of one failover.
@@ -53,7 +60,7 @@ struct Here {
 }
 
 impl FailoverReports {
-    /// Counts and logs what a new entry has done.
+    /// Counts and logs the effects that a new log entry has on failovers.
     pub(super) fn add(&self, entry: &AppliedEntry) {
         for progress in &entry.failovers {
             match progress {
@@ -102,7 +109,8 @@ impl FailoverReports {
         let Kept { here, unreported, .. } = &mut *kept;
         for (failover, here) in here.iter_mut().filter(|(_, here)| here.placed > here.reported) {
             here.reported = here.placed;
-            unreported.push((*failover, ObservationKind::Placed { orphans: here.placed }));
+            unreported
+                .push(Step { failover: *failover, kind: ObservationKind::Placed { orphans: here.placed } });
             self.has_observed.notify_one();
         }
     }
@@ -113,7 +121,7 @@ impl FailoverReports {
         let Kept { here, unreported, .. } = &mut *kept;
         for (failover, here) in here.iter_mut().filter(|(_, here)| !here.has_admitted) {
             here.has_admitted = true;
-            unreported.push((*failover, ObservationKind::Admitted));
+            unreported.push(Step { failover: *failover, kind: ObservationKind::Admitted });
             self.has_observed.notify_one();
         }
     }
@@ -122,7 +130,7 @@ impl FailoverReports {
     pub async fn report(&self, replica: &Replica) {
         loop {
             self.has_observed.notified().await;
-            for (failover, kind) in self.take_unreported() {
+            for Step { failover, kind } in self.take_unreported() {
                 let observation = Observation { failover, node: replica.id(), kind };
                 // The result is ignored: it is `None` only while this node shuts down.
                 replica.propose_until_answered(Command::Observe(observation)).await;
@@ -162,32 +170,37 @@ impl FailoverReports {
         );
         let help = "Opens in failovers that a client has asked for, and was refused";
         registry.register("lost_opens", help, self.kept.lock().lost.clone());
-        let phases = Series::<Gauge<f64, AtomicU64>>::default();
-        let steps = history.failovers().next().unwrap_or_default().steps;
-        for (name, kind) in [
-            ("declared-down", StepKind::DeclaredDown),
-            ("storage-released", StepKind::StorageReleased),
-            ("storage-fenced", StepKind::StorageFenced),
-            ("fence-failed", StepKind::FenceFailed),
-            ("orphaned", StepKind::Orphaned),
-            ("service-restored", StepKind::ServiceRestored),
-            ("placed", StepKind::Placed),
-            ("admitted", StepKind::Admitted),
-            ("first-reclaimed", StepKind::FirstReclaimed),
-            ("last-reclaimed", StepKind::LastReclaimed),
-        ] {
-            if let Some(step) = steps.iter().rfind(|step| step.kind() == kind) {
-                let after = step.unix_ms - steps[0].unix_ms;
-                phases.get_or_create(&[("phase", name.to_owned())]).set(after as f64 / 1000.0);
-            }
-        }
-        let help = "The newest failover: the time from the last heartbeat, the loss of the quorum or the drain until each phase was complete";
-        registry.register("last_failover_seconds", help, phases);
+        register_last_failover(registry, history);
     }
 
-    fn take_unreported(&self) -> Vec<(u64, ObservationKind)> {
+    fn take_unreported(&self) -> Vec<Step> {
         std::mem::take(&mut self.kept.lock().unreported)
     }
+}
+
+/// Adds the metric that shows how long each phase of the most recent failover took.
+fn register_last_failover(registry: &mut Registry, history: &ReplicatedHistory) {
+    let phases = Series::<Gauge<f64, AtomicU64>>::default();
+    let steps = history.failovers().next().unwrap_or_default().steps;
+    for (name, kind) in [
+        ("declared-down", StepKind::DeclaredDown),
+        ("storage-released", StepKind::StorageReleased),
+        ("storage-fenced", StepKind::StorageFenced),
+        ("fence-failed", StepKind::FenceFailed),
+        ("orphaned", StepKind::Orphaned),
+        ("service-restored", StepKind::ServiceRestored),
+        ("placed", StepKind::Placed),
+        ("admitted", StepKind::Admitted),
+        ("first-reclaimed", StepKind::FirstReclaimed),
+        ("last-reclaimed", StepKind::LastReclaimed),
+    ] {
+        if let Some(step) = steps.iter().rfind(|step| step.kind() == kind) {
+            let after = step.unix_ms - steps[0].unix_ms;
+            phases.get_or_create(&[("phase", name.to_owned())]).set(after as f64 / 1000.0);
+        }
+    }
+    let help = "The newest failover: the time from the last heartbeat, the loss of the quorum or the drain until each phase was complete";
+    registry.register("last_failover_seconds", help, phases);
 }
 
 #[cfg(test)]
@@ -202,7 +215,10 @@ mod tests {
             reports.all_placed();
             reports.admitted();
         }
-        let expected = [(7, ObservationKind::Placed { orphans: 3 }), (7, ObservationKind::Admitted)];
+        let expected = [
+            Step { failover: 7, kind: ObservationKind::Placed { orphans: 3 } },
+            Step { failover: 7, kind: ObservationKind::Admitted },
+        ];
         assert_eq!(reports.take_unreported(), expected);
     }
 }

@@ -1,6 +1,6 @@
-//! What happened to individual opens, where no event records it. Used to explain why a handle is gone.
+//! Remembers two things that no cluster event records, in order to explain why a handle is gone:
 //!
-//! - Opens that their clients have closed, which are thousands per second, and opens that were never
+//! - Opens that their clients have closed, possibly thousands a second, and opens that were never
 //!   replicated.
 //! - Reclaim attempts at this node. `smbd` refuses most claims itself, before they reach the cluster.
 //!
@@ -18,7 +18,7 @@ use support::os::unix_ms;
 /// How many entries of each kind are retained. They take a few megabytes.
 const KEPT_MAX: usize = 16_384;
 
-/// How many bytes the paths of the retained closed opens may have together.
+/// The maximum total length of the paths in the retained closed opens, in bytes.
 const PATH_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// The state of an open at a reclaim attempt.
@@ -33,30 +33,38 @@ pub(crate) fn found(open: Option<&Open>) -> Found {
 /// An open that was closed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Closed {
-    /// The open.
+    /// The id of the open.
     pub open: DurableFileId,
     /// Why the open was closed. `None` if its client closed it, or if it did not survive a disconnect.
     pub reason: Option<CloseReason>,
-    /// Its share, path, user and client.
+    /// The open's share, path, user and client.
     pub subject: Subject,
-    /// Unix time in ms.
+    /// When the open was closed, as Unix time in milliseconds.
     pub unix_ms: u64,
 }
 
-/// The history of single opens.
+/// The recent history of individual opens.
 #[derive(Debug, Default)]
 pub struct OpenHistory(Mutex<Kept>);
 
 #[derive(Debug, Default)]
 struct Kept {
     closed: VecDeque<Closed>,
-    /// The length of the paths in `closed`.
+    /// The total length of the paths in `closed`, in bytes.
     path_bytes: usize,
-    asked: VecDeque<(DurableFileId, ReclaimAttempt)>,
+    asked: VecDeque<Asked>,
+}
+
+/// An attempt to reclaim an open at this node.
+#[derive(Debug)]
+struct Asked {
+    open: DurableFileId,
+    attempt: ReclaimAttempt,
 }
 
 impl OpenHistory {
-    /// Adds the opens that these entries have closed without a reason.
+    /// Records the opens that these log entries have closed normally. Opens that were closed with a
+    /// [`CloseReason`] are left to the replicated history.
     pub(crate) fn apply(&self, entries: &[AppliedEntry]) {
         let closed = entries.iter().flat_map(|entry| {
             entry.transitions.iter().filter_map(|transition| match transition.kind {
@@ -103,7 +111,7 @@ impl OpenHistory {
         if kept.asked.len() >= KEPT_MAX {
             kept.asked.pop_front();
         }
-        kept.asked.push_back((open, attempt));
+        kept.asked.push_back(Asked { open, attempt });
     }
 
     /// The latest close of an open. `None` if it is not retained.
@@ -115,7 +123,8 @@ impl OpenHistory {
     /// The reclaim attempts for an open at this node, in order.
     #[must_use]
     pub fn asked_for(&self, open: DurableFileId) -> Vec<ReclaimAttempt> {
-        self.0.lock().asked.iter().filter(|(of, _)| *of == open).map(|(_, attempt)| attempt.clone()).collect()
+        let kept = self.0.lock();
+        kept.asked.iter().filter(|asked| asked.open == open).map(|asked| asked.attempt.clone()).collect()
     }
 }
 

@@ -10,17 +10,18 @@ use prometheus_client::registry::Registry;
 use statedb::{CloseReason, Command, Loss, Millis, NodeId, Outcome, Request, Transition, TransitionKind};
 use support::metrics::counters;
 
-/// Buckets in seconds for the time left at a reclaim. Most opens have a timeout of one minute.
+/// The histogram buckets, in seconds, for how much of an open's timeout is left when it is reclaimed. Most
+/// opens have a timeout of one minute.
 const MARGINS: [f64; 13] = [0.5, 1.0, 2.0, 5.0, 10.0, 20.0, 30.0, 45.0, 55.0, 60.0, 120.0, 300.0, 900.0];
 
 /// The outcomes of disconnected opens, cluster-wide.
 #[derive(Debug)]
 pub struct Reclaims {
-    /// Reclaimed opens, by the node of the reclaim.
+    /// The number of opens that were reclaimed through each node.
     reclaimed: Mutex<BTreeMap<NodeId, u64>>,
-    /// Closed because their clients did not reclaim them in time.
+    /// The opens that were closed because their clients did not reclaim them in time.
     expired: Counter,
-    /// Closed because another client wanted the file.
+    /// The opens that were closed because another client wanted the file.
     purged: Counter,
     /// Reclaim attempts that the cluster has refused.
     refused: Counter,
@@ -74,7 +75,7 @@ impl Reclaims {
             TransitionKind::Closed { reason: Some(reason), loss: Loss::Client } => match reason {
                 CloseReason::Expired => _ = self.expired.inc(),
                 CloseReason::Purged => _ = self.purged.inc(),
-                // Refusals are counted with their failovers.
+                // Opens that were closed by a refusal are counted in the failover metrics.
                 _ => {}
             },
             TransitionKind::Closed { .. }
@@ -120,7 +121,8 @@ mod tests {
         let counts = [&reclaims.expired, &reclaims.purged, &reclaims.refused];
         assert_eq!(counts.map(|count| count.get()), [1, 1, 0]);
         assert_eq!(reclaims.reclaimed_through(by.node), 1);
-        let (mut registry, mut text) = (Registry::default(), String::new());
+        let mut registry = Registry::default();
+        let mut text = String::new();
         reclaims.register_metrics(&mut registry);
         prometheus_client::encoding::prometheus_text::encode(&mut text, &registry).unwrap();
         for bucket in [r#"{le="55"} 0"#, r#"{le="60"} 1"#] {
@@ -138,7 +140,8 @@ mod tests {
             (Request::Close(fixtures::ID), &refusal, 0),
         ] {
             let origin = Origin { owner: fixtures::OWNER, sequence: 0, first_outstanding: 0 };
-            let (reclaims, command) = (Reclaims::default(), Command::FromSmbServer { origin, request });
+            let reclaims = Reclaims::default();
+            let command = Command::FromSmbServer { origin, request };
             reclaims.add_refused(&command, outcome);
             assert_eq!(reclaims.refused.get(), count, "{command}: {outcome}");
         }

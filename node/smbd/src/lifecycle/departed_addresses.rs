@@ -1,14 +1,17 @@
-//! Disconnects the clients whose server address has left this machine, by whatever means.
+//! Disconnects the clients that are connected to an address that this machine no longer has.
 //!
-//! The kernel keeps such a connection until its keepalive fails, two hours later. The client's process would
-//! keep its opens and its share meanwhile, and the node that has the address now could serve nobody.
+//! The kernel keeps such a connection until its keepalive fails, two hours later. During that time, the
+//! client's process would keep its opens and its share, and the node that now has the address could not serve
+//! them. The process is therefore ended as in a drain: `smbd` closes all of the client's channels, and keeps
+//! its durable opens.
 //!
-//! So the process is ended as in a drain: `smbd` closes all channels of the client, and keeps its durable
-//! opens. The client loses its non-durable opens, which in plain Samba survive a short absence of the
-//! address. So the process is ended only after [`ABSENT_MAX`], or as soon as a client of another node waits
-//! for a share of this node. Clients that use only unprotected shares stay connected. A client with a second
-//! channel stays until another node wants a share: the client may only have lost one of two network
-//! interfaces. If another node has got the address, that node resets all channels (`steering::idle_clients`).
+//! This costs the client its non-durable opens, which in plain Samba would survive a brief loss of the
+//! address. The sidecar therefore waits for [`ABSENT_MAX`], unless a client on another node is already
+//! waiting for one of this node's shares.
+//!
+//! Clients that use only unprotected shares stay connected. A client with a second working channel stays
+//! connected until another node wants a share, because it may only have lost one of two network interfaces.
+//! If another node has acquired the address, that node resets all channels (`steering::idle_clients`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -37,14 +40,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// moment before this node loses it.
 const WANTED_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Never returns.
+/// Polls the machine's addresses, and disconnects the clients of any address that has gone. Never returns.
 pub(crate) async fn run(registrar: Arc<Registrar>) {
-    let (node, mut wanted_from) =
-        (registrar.context.replica.id(), registrar.context.history.wanted_from.subscribe());
-    let (mut addresses, mut is_wanted) = (Addresses::default(), false);
+    let node = registrar.context.replica.id();
+    let mut wanted_from = registrar.context.history.wanted_from.subscribe();
+    let mut addresses = Addresses::default();
+    let mut is_wanted = false;
     loop {
         let pause = if is_wanted { WANTED_POLL_INTERVAL } else { POLL_INTERVAL };
-        // While a share is wanted, more requests do not shorten the pause.
+        // Once a share is wanted, polling is already fast, so further requests do not cut the pause short.
         let newly_wanted =
             async { if is_wanted { std::future::pending().await } else { wanted_from.changed().await } };
         let _ = timeout(pause, newly_wanted).await;
@@ -60,13 +64,14 @@ pub(crate) async fn run(registrar: Arc<Registrar>) {
         for (address, clients) in stranded.unwrap_or_default() {
             info!(%address, clients = clients.len(), "address has left this machine; disconnecting its clients");
             incarnation.processes.send(Signal::TERM, |process| clients.contains(&process));
-            let (incarnation, rules) = (Arc::clone(&incarnation), registrar.smbd.topology.drain_rules());
+            let incarnation = Arc::clone(&incarnation);
+            let rules = registrar.smbd.topology.drain_rules();
             tasks::spawn("departed-clients", async move { all_exit(&incarnation, clients, rules).await });
         }
     }
 }
 
-/// The addresses of this machine over time.
+/// Tracks which addresses this machine has, and which it has lost.
 #[derive(Debug, Default)]
 struct Addresses {
     present: BTreeSet<IpAddr>,
@@ -80,7 +85,7 @@ struct Addresses {
 
 impl Addresses {
     /// Selects the processes among `clients` that must be ended now, grouped by the address that they have
-    /// lost. `is_wanted` says whether a client of another node waits for a share. Blocks.
+    /// lost. `is_wanted` says whether a client of another node waits for a share. This call blocks.
     fn stranded(
         &mut self,
         is_wanted: bool,
@@ -89,9 +94,11 @@ impl Addresses {
         let connections = || TcpTable::of(std::process::id());
         if self.searched_at.is_none_or(|searched_at| is_wanted && searched_at.elapsed() >= POLL_INTERVAL) {
             // An address may have left while no sidecar was running, or have come and gone between two polls.
-            // An address that can still be bound is local through a route, and has not left.
+            // The open connections reveal such addresses. If an address can still be bound, a local route
+            // covers it, so it has not left.
             self.searched_at = Some(Instant::now());
-            let used: BTreeSet<_> = connections()?.accepted_by(|_| true).map(|it| it.local.ip()).collect();
+            let used: BTreeSet<_> =
+                connections()?.accepted_by(|_| true).map(|connection| connection.local.ip()).collect();
             let is_gone = |address: &IpAddr| {
                 UdpSocket::bind((*address, 0))
                     .is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
@@ -105,7 +112,7 @@ impl Addresses {
         }
         let table = connections()?;
         let address_of: BTreeMap<_, _> =
-            table.accepted_by(|_| true).map(|it| (it.inode, it.local.ip())).collect();
+            table.accepted_by(|_| true).map(|connection| (connection.inode, connection.local.ip())).collect();
         let gone: BTreeSet<_> = due.union(&self.spared).copied().collect();
         let has_lost_any = address_of.values().any(|address| gone.contains(address));
         self.spared.clear();
@@ -124,8 +131,8 @@ impl Addresses {
         Ok(stranded)
     }
 
-    /// Notes the addresses that are present now, and returns the absent ones whose clients have to be
-    /// examined.
+    /// Records the addresses that are present now. Returns the missing addresses whose clients may have to be
+    /// disconnected.
     fn due(&mut self, present: BTreeSet<IpAddr>, now: Instant, is_wanted: bool) -> BTreeSet<IpAddr> {
         let left = self.present.iter().filter(|address| !present.contains(address));
         self.absent.extend(left.map(|address| (*address, now)));
@@ -143,14 +150,15 @@ mod tests {
 
     #[test]
     fn an_address_is_due_if_it_stays_away_or_a_share_is_wanted() {
-        let (mut addresses, start) = (Addresses::default(), Instant::now());
+        let mut addresses = Addresses::default();
+        let start = Instant::now();
         let [fixed, floating]: [IpAddr; 2] = ["192.0.2.1", "2001:db8::10"].map(|text| text.parse().unwrap());
         for (second, is_present, is_wanted, is_due) in [
             (0, false, true, false),
             (1, true, true, false),
             (2, false, false, false),
             (6, false, false, false),
-            // It was away for a moment, and the time counts anew.
+            // The address has come back, so its next absence is timed from zero.
             (7, true, false, false),
             (8, false, false, false),
             (12, false, false, false),

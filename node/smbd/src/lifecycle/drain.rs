@@ -31,33 +31,35 @@ use tracing::{debug, error, info, warn};
 
 use super::incarnation::Incarnation;
 use super::registrar::Registrar;
+use crate::hooks::{HOOK_RETRY_INTERVAL, HookEvent, Hooks};
+use crate::installation::topology::DrainRules;
 use crate::opens::orphans::databases::with_databases;
 use crate::opens::tree_connects::gate::drain_of;
-use crate::setup::hooks::{HOOK_RETRY_INTERVAL, HookEvent, Hooks};
-use crate::setup::topology::DrainRules;
 
-/// Pause between two steps of a drain. The steps are polled, because they also depend on processes.
+/// The pause between two steps of a drain. The drain polls because its progress depends on processes as well
+/// as on the replicated state.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How long a process may take to sync and report its opens. Killing it earlier would lose these opens.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How long one reading of Samba's records may take. A process that hangs may have locked one of them.
+/// The timeout for reading Samba's records. A hung process may be holding the lock on a record.
 const RECORDS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How often the drain checks for processes that are slow to exit. A process with a few dozen opens exits
 /// within this time.
 const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How long the drain waits for the leadership transfer, besides the leader lease. A later election would
-/// delay the reclaims.
+/// How long the drain waits for another node to become the leader, in addition to the leader lease. An
+/// election after the clients have been disconnected would delay their reclaims.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long killed processes may take to exit. One that is stuck in the kernel may still write to a file.
+/// How long killed processes may take to exit. The drain has to wait for them, because a process that is
+/// stuck in the kernel may still write to a file.
 const KILLED_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long an empty node waits for the next reclaim before its `clusterd` leaves. Afterwards another node
-/// has to place the remaining opens.
+/// An empty node stays in the `clusterd` membership until no open has been reclaimed for this long. After it
+/// has left, another node has to place the remaining opens.
 const RECLAIM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The task that empties this node. A drain is identified by its [`drained_at`](statedb::Node::drained_at).
@@ -66,7 +68,8 @@ pub(crate) struct Drainer {
     replica: Replica,
     hooks: Arc<Hooks>,
     addresses: Arc<OwnAddresses>,
-    /// The last drain that is complete here: all clients are gone and the hooks have run. 0 if there is none.
+    /// The drain that has emptied this node, or 0. The node is empty when all clients are gone and the hooks
+    /// have run.
     emptied_for: Arc<AtomicU64>,
     progress: Progress,
     /// The drain for which the [`HookEvent::Undrained`] hooks have yet to run.
@@ -83,14 +86,15 @@ struct Undrained {
     ctdb: bool,
 }
 
-/// What was done for the current drain since this sidecar and `smbd` were started.
+/// The progress of the current drain. It is reset when the sidecar or `smbd` restarts.
 #[derive(Debug, Default)]
 struct Progress {
     drain: Option<u64>,
     /// The incarnation that this progress belongs to. `None` if no `smbd` was running.
     incarnation: Option<Owner>,
-    /// Whether this node had no clients and no shares from the start, as after a restart during maintenance.
-    /// Then a failed hook does not abort the drain, because an abort would help no client.
+    /// Whether this node already had no clients and no shares when the drain began, for example after a
+    /// restart during maintenance. If so, a failed hook does not abort the drain, because no client would
+    /// benefit.
     was_empty: bool,
     /// Whether another node could serve the clients when the drain began. If not, the drain was forced.
     had_target: bool,
@@ -98,8 +102,16 @@ struct Progress {
     is_prepared: bool,
     /// Whether the hooks for [`HookEvent::Released`] have run.
     is_released: bool,
-    /// Once this node is empty: how many opens wait for their clients, and when that number last fell.
-    waiting: Option<(u64, Instant)>,
+    /// Tracks the progress of the reclaims once this node is empty.
+    waiting: Option<WaitingOpens>,
+}
+
+/// The opens that are still waiting to be reclaimed.
+#[derive(Debug)]
+struct WaitingOpens {
+    count: u64,
+    /// When `count` last decreased.
+    since: Instant,
 }
 
 impl Drainer {
@@ -125,13 +137,16 @@ impl Drainer {
 
     /// Empties this node whenever it is drained, until `stop` is cancelled.
     pub(crate) async fn run(mut self, stop: CancellationToken) {
-        let (mut phase, node) = (self.registrar.phase(), self.replica.id());
+        let mut phase = self.registrar.phase();
+        let node = self.replica.id();
         loop {
             phase.mark_unchanged();
-            let (drain, incarnation) = (self.drain(), self.registrar.running());
+            let drain = self.drain();
+            let incarnation = self.registrar.running();
             self.step(drain, incarnation.as_deref()).await;
             let is_idle = drain.is_none() && self.known_to_hooks.is_none();
-            // Clients may have left shares during a drain that was too short for this task to see.
+            // A drain can be so short that this task never sees it. The shares that clients left during such
+            // a drain still have to be released.
             let shares_left = async {
                 let Some(incarnation) = &incarnation else { return std::future::pending().await };
                 incarnation.gate.until_shares_left().await;
@@ -182,14 +197,15 @@ impl Drainer {
         }
     }
 
-    /// Undoes a drain, except for its hooks. Idempotent.
+    /// Puts this node back into service after a drain, without running hooks. This is idempotent.
     async fn resume_service(&mut self, incarnation: Option<&Incarnation>) {
         self.addresses.withdraw(false).await;
         self.emptied_for.store(0, Ordering::Relaxed);
         if self.progress.drain.is_some() {
-            (self.progress, self.retry_at) = (Progress::default(), Instant::now());
+            self.progress = Progress::default();
+            self.retry_at = Instant::now();
         }
-        // Clients that have left meanwhile may need these shares at another node.
+        // Release the shares that clients left during the drain, because they may need them on another node.
         if let Some(incarnation) = incarnation
             && incarnation.gate.release_left().await.is_err()
         {
@@ -206,12 +222,13 @@ impl Drainer {
         done.hooks = done.hooks || self.hooks.run(&HookEvent::Undrained).await;
         if !is_drained_again {
             // CTDB is enabled even if a hook has failed.
-            done.ctdb = done.ctdb || self.registrar.ctdb.enable(&self.hooks).await;
+            done.ctdb = done.ctdb || self.registrar.coordination.enable(&self.hooks).await;
         }
         // A new drain does not wait for these steps to succeed, because it runs the same programs again.
         if (done.hooks && done.ctdb) || is_drained_again {
             self.hooks.note_drain(None);
-            (self.known_to_hooks, self.undrained) = (None, Undrained::default());
+            self.known_to_hooks = None;
+            self.undrained = Undrained::default();
         } else {
             self.retry_at = Instant::now() + HOOK_RETRY_INTERVAL;
         }
@@ -222,7 +239,7 @@ impl Drainer {
         self.known_to_hooks = Some(drain);
         // Skip `ctdb disable` if there is no smbd: ctdbd may be stopped, too.
         self.progress.is_prepared = self.hooks.run(&HookEvent::Draining).await
-            && (!has_smbd || self.registrar.ctdb.disable(&self.hooks).await);
+            && (!has_smbd || self.registrar.coordination.disable(&self.hooks).await);
         if !self.progress.is_prepared {
             self.hook_has_failed().await;
         }
@@ -257,33 +274,42 @@ impl Drainer {
         if self.progress.is_released && !has_clients && !self.serves_shares() {
             self.addresses.free_all().await;
             self.emptied_for.store(drain, Ordering::Relaxed);
-            let owner = incarnation.map(Incarnation::owner);
-            let is_due = self.are_reclaims_over(owner);
-            // The end of an `smbd` that is still attached could lead to the storage fence.
-            let storage = self.replica.read(|state| state.storage(self.replica.id()).map(|it| it.state));
-            if let Some(clusterd) = self.registrar.context.clusterd.as_ref().filter(|_| is_due)
-                && storage != Some(statedb::StorageState::Attached)
-                && clusterd.leave().await
-            {
-                owner.into_iter().for_each(|owner| self.registrar.end_incarnation(owner));
-            }
+            self.leave_clusterd(incarnation.map(Incarnation::owner)).await;
         }
     }
 
-    /// Whether no returning client needs this node's records. An open has its new owner from its claim on,
-    /// but its share modes and locks move only before the grant. Until then, it waits in its failover.
+    /// Takes this empty node out of the `clusterd` membership and ends its `smbd`, as soon as that is safe.
+    async fn leave_clusterd(&mut self, owner: Option<Owner>) {
+        let is_due = self.are_reclaims_over(owner);
+        // Wait until the storage is released. Ending an `smbd` that is still attached could trigger a fence.
+        let storage = self.replica.read(|state| state.storage(self.replica.id()).map(|client| client.state));
+        if let Some(clusterd) = self.registrar.context.clusterd.as_ref().filter(|_| is_due)
+            && storage != Some(statedb::StorageState::Attached)
+            && clusterd.leave().await
+        {
+            owner.into_iter().for_each(|owner| self.registrar.end_incarnation(owner));
+        }
+    }
+
+    /// Whether the returning clients are done with this node's records, or have stopped making progress.
+    ///
+    /// Counting this node's opens is not enough. An open changes its owner when it is claimed, but its share
+    /// modes and locks move only just before the grant. The failover history counts the open as waiting until
+    /// the grant.
     fn are_reclaims_over(&mut self, owner: Option<Owner>) -> bool {
         let own = owner.map_or(0, |owner| self.replica.read(|state| state.open_counts(owner).len() as u64));
-        let waiting = own + self.replica.history().failovers().map(|it| it.waiting).sum::<u64>();
-        self.progress.waiting.take_if(|(before, _)| waiting < *before);
-        let (known, since) = self.progress.waiting.get_or_insert((waiting, Instant::now()));
-        *known = waiting;
+        let waiting = own + self.replica.history().failovers().map(|failover| failover.waiting).sum::<u64>();
+        self.progress.waiting.take_if(|before| waiting < before.count);
+        let WaitingOpens { count, since } =
+            self.progress.waiting.get_or_insert(WaitingOpens { count: waiting, since: Instant::now() });
+        *count = waiting;
         waiting == 0 || since.elapsed() >= RECLAIM_TIMEOUT
     }
 
     /// Disconnects the clients, or releases the shares if there are none.
     async fn disconnect_or_release(&self, incarnation: &Incarnation) -> Result<(), RequestError> {
-        let (gate, processes) = (&incarnation.gate, &incarnation.processes);
+        let gate = &incarnation.gate;
+        let processes = &incarnation.processes;
         let entered = gate.processes();
         if entered.is_empty() {
             return gate.release_unused().await;
@@ -312,7 +338,7 @@ impl Drainer {
         }
         info!(clients = clients.len(), "this node is drained; disconnecting its clients");
         processes.send(Signal::TERM, |process| clients.contains(&process));
-        // A process may hang for minutes, but neither the next `smbd` nor the end of the drain waits for it.
+        // A process may hang for minutes, so stop waiting if the incarnation or the drain ends.
         tokio::select! {
             have_exited = all_exit(incarnation, clients.clone(), rules) => {
                 *incarnation.stuck_processes.lock() = if have_exited { Vec::new() } else { clients };
@@ -323,7 +349,8 @@ impl Drainer {
         Ok(())
     }
 
-    /// Aborts the drain if this node still serves its shares. Otherwise the hook is retried.
+    /// Aborts the drain, unless this node was already empty when the drain began. In that case, the hook is
+    /// retried.
     async fn hook_has_failed(&mut self) {
         self.retry_at = Instant::now() + HOOK_RETRY_INTERVAL;
         if self.progress.was_empty {
@@ -333,7 +360,7 @@ impl Drainer {
         }
     }
 
-    /// Ends a drain of this node, which still serves its shares.
+    /// Cancels the current drain, so that this node goes on serving its shares.
     async fn abort(&self, why: &str) {
         // An operator may have ended this drain meanwhile, and begun another one.
         self.replica.caught_up().await;
@@ -368,7 +395,8 @@ impl Drainer {
 /// Waits until these processes have exited, and kills those that take too long. Returns false if a process
 /// cannot be killed.
 pub(crate) async fn all_exit(incarnation: &Incarnation, mut clients: Vec<u32>, rules: DrainRules) -> bool {
-    let (processes, began_at) = (&incarnation.processes, Instant::now());
+    let processes = &incarnation.processes;
+    let began_at = Instant::now();
     let mut synced_at = began_at;
     loop {
         let all_exit = join_all(clients.iter().map(|process| processes.without(*process)));
@@ -405,8 +433,8 @@ async fn kill_may_lose_opens(incarnation: &Incarnation, clients: &[u32]) -> bool
     if clients.iter().any(|process| opens.has_dirty_opens(*process)) {
         return true;
     }
-    // In a `relaxed` share, a process reports an open after it has granted the open. Samba's own records say
-    // what the process has, even while it is blocked in a sync and could answer no request.
+    // In a `relaxed` share, a process may have granted opens that it has not reported yet. Look for them in
+    // Samba's records, which can be read even while the process is blocked in a sync.
     let mut relaxed = incarnation.gate.tree_connects().relaxed_processes();
     relaxed.retain(|process| clients.contains(process));
     if relaxed.is_empty() {
@@ -414,7 +442,7 @@ async fn kill_may_lose_opens(incarnation: &Incarnation, clients: &[u32]) -> bool
     }
     let read =
         with_databases(&opens.smbd, &opens.replica, &opens.key_filter, LocalDatabases::connected_opens);
-    // Records that cannot be read may have any open.
+    // If the records cannot be read, assume that they contain an unreported open.
     let Ok(Some(Ok(mut records))) = timeout(RECORDS_TIMEOUT, read).await else { return true };
     records.retain(|record| u32::try_from(record.server_id.pid).is_ok_and(|pid| relaxed.contains(&pid)));
     opens.replica.read(|state| {

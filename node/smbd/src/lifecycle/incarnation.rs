@@ -1,5 +1,5 @@
-//! One registered start of the SMB service: it serves the requests of its processes, and notices when one
-//! of them has died.
+//! An incarnation is one registered run of `smbd`. This module handles the requests from its processes, and
+//! cleans up after a process has died.
 
 mod storage;
 mod waits;
@@ -15,10 +15,11 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info};
 
+use crate::context::Context;
 use crate::opens::capture::degrade::{Scope, degrade};
 use crate::opens::capture::file_changes::{file_synced, renew_announcements};
 use crate::opens::capture::{Capture, stale_leases};
-use crate::opens::ctdb::Ctdb;
+use crate::opens::coordination::Coordination;
 use crate::opens::local_opens::LocalOpens;
 use crate::opens::orphans::deletions::Deletions;
 use crate::opens::orphans::progress::Reconciled;
@@ -29,7 +30,6 @@ use crate::process::file_state::{file_of, open_of, stamp_of};
 use crate::process::processes::Processes;
 use crate::process::refused::Refused;
 use crate::process::unconnected_processes::UnconnectedProcesses;
-use crate::setup::context::Context;
 
 /// How long the other processes may take to exit when the whole service is dying. They get their signals
 /// within microseconds, and the last one exits within milliseconds.
@@ -41,7 +41,7 @@ const LAST_CHANGE_TIMEOUT: Duration = Duration::from_secs(3);
 /// One registered start of the SMB service.
 #[derive(Debug)]
 pub(crate) struct Incarnation {
-    /// The processes that a drain has killed, and has waited for in vain.
+    /// The processes that a drain has killed, but that did not exit in time.
     pub(crate) stuck_processes: parking_lot::Mutex<Vec<u32>>,
     pub(crate) instance: Instance,
     pub(crate) processes: Arc<Processes>,
@@ -51,7 +51,7 @@ pub(crate) struct Incarnation {
     pub(crate) capture: Capture,
     pub(crate) deletions: Arc<Deletions>,
     pub(crate) reconciled: Reconciled,
-    pub(crate) ctdb: Ctdb,
+    pub(crate) coordination: Arc<dyn Coordination>,
     pub(crate) context: Context,
     /// Whether the process of every open is known. After a restart of this sidecar, the processes must first
     /// be read from Samba's records.
@@ -63,12 +63,12 @@ impl Incarnation {
         self.opens.proposer.owner()
     }
 
-    /// Cancelled when the incarnation is over, for any reason.
+    /// Returns a token that is cancelled when the incarnation ends, for whatever reason.
     pub(crate) fn ended(&self) -> &CancellationToken {
         self.opens.proposer.ended()
     }
 
-    /// Decides about a step for which a process asks permission. `None` if the process gets no reply.
+    /// Handles a request from a process and returns the reply, or `None` if no reply is to be sent.
     pub(crate) async fn decide(
         &self,
         request: &Request,
@@ -90,25 +90,29 @@ impl Incarnation {
         replied.map(Some).or_else(|refused| refused.into_reply(process, request))
     }
 
-    /// Handles a request whose failure costs no open its protection.
+    /// Handles a request that can fail without any open losing its protection.
     async fn reply_to(&self, request: &Request, connection: &mut SmbdConnection) -> Result<Reply, Refused> {
         let process = connection.pid();
         let connect = |tree_id| TreeConnect { process, tree_id };
         let share_of = |name| ShareName::new(&String::from_utf8_lossy(name));
         match *request {
             Request::TreeConnect { tree_id, ref share, is_home, is_smb1 } => {
-                let (share, client) = (share_of(share), connection.client_address());
+                let share = share_of(share);
+                let client = connection.client_address();
                 return Ok(self.tree_connect(connect(tree_id), &share, client, is_home, is_smb1).await?);
             }
             Request::EnterShare { tree_id, ref directory, device, follows_wide_links } => {
                 let directory = Directory::new(&String::from_utf8_lossy(directory));
-                let root = Root { directory, device: Some(device).filter(|it| *it != 0), follows_wide_links };
+                let root = Root {
+                    directory,
+                    device: Some(device).filter(|device| *device != 0),
+                    follows_wide_links,
+                };
                 return Ok(self.enter_share(connect(tree_id), &root).await?);
             }
             Request::Relaxed { tree_id } => {
-                if !self.gate.tree_connects().note_relaxed(connect(tree_id), &self.opens.smbd) {
-                    return Ok(Reply::Skip);
-                }
+                let allowed = self.gate.tree_connects().note_relaxed(connect(tree_id), &self.opens.smbd);
+                return Ok(allowed.into());
             }
             Request::LeaveShare { tree_id } => self.gate.leave(&connect(tree_id)).await?,
             Request::Look { database: Database::OpenGlobal, ref key } => {
@@ -134,11 +138,12 @@ impl Incarnation {
                 file_synced(&self.opens, report).await?;
             }
             Request::Mirror { database, ref key, ref stored } => {
-                return Ok(self.ctdb.mirror(RecordKey { database, key: key.clone() }, stored.clone()).await);
+                let record = RecordKey { database, key: key.clone() };
+                return Ok(self.coordination.mirror(record, stored.clone()).await);
             }
             Request::Opening { file: frame::ANY_FILE, ref path, .. } => {
                 let share = share_of(path);
-                tokio::join!(self.ctdb.wait_for_deletions(), self.deletions.finish_in(&share));
+                tokio::join!(self.coordination.wait_for_deletions(), self.deletions.finish_in(&share));
             }
             Request::Opening { file, ref path, may_write } => {
                 if !self.deletions.may_open(file_of(file), path, may_write).await? {
@@ -160,7 +165,7 @@ impl Incarnation {
             Request::AwaitWrites { file } => self.await_writes(file_of(file), connection).await?,
             Request::NotGranted { tree_id } => self.gate.note_not_granted(&connect(tree_id)),
             Request::Break { .. } => return Err(Refused::Message),
-            // The key belongs to no open.
+            // The record's key does not belong to an open, so there is nothing to replicate.
             Request::Store { .. }
             | Request::Delete { .. }
             | Request::Locks { .. }
@@ -170,17 +175,21 @@ impl Incarnation {
         Ok(Reply::Proceed)
     }
 
-    /// Fails only if the connection is lost: `smbd` would panic if it could not unlock the share modes.
+    /// Holds a process until the file's orphans are placed. All errors except a lost connection are ignored,
+    /// because `smbd` panics if a refusal keeps it from unlocking the share modes.
     async fn before_share_modes(&self, key: &[u8], connection: &mut SmbdConnection) -> Result<(), Refused> {
         let Some(file) = file_of_key(key) else { return Ok(()) };
-        match self.ctdb.before_share_modes(file, connection).await {
+        match self.coordination.before_share_modes(file, connection).await {
             Err(lost @ Refused::Connection(_)) => Err(lost),
             _ => Ok(()),
         }
     }
 
-    /// Kills the remaining processes, and covers their last changes. On a cluster file system, a change can
-    /// wait for other clients long after its announcement, and its killed process exits only when it is done.
+    /// Kills the remaining processes, and extends their announcements to cover their last changes.
+    ///
+    /// On a cluster file system, a write can be blocked until long after its announcement has expired, and a
+    /// killed process exits only when the write is done. Without the extension, the reclaim would mistake
+    /// that write for another program's change.
     pub(crate) async fn cover_last_changes(&self) {
         if self.context.fences_storage {
             self.processes.kill_all();
@@ -192,7 +201,7 @@ impl Incarnation {
         }
     }
 
-    /// Disconnects the opens and tree connects of a process that has exited. Idempotent.
+    /// Disconnects the opens and tree connects of a process that has exited. This is idempotent.
     pub(crate) async fn process_has_ended(&self, pid: u32) {
         self.opens.index().extend_announced(pid);
         if self.opens.smbd.host.is_ending_or_killed(self.processes.main_process) {
@@ -207,7 +216,7 @@ impl Incarnation {
         if self.ended().is_cancelled() || self.opens.smbd.host.is_ending(self.processes.main_process) {
             return;
         }
-        // Its opens and shares must not move while its last write may still arrive.
+        // The process's opens and shares must not move while its last write can still reach the storage.
         if self.context.fences_storage && !self.gate.entered(pid).is_empty() {
             let crashes = &self.context.crashes;
             renew_announcements(&self.opens, Some(pid)).await;
@@ -226,14 +235,20 @@ impl Incarnation {
     }
 
     /// Kills all processes of an incarnation whose lease is no longer extended. Waits until they have exited,
-    /// or until the lease is over (`fence_timeout`). By then the kernel has also killed processes that this
+    /// or until the lease is over (`lease_timeout`). By then the kernel has also killed processes that this
     /// sidecar does not know. A process that is stuck in a system call still exists, but does nothing when
     /// the call returns.
-    pub(crate) async fn end_processes(&self, fence_timeout: Duration) {
+    pub(crate) async fn end_processes(&self, lease_timeout: Duration) {
         self.processes.kill_all();
-        if tokio::time::timeout(fence_timeout, self.processes.all_ended()).await.is_err() {
+        if tokio::time::timeout(lease_timeout, self.processes.all_ended()).await.is_err() {
             let stuck = self.processes.ids();
             error!(incarnation = %self.owner().incarnation, ?stuck, "these processes of smbd were killed but are stuck in the kernel (state D in ps); other nodes take over their handles, and without a storage fence, data that they were writing may still reach the disk");
         }
     }
+}
+
+/// Converts the fields of a [`Request::EnterShare`]. The shim sends the device number 0 if it is unknown.
+fn root_of(directory: &[u8], device: u64, follows_wide_links: bool) -> Root {
+    let directory = Directory::new(&String::from_utf8_lossy(directory));
+    Root { directory, device: (device != 0).then_some(device), follows_wide_links }
 }

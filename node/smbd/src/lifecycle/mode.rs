@@ -1,8 +1,8 @@
 //! Makes this node follow the [mode](Mode) of the cluster.
 //!
 //! This module is the only mode switch in the sidecar: it routes the processes of `smbd` either to the
-//! registrar or to the observer. Without an incarnation there is no gate, no fence and no orphan. The shim
-//! reads the mode from the shared page.
+//! registrar or to the observer. Without an incarnation there is no gate, no self-fence and no orphan. The
+//! shim reads the mode from the shared page.
 //!
 //! ```text
 //!   to Observe   page ─► the incarnation ends, and its processes live on ─► link in the data directory
@@ -31,9 +31,9 @@ use tracing::{info, warn};
 
 use super::observer::Observer;
 use super::registrar::Registrar;
+use crate::context::Context;
+use crate::installation::Records;
 use crate::opens::orphans::databases::with_databases;
-use crate::setup::context::Context;
-use crate::setup::installation::Records;
 
 /// The pause between two checks, or before a step is retried.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -44,8 +44,8 @@ const LINK_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// After this time every process has read the page: the shim checks at least once a second.
 const SEEN_WITHIN: Duration = Duration::from_millis(1200);
 
-/// How long a sidecar that has just started may take to prepare its SMB service. On a standby node this
-/// timeout always expires.
+/// How long a sidecar that has just started may take to prepare its SMB service. A standby node that cannot
+/// prepare its service waits for the full time.
 const PREPARED_WITHIN: Duration = Duration::from_secs(10);
 
 /// Which component handles the processes of `smbd`. Their connections are closed when the route changes.
@@ -64,9 +64,9 @@ pub(crate) enum Route {
 /// The files from which `smbd` learns the mode.
 #[derive(Clone, Debug)]
 pub struct ModeFiles {
-    /// Has the link that tells `smbd` the mode after a boot.
+    /// The directory with the symbolic link from which `smbd` learns the mode after a reboot.
     pub data_dir: PathBuf,
-    /// Has the shared page.
+    /// The directory with the shared page.
     pub run_dir: PathBuf,
 }
 
@@ -74,18 +74,18 @@ pub struct ModeFiles {
 #[derive(Debug)]
 pub struct Switch {
     context: Context,
-    /// `None` on a node that only votes.
+    /// The files that publish the mode, or `None` on a node that only votes.
     files: Option<ModeFiles>,
-    /// `None` on a node that only votes, and while this sidecar cannot serve an `smbd`.
+    /// The registrar of the SMB service. It is `None` on a node that only votes, and until the service is
+    /// prepared.
     registrar: watch::Sender<Option<Arc<Registrar>>>,
     route: watch::Sender<Route>,
 }
 
 impl Switch {
-    /// `files` is `None` on a node that only votes.
+    /// Creates the switch. `files` is `None` on a node that only votes.
     pub fn new(context: Context, files: Option<ModeFiles>) -> Self {
-        let (registrar, route) = Default::default();
-        Self { context, files, registrar, route }
+        Self { context, files, registrar: watch::Sender::default(), route: watch::Sender::default() }
     }
 
     /// Attaches the SMB service, once its shared page exists. Returns the route for its processes.
@@ -107,7 +107,8 @@ impl Switch {
         replica.caught_up().await;
         let mut registrars = self.registrar.subscribe();
         loop {
-            let (known, registrar) = (replica.read(read), registrars.borrow_and_update().clone());
+            let known = replica.read(read);
+            let registrar = registrars.borrow_and_update().clone();
             let follow = async {
                 match known {
                     None => {}
@@ -158,8 +159,8 @@ impl Switch {
             (settings.armed_at == armed_at && settings.armed_nodes >> slot & 1 == 0).then_some(settings)
         };
         if self.files.is_some() && registrar.is_none() && unarmed().is_some() {
-            // The caller cancels this wait once the SMB service is prepared. smbd must register before
-            // arming.
+            // smbd must register before this node is armed, so wait for the SMB service. The caller cancels
+            // this wait as soon as the service is prepared.
             sleep(PREPARED_WITHIN).await;
         }
         let shown = self.page().and_then(|page| page.mode());
@@ -181,7 +182,8 @@ impl Switch {
         }
         sleep(SEEN_WITHIN).await;
         while let Some(Settings { changed_at, armed_nodes, .. }) = unarmed() {
-            // A node that has armed and was then removed must not count in the place of another one.
+            // Include nodes that were removed after they had armed. Otherwise their reports would be counted
+            // in place of nodes that have not armed yet.
             let slots =
                 replica.members().active().fold(armed_nodes, |slots, (_, node)| slots | 1 << node.slot);
             let change = SettingsChange::Armed { rank: slot.into(), nodes: slots.count_ones() };
@@ -194,7 +196,8 @@ impl Switch {
     /// Whether an `smbd` is running without a lease. Such an `smbd` would be killed when the mode changes.
     fn has_unbound_smbd(&self, registrar: Option<&Registrar>) -> bool {
         let Some(registrar) = registrar else {
-            // This sidecar may still be starting. Then only the previous sidecar's page names the process.
+            // This sidecar may still be starting. In that case, the process id is known only from the shared
+            // page that the previous sidecar left behind.
             let known = self.page().and_then(|page| page.current());
             return known.is_some_and(|lease| has_shim(lease.main_process));
         };
@@ -205,11 +208,12 @@ impl Switch {
     /// Ends the trial lease. Declares this node's incarnation down if it registered before the entry
     /// `armed_at`.
     async fn end_observer(&self, armed_at: u64) {
-        let (replica, trial) = (&self.context.replica, self.context.lease.trial());
+        let replica = &self.context.replica;
+        let trial = self.context.lease.trial();
         let before = replica.read(|state| {
             let node = state
                 .node(replica.id())
-                .filter(|it| it.state == NodeState::Up && it.registered_at < armed_at);
+                .filter(|node| node.state == NodeState::Up && node.registered_at < armed_at);
             node.map(|node| Owner { node: replica.id(), incarnation: node.incarnation })
         });
         // Without a registrar, keep the trial lease: its entry in the page is the only record of smbd's pid.
@@ -258,7 +262,7 @@ impl Switch {
         }
     }
 
-    /// Creates or removes [`frame::OBSERVE_LINK`], on stable storage.
+    /// Creates or removes [`frame::OBSERVE_LINK`], and syncs the directory. Returns false on failure.
     async fn set_link(&self, observes: bool) -> bool {
         let Some(files) = &self.files else { return true };
         let ModeFiles { data_dir, run_dir } = files.clone();
@@ -293,7 +297,7 @@ fn has_shim(pid: u32) -> bool {
 /// Removes the orphans that were placed before observe mode began. Samba would refuse their reclaim, and
 /// would never expire them.
 async fn remove_orphans(registrar: &Registrar) {
-    // The reconciler may be placing its last batch.
+    // Give the reconciler time to finish placing its last batch.
     sleep(SEEN_WITHIN).await;
     while registrar.smbd.records() == Records::NotSeen {
         sleep(SEEN_WITHIN).await;

@@ -1,4 +1,5 @@
-//! Renews a trial lease while `smbd` runs in observe mode, to measure the pauses that would have fenced it.
+//! Renews a trial lease while `smbd` runs in observe mode, to measure the pauses that would have caused a
+//! self-fence.
 //!
 //! The observer registers an incarnation of its own. The cluster declares this incarnation down by the normal
 //! rules, and the observer then registers a new one. Nothing here can signal a process or open a database.
@@ -9,8 +10,8 @@ use frame::Reply;
 use statedb::{Arbiter, Instance};
 use tokio::sync::watch;
 
+use crate::context::Context;
 use crate::process::connection::{ConnectionError, Hello, SmbdConnection};
-use crate::setup::context::Context;
 
 /// The pause after a registration was refused.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -19,8 +20,14 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(crate) struct Observer {
     context: Context,
-    /// The instance and the main process of the running `smbd`.
-    running: watch::Sender<Option<(Instance, u32)>>,
+    running: watch::Sender<Option<ObservedSmbd>>,
+}
+
+/// Identifies the running `smbd`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct ObservedSmbd {
+    instance: Instance,
+    main_process: u32,
 }
 
 impl Observer {
@@ -28,13 +35,14 @@ impl Observer {
         Self { context, running: watch::Sender::default() }
     }
 
-    /// Returns when a process closes its connection. An observing process makes no request.
+    /// Welcomes a process, and waits until it closes its connection. In observe mode, processes send no
+    /// requests.
     pub(crate) async fn serve(
         &self,
         connection: &mut SmbdConnection,
         hello: &Hello,
     ) -> Result<(), ConnectionError> {
-        let smbd = (Instance(hello.instance), hello.main_process);
+        let smbd = ObservedSmbd { instance: Instance(hello.instance), main_process: hello.main_process };
         let is_main = hello.pid == hello.main_process;
         if is_main {
             self.context.problems.clear();
@@ -54,7 +62,8 @@ impl Observer {
     /// Keeps an incarnation registered while `smbd` runs. Never returns.
     pub(crate) async fn run(&self, arbiter: Arbiter) {
         let Context { replica, lease, .. } = &self.context;
-        let (trial, mut running) = (lease.trial(), self.running.subscribe());
+        let trial = lease.trial();
+        let mut running = self.running.subscribe();
         loop {
             let Ok(Some(smbd)) = running.wait_for(Option::is_some).await.map(|smbd| *smbd) else { continue };
             let Some(proposer) = replica.register(Instance(rand::random()), arbiter).await else {
@@ -67,7 +76,7 @@ impl Observer {
             let bind = async {
                 let _ = trial.until().wait_for(Option::is_some).await.map(drop);
                 // Write the lease to the page, so that a restarted sidecar can measure the pause.
-                trial.bind(owner, smbd.0, smbd.1);
+                trial.bind(owner, smbd.instance, smbd.main_process);
                 std::future::pending().await
             };
             tokio::select! {

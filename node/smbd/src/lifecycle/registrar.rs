@@ -1,4 +1,5 @@
-//! Registers the incarnations of this node's SMB service, reattaches and fences them, and declares them down.
+//! Registers the incarnations of this node's SMB service, reattaches them after a restart of the sidecar,
+//! ends them, and declares them down.
 //!
 //! One start of `smbd` is an *instance*, with a random name that `smbd` chooses. When the cluster registers
 //! the instance, it becomes an *incarnation*. An incarnation ends in one of two ways. If its last process
@@ -16,7 +17,6 @@ use cluster::service_lease::LeaseInstant;
 use frame::NodeSlot;
 use parking_lot::Mutex as SyncMutex;
 use proto::pb::ops::v1::{Cost, Finding};
-use samba::config::ConfigError;
 use statedb::{Instance, NodeId, NodeState, Owner};
 use support::error_chain::chain;
 use support::health_warning::{Topic, finding};
@@ -26,10 +26,14 @@ use tokio::sync::{Mutex, watch};
 use tracing::{debug, error, info, warn};
 
 use super::incarnation::Incarnation;
+use crate::context::Context;
+use crate::installation::{Records, SmbdSetup, VERSION_ADVICE};
+use crate::key_filter::KeyFilter;
 use crate::opens::capture::Capture;
 use crate::opens::capture::degrade::forget_unprotected;
-use crate::opens::ctdb::Ctdb;
-use crate::opens::local_opens::LocalOpens;
+use crate::opens::coordination::Coordination;
+use crate::opens::coordination_for;
+use crate::opens::local_opens::{LocalOpens, outdate_earlier_claims};
 use crate::opens::orphans::crashed_processes::CrashedProcesses;
 use crate::opens::orphans::deletions::Deletions;
 use crate::opens::orphans::progress::Reconciled;
@@ -40,17 +44,14 @@ use crate::process::admission;
 use crate::process::connection::Hello;
 use crate::process::processes::Processes;
 use crate::process::unconnected_processes::UnconnectedProcesses;
-use crate::setup::context::Context;
-use crate::setup::installation::{Records, SmbdSetup, VERSION_ADVICE};
-use crate::setup::key_filter::KeyFilter;
 
 /// How many ended instances are remembered, one for each restart of `smbd`. A process that outlives its
 /// instance must not register it again.
 const ENDED_INSTANCES_MAX: usize = 1024;
 
 /// After the main process has exited, its children exit one after the other and close the files of their
-/// clients. If none exits for this long, the remaining ones hang and are killed. This is short because no
-/// client is served until then, neither here nor by another node.
+/// clients. If no child exits for this long, the remaining children count as hung and are killed. The timeout
+/// is short, because no node can serve their clients until they are gone.
 const NEXT_CHILD_EXIT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long the processes of a running service may take to connect after a restart of this sidecar. They
@@ -60,7 +61,8 @@ const REREGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a registration in progress tells `smbd` to go on holding its clients.
 const HOLD_RENEW_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The minimum time for which each renewal makes `smbd` hold its clients. Longer than an election.
+/// The minimum time for which each renewal makes `smbd` hold its clients. It is longer than an election
+/// takes.
 const HOLD_MIN: Duration = Duration::from_secs(1);
 
 /// Whether an `smbd` is registered with this run of the sidecar.
@@ -70,7 +72,7 @@ pub(crate) enum Phase {
     Unregistered,
     /// The previous incarnation is being ended, or the registration waits for a quorum.
     Registering,
-    /// This is the newest incarnation. It may have ended.
+    /// The most recently registered incarnation, which may have ended since.
     Registered(Arc<Incarnation>),
 }
 
@@ -81,7 +83,7 @@ pub(crate) struct Registrar {
     pub(crate) smbd: Arc<SmbdSetup>,
     pub(crate) key_filter: Arc<KeyFilter>,
     pub(crate) crashed_processes: Arc<CrashedProcesses>,
-    pub(crate) ctdb: Ctdb,
+    pub(crate) coordination: Arc<dyn Coordination>,
     pub(crate) mounts: Arc<MountTable>,
     reconciled: Reconciled,
     found: watch::Receiver<Option<FoundOpens>>,
@@ -90,19 +92,21 @@ pub(crate) struct Registrar {
     registration: Mutex<()>,
     /// The proposer of the newest incarnation.
     proposer: watch::Sender<Option<Arc<Proposer>>>,
-    /// The oldest first.
+    /// The instances that have ended, oldest first.
     ended: SyncMutex<VecDeque<Instance>>,
 }
 
 impl Registrar {
-    /// Starts without an incarnation. The caller runs the reconciler, which is subscribed already.
+    /// Creates a registrar without an incarnation, and the reconciler, which the caller must run. The
+    /// reconciler is already subscribed to state changes.
     pub(crate) fn new(
         context: Context,
         smbd: Arc<SmbdSetup>,
         key_filter: Arc<KeyFilter>,
         mounts: MountTable,
     ) -> (Self, Reconciler) {
-        let (crashed_processes, proposer) = (Arc::default(), watch::Sender::default());
+        let crashed_processes = Arc::default();
+        let proposer = watch::Sender::default();
         let reconciler = Reconciler::new(
             context.clone(),
             Arc::clone(&smbd),
@@ -111,8 +115,12 @@ impl Registrar {
             proposer.subscribe(),
         );
         let reconciled = reconciler.reconciled.clone();
+        if let Some(clusterd) = &context.clusterd {
+            clusterd.show_deaths_in(Arc::clone(&key_filter));
+        }
+        let location = smbd.topology.location();
         let registrar = Self {
-            ctdb: Ctdb::new(&smbd.topology, &context, Arc::clone(&key_filter), reconciled.clone()),
+            coordination: coordination_for(&location, &context, Arc::clone(&key_filter), reconciled.clone()),
             context,
             smbd,
             key_filter,
@@ -152,7 +160,8 @@ impl Registrar {
 
     /// Resolves when no process of an incarnation is left. Does not resolve during a registration.
     pub(crate) async fn until_ended(&self, incarnation: statedb::Incarnation) {
-        let (replica, mut phases) = (&self.context.replica, self.phase());
+        let replica = &self.context.replica;
+        let mut phases = self.phase();
         let owner = Owner { node: replica.id(), incarnation };
         loop {
             let phase = phases.borrow_and_update().clone();
@@ -197,8 +206,8 @@ impl Registrar {
         }
     }
 
-    /// Ends the incarnation for a switch to observe mode. Its processes keep running, and no new one may
-    /// join.
+    /// Ends the incarnation for a switch to observe mode. Its processes keep running, but no further process
+    /// may join it.
     pub(crate) async fn release(&self) {
         let _registration = self.registration.lock().await;
         if let Phase::Registered(current) = self.phase.send_replace(Phase::Unregistered) {
@@ -209,15 +218,15 @@ impl Registrar {
         owner.into_iter().for_each(|owner| self.end_incarnation(owner));
     }
 
-    /// The incarnation of a process, registered now if it is new. `None` if the process must exit. An error
-    /// tells the operator why the process is refused.
+    /// Adds a process to its incarnation, and first registers the incarnation if it is new. Returns `None` if
+    /// the process must exit. An error tells the operator why the process was refused.
     pub(crate) async fn join(
         self: &Arc<Self>,
         hello: &Hello,
         pid: u32,
     ) -> Result<Option<Arc<Incarnation>>, String> {
         if hello.pid != pid {
-            // The process ids in Samba's records would refer to other processes here, or to none.
+            // Across PID namespaces, the ids in Samba's records would not refer to the right processes.
             return Err(format!(
                 "smbd runs in a different PID namespace from holdfast (its process {} is {pid} here), \
                  so its processes cannot be watched: run both in one container, or both outside",
@@ -225,9 +234,9 @@ impl Registrar {
             ));
         }
         let not_descended = || match self.smbd.host.is_ending(pid) {
-            // A short-lived helper process that has already exited.
+            // This was a short-lived helper process, which has already exited.
             true => Ok(None),
-            // If it were accepted, it could make this sidecar kill any other process.
+            // Accepting the claim would let this process make the sidecar kill any other process.
             false => Err(format!(
                 "process {pid} claims that {} is the main process of smbd, but does not descend from it",
                 hello.main_process
@@ -263,38 +272,30 @@ impl Registrar {
         }
     }
 
-    /// Refuses a newly started `smbd` that differs from this sidecar or a running `smbd` in whether the
-    /// nodes share their opens.
+    /// Refuses a newly started `smbd` if its topology differs from the topology that this sidecar started
+    /// with, or from the topology of another running node.
     async fn check_clustering(&self, hello: &Hello) -> Result<(), String> {
-        let (replica, SmbdSetup { shares, topology, .. }) = (&self.context.replica, &*self.smbd);
-        if replica.read(|state| state.node(replica.id()).is_some_and(|it| it.instance.0 == hello.instance)) {
+        let replica = &self.context.replica;
+        let SmbdSetup { shares, topology, .. } = &*self.smbd;
+        let registered = replica.read(|state| state.node(replica.id()).map(|node| node.instance));
+        if registered == Some(Instance(hello.instance)) {
             return Ok(());
         }
-        let is_changed = || match shares.error().as_deref() {
-            Some(ConfigError::PartlyClustered { .. }) => true,
-            // Persistent handles without shared opens.
-            Some(ConfigError::Wrong { .. }) => !topology.is_only_writer(),
-            // A failed `testparm` is reported, but must not stop the service.
-            Some(ConfigError::Testparm(_)) | None => {
-                shares.config().shares_opens() == topology.is_only_writer()
-            }
-        };
         let other = replica.read(|state| {
             let mut others =
-                state.nodes().filter(|(id, it)| *id != replica.id() && it.state == NodeState::Up);
-            others.find(|(_, it)| it.arbiter != topology.arbiter()).map(|(id, _)| id)
+                state.nodes().filter(|(id, node)| *id != replica.id() && node.state == NodeState::Up);
+            others.find(|(_, node)| node.arbiter != topology.arbiter()).map(|(id, _)| id)
         });
         if let Some(node) = other {
             return Err(mixed_clustering(node));
         }
-        // Without serving nodes, nothing else prevents conflicts, so an edit of the last seconds matters.
-        // Nor may a refusal rest on an old reading.
         let instance = Instance(hello.instance);
-        if !self.has_ended(instance) && (!topology.has_serving_nodes() || is_changed()) {
-            shares.refresh_clustering().await;
+        if !self.has_ended(instance) {
+            topology.refresh_options(shares).await;
         }
-        if is_changed() {
-            // It keeps the databases that it has opened, so it must exit even if smb.conf is corrected.
+        if topology.is_contradicted_by(shares) {
+            // This smbd keeps the databases that it has opened, so it must exit even if smb.conf is
+            // corrected.
             self.remember_ended(instance);
             return Err(String::from(
                 "the clustering in smb.conf has changed since holdfast was started: stop Samba, and restart holdfast",
@@ -303,11 +304,12 @@ impl Registrar {
         Ok(())
     }
 
-    /// Ends an `smbd` that was started with other clustering options than this sidecar, even if an earlier
-    /// sidecar has registered it. `smb.conf` tells only about the databases that `smbd` has yet to open.
+    /// Ends an `smbd` that has opened the databases of a different topology, even if an earlier sidecar
+    /// registered it. Checking `smb.conf` is not enough, because the file may have changed since `smbd`
+    /// started.
     fn check_open_databases(&self, hello: &Hello) {
-        let shares_opens = self.smbd.topology.is_ctdb();
-        if let Some(database) = admission::wrongly_clustered_database(hello.main_process, shares_opens) {
+        let topology = &*self.smbd.topology;
+        if let Some(database) = admission::wrongly_clustered_database(hello.main_process, topology) {
             self.context.problems.report(format!(
                 "smbd was ended, because it was started with other clustering options and had {} open: \
                  restart Samba",
@@ -317,8 +319,8 @@ impl Registrar {
         }
     }
 
-    /// Makes an `smbd` without a lease hold its clients while a quorum exists and the registration can
-    /// succeed. Without the hold, `smbd` resets their connections, and Windows gives up after three resets.
+    /// Tells `smbd` to hold its clients until it gets its first lease, for as long as this node has a quorum.
+    /// Otherwise `smbd` would reset their connections, and Windows gives up after three resets.
     async fn hold_clients(&self) -> Infallible {
         let replica = &self.context.replica;
         loop {
@@ -332,7 +334,8 @@ impl Registrar {
 
     /// The tree connects that an earlier run of this sidecar has let in. `None` if they cannot be read.
     async fn earlier_tree_connects(&self, main_process: u32) -> Option<TreeConnects> {
-        let (replica, smbd) = (&self.context.replica, Arc::clone(&self.smbd));
+        let replica = &self.context.replica;
+        let smbd = Arc::clone(&self.smbd);
         let served = replica.read(|state| {
             let served = state.shares().filter(|(_, serving)| serving.node == replica.id());
             served.map(|(share, _)| share.clone()).collect()
@@ -344,8 +347,8 @@ impl Registrar {
         .ok()
     }
 
-    /// Adopts the version of Samba that a process runs. No process of another instance may be served any
-    /// more.
+    /// Switches to the record layout of the Samba version in `hello`. Call this only when no process of an
+    /// earlier instance is being served any more.
     pub(crate) fn follow_version(&self, hello: &Hello) {
         let release = samba::version::running(&hello.samba_version, &hello.differences);
         let problem = |error| {
@@ -359,10 +362,8 @@ impl Registrar {
         {
             info!(version = hello.samba_version, %layout, "this version of smbd is supported");
             self.key_filter.set_layout(layout);
-            if self.smbd.topology.needs_id_ranges()
-                && let Some(slot) = self.context.replica.slot().and_then(NodeSlot::new)
-            {
-                self.key_filter.page().set_allocator(slot, &samba::allocator::in_use_record(layout));
+            if let Some(slot) = self.context.replica.slot().and_then(NodeSlot::new) {
+                self.smbd.topology.keep_ids_unique(&self.key_filter, slot, layout);
             }
         }
     }
@@ -379,26 +380,9 @@ impl Registrar {
             .replica
             .read(|state| state.node(self.context.replica.id()).map(|node| (node.instance, node.state)));
         let reattaches = known == Some((instance, NodeState::Up));
-        // Upper bound on any lease that an old process still holds.
-        let fence_timeout = self.context.replica.timeouts().now().node_down_after();
-        match self.phase.send_replace(Phase::Registering) {
-            Phase::Registered(before) => {
-                if self.smbd.host.is_ending(before.processes.main_process) {
-                    let write_back = self.smbd.shares.write_back_timeout();
-                    let _ = tokio::time::timeout(write_back, before.processes.all_ended()).await;
-                }
-                before.cover_last_changes().await;
-                self.mark_ended(&before);
-                before.end_processes(fence_timeout).await;
-            }
-            // Processes that an earlier run of this sidecar accepted may still be running. They exit when
-            // their lease is over.
-            _ if known.is_some_and(|(_, state)| state == NodeState::Up) && !reattaches => {
-                self.context.lease.unbind();
-                tokio::time::sleep(fence_timeout).await;
-            }
-            _ => {}
-        }
+        let was_up = known.is_some_and(|(_, state)| state == NodeState::Up);
+        let before = self.phase.send_replace(Phase::Registering);
+        self.end_predecessor(before, was_up && !reattaches).await;
         self.follow_version(hello);
         if !reattaches {
             Journal::of(&self.smbd).iter().for_each(Journal::clear);
@@ -419,13 +403,40 @@ impl Registrar {
         current
     }
 
+    /// Ensures that no process of the previous `smbd` can still serve clients. `is_other_up` says whether the
+    /// cluster still considers another instance on this node to be up.
+    async fn end_predecessor(&self, before: Phase, is_other_up: bool) {
+        // No lease that an old process holds can last longer than this.
+        let lease_timeout = self.context.replica.timeouts().now().node_down_after();
+        match before {
+            Phase::Registered(before) => {
+                if self.smbd.host.is_ending(before.processes.main_process) {
+                    let write_back = self.smbd.shares.write_back_timeout();
+                    let _ = tokio::time::timeout(write_back, before.processes.all_ended()).await;
+                }
+                before.cover_last_changes().await;
+                self.mark_ended(&before);
+                before.end_processes(lease_timeout).await;
+            }
+            // Processes that an earlier run of this sidecar accepted may still be running. They exit when
+            // their lease is over.
+            _ if is_other_up => {
+                self.context.lease.unbind();
+                tokio::time::sleep(lease_timeout).await;
+            }
+            _ => {}
+        }
+    }
+
+    /// Registers an instance with the cluster, waits for its first service lease, and starts its tasks.
     async fn register(
         self: &Arc<Self>,
         hello: &Hello,
         tree_connects: TreeConnects,
         reattaches: bool,
     ) -> Option<Arc<Incarnation>> {
-        let (instance, main_process) = (Instance(hello.instance), hello.main_process);
+        let instance = Instance(hello.instance);
+        let main_process = hello.main_process;
         self.context.survey.set(Topic::Library, without_hooks(&hello.unbound_hooks).into());
         let Some(proposer) = self.context.replica.register(instance, self.smbd.topology.arbiter()).await
         else {
@@ -438,20 +449,21 @@ impl Registrar {
             self.remember_ended(instance);
             self.context.lease.end(owner);
             proposer.ended().cancel();
-            // It has never had a lease.
+            // A new incarnation has never had a lease, so it can be declared down at once.
             if !reattaches {
                 self.context.replica.declare_down(owner).await;
             }
             return None;
         }
         let incarnation = Arc::new(self.new_incarnation(hello, &proposer, tree_connects).await);
-        // Clear the list only for a new incarnation. After a restart of this sidecar, the reconciler has
-        // already rebuilt the list from the records.
+        // Clear the list of crashed processes only for a new incarnation. After a restart of this sidecar,
+        // the reconciler has already rebuilt the list from the records.
         if *self.context.lease.owner().borrow() != Some(owner) {
             self.crashed_processes.clear();
         }
-        self.ctdb.begin(main_process, Arc::clone(&incarnation.opens));
-        let forget = forget_unprotected(Arc::clone(&incarnation.opens), main_process);
+        self.coordination.begin(main_process, Arc::clone(&incarnation.opens));
+        let has_clients = !incarnation.gate.processes().is_empty();
+        let forget = forget_unprotected(Arc::clone(&incarnation.opens), main_process, has_clients);
         tasks::spawn("forget-unprotected", forget);
         tasks::spawn("forget-closed", Arc::clone(&incarnation.opens).forget_closed());
         self.proposer.send_replace(Some(proposer));
@@ -462,7 +474,8 @@ impl Registrar {
             () = incarnation.ended().cancelled() => return None,
         }
         self.context.lease.bind(owner, instance, main_process);
-        // Watches the main process now: it may send nothing for hours, but accepts clients while it lives.
+        // Watch the main process from now on. It may send no request for hours, but it accepts clients for as
+        // long as it lives.
         if let Err(error) = self.watch_process(&incarnation, main_process) {
             warn!(main_process, %error, "the main process of smbd has already exited");
         }
@@ -471,8 +484,11 @@ impl Registrar {
         Some(incarnation)
     }
 
-    /// The checks that are free of races only after the registration: from then on, this node's member is not
-    /// removed before the incarnation is fenced, and the log says which of two nodes was first.
+    /// Returns the reason to refuse an `smbd` that has just registered, if there is one.
+    ///
+    /// These checks would be subject to races before the registration. Afterwards, this node's `clusterd`
+    /// member cannot be removed until the incarnation is down, and the log shows which of two nodes
+    /// registered first.
     fn why_refused(&self, owner: Owner) -> Option<String> {
         if self.context.clusterd.as_ref().is_some_and(|clusterd| !clusterd.is_member()) {
             return Some("the clusterd of this node has not joined the others; see `holdfast status`".into());
@@ -481,8 +497,8 @@ impl Registrar {
             let own = state.node(owner.node)?;
             let mut earlier = state
                 .nodes()
-                .filter(|(_, it)| it.state == NodeState::Up && it.registered_at < own.registered_at);
-            earlier.find(|(_, it)| it.arbiter != own.arbiter).map(|(id, _)| mixed_clustering(id))
+                .filter(|(_, node)| node.state == NodeState::Up && node.registered_at < own.registered_at);
+            earlier.find(|(_, node)| node.arbiter != own.arbiter).map(|(id, _)| mixed_clustering(id))
         })
     }
 
@@ -492,23 +508,28 @@ impl Registrar {
         proposer: &Arc<Proposer>,
         tree_connects: TreeConnects,
     ) -> Incarnation {
-        let (proposer, replica) = (Arc::clone(proposer), self.context.replica.clone());
-        crate::opens::local_opens::outdate_earlier_claims(&proposer, &replica).await;
+        let proposer = Arc::clone(proposer);
+        let replica = self.context.replica.clone();
+        outdate_earlier_claims(&proposer, &replica).await;
         let mut own = replica.opens_of(proposer.owner()).await;
         let listed = own.extract_if(.., |open| open.description.is_only_listed());
         let listed = listed.map(|open| open.description.durable_file_id).collect();
         info!(incarnation = %proposer.owner().incarnation, opens = own.len(), "smbd is registered");
-        // Built on a blocking thread: after a restart of this sidecar there may be hundreds of thousands of
-        // opens, and other tasks need this thread.
-        let (smbd, key_filter) = (Arc::clone(&self.smbd), Arc::clone(&self.key_filter));
+        // Build the index on a blocking thread: after a restart of this sidecar there may be hundreds of
+        // thousands of opens, and other tasks need this thread.
+        let smbd = Arc::clone(&self.smbd);
+        let key_filter = Arc::clone(&self.key_filter);
         let degraded = Arc::clone(&self.context.degraded);
         let opens = Arc::new(
             os::run_blocking(move || LocalOpens::new(proposer, replica, smbd, key_filter, degraded, own))
                 .await,
         );
         let persistent = crate::opens::persistent::start(Arc::clone(&opens), hello.main_process, listed);
-        let (reconciled, mounts) = (self.reconciled.clone(), Arc::clone(&self.mounts));
-        let gate = Arc::new(Gate::new(Arc::clone(&opens), reconciled, &self.context, mounts, tree_connects));
+        let reconciled = self.reconciled.clone();
+        let mounts = Arc::clone(&self.mounts);
+        let policy = self.coordination.gate_policy();
+        let gate =
+            Arc::new(Gate::new(Arc::clone(&opens), reconciled, &self.context, mounts, tree_connects, policy));
         Incarnation {
             stuck_processes: Default::default(),
             instance: Instance(hello.instance),
@@ -517,6 +538,7 @@ impl Registrar {
             capture: Capture::new(
                 Arc::clone(&opens),
                 Arc::clone(&gate),
+                Arc::clone(&self.coordination),
                 Arc::clone(&self.crashed_processes),
                 persistent,
                 hello.unbound_hooks.is_empty(),
@@ -525,7 +547,7 @@ impl Registrar {
             gate,
             opens,
             reconciled: self.reconciled.clone(),
-            ctdb: self.ctdb.clone(),
+            coordination: Arc::clone(&self.coordination),
             context: self.context.clone(),
             is_known: watch::Sender::new(false),
         }
@@ -543,7 +565,8 @@ impl Registrar {
             () = incarnation.ended().cancelled() => return,
         };
         let (found, mut missing) = found.map(|found| (found.opens, found.missing)).unwrap_or_default();
-        // After the exit of this smbd, the databases may be the empty ones of the next.
+        // If this smbd has exited, its successor may have emptied the databases, so a missing record proves
+        // nothing.
         if self.smbd.host.is_ending(incarnation.processes.main_process) {
             missing.clear();
         }
@@ -566,7 +589,7 @@ impl Registrar {
             }
         }
         incarnation.is_known.send_replace(true);
-        // While this node is drained, hooks run first, and the shares are released later.
+        // On a drained node, the drain releases the shares after its hooks have run.
         if !incarnation.gate.is_drained() && incarnation.gate.release_unused().await.is_err() {
             debug!("the incarnation ended before it released its unused shares");
         }
@@ -600,7 +623,8 @@ impl Registrar {
             () = incarnation.ended().cancelled() => {
                 self.mark_ended(&incarnation);
                 incarnation.processes.kill_all();
-                // The exit of the killed processes proves their death, so the clients wait for no timeout.
+                // Once the killed processes have exited, the node can be declared down, which spares the
+                // clients the failure detection timeout.
                 let within = self.context.replica.timeouts().now().node_down_after();
                 if self.context.replica.read(|state| state.is_up(owner))
                     && *incarnation.is_known.borrow()
@@ -612,7 +636,7 @@ impl Registrar {
         }
     }
 
-    /// The log message that says why the last process of smbd has ended: an exit, or the fence.
+    /// Returns the log message that says whether `smbd` exited by itself or was ended by the self-fence.
     fn why_ended(&self) -> String {
         let until = *self.context.lease.until().borrow();
         match until.filter(|until| until.left().is_zero()) {
@@ -660,7 +684,7 @@ impl Registrar {
     }
 }
 
-/// The problem if neither this `smbd` nor that of `node` would see the opens of the other.
+/// Returns the error message for when this `smbd` and the `smbd` on `node` have different topologies.
 fn mixed_clustering(node: NodeId) -> String {
     format!(
         "of this smbd and that of node {node}, one shares its opens with the cluster and one does not: give all \
@@ -668,7 +692,8 @@ fn mixed_clustering(node: NodeId) -> String {
     )
 }
 
-/// The finding for an `smbd` that does not call the shim's functions in `unbound`. `None` if it calls all.
+/// Returns the finding for an `smbd` that bypasses the shim functions listed in `unbound`, or `None` if the
+/// list is empty.
 fn without_hooks(unbound: &str) -> Option<Finding> {
     let text = format!(
         "smbd does not call {unbound} of libholdfast_tdb.so, so it grants no durable handles: put that library first in LD_PRELOAD, and run `holdfast samba check`"

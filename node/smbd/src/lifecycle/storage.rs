@@ -1,4 +1,4 @@
-//! Tells `smbd` about the storage, and runs the hooks that release it when the `smbd` that used it has ended.
+//! Publishes the properties of the storage to `smbd`, and runs the `released` hooks after `smbd` has ended.
 //!
 //! The machine may keep running while another node takes over the shares and the public addresses. That node
 //! cannot use the storage until this node releases it. If the next `smbd` here gets the shares, hooks take
@@ -12,9 +12,9 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::registrar::Registrar;
-use crate::setup::hooks::HOOK_RETRY_INTERVAL;
+use crate::hooks::HOOK_RETRY_INTERVAL;
 
-/// Keeps what the shared page says about the storage current. Never returns.
+/// Keeps the information about the storage in the shared page up to date. Never returns.
 pub(crate) async fn show_in_page(registrar: Arc<Registrar>) {
     let context = &registrar.context;
     let read = |state: &State| {
@@ -47,7 +47,8 @@ pub(crate) async fn run(registrar: Arc<Registrar>, stop: CancellationToken) {
             () = hooks.storage_taken_over() => continue,
             () = stop.cancelled() => return,
         };
-        // The switch to observing ends an incarnation, but not its smbd, which still uses the storage.
+        // A switch to observe mode ends the incarnation, but its smbd keeps running and still needs the
+        // storage.
         let replica = &registrar.context.replica;
         if !replica.read(State::protects) {
             if stop.run_until_cancelled(replica.until(State::protects)).await.is_none() {

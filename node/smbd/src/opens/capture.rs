@@ -1,15 +1,16 @@
 //! Turns the records that `smbd` is about to store into requests to the cluster.
 //!
 //! **Commit before response.** `smbd` blocks in its store until the sidecar replies, and only then responds
-//! to its client. The sidecar replies after the commit, except for a CLOSE and for the end of a reclaim,
-//! which promise nothing that a failure could break. In a `relaxed` share, the shim may defer the request for
-//! a new open.
+//! to its client. The sidecar normally replies after the commit. It replies earlier to a CLOSE and to the end
+//! of a reclaim, because losing either in a failure breaks no promise to the client. In a `relaxed` share,
+//! the shim may defer the request for a new open.
 //!
 //! This module handles the open's own record: a new open, a claim, the loss of a client, a close. Its
 //! submodules handle the records that several opens share, and the state that is in no record. Changes that
 //! concern no durable open of a protected share need no commit.
 //!
-//! Limit: if the node dies during a CLOSE, the open may stay reclaimable; under CTDB, without its locks.
+//! Limit: if the node dies during a CLOSE, the open may stay reclaimable. Under CTDB, it may have lost its
+//! locks by then.
 
 mod breaks;
 mod claims;
@@ -46,20 +47,23 @@ use tracing::{debug, info, warn};
 use self::decision::{Action, Standing, decide};
 use self::degrade::Scope;
 use self::shared_records::shared_record_changed;
+use super::coordination::Coordination;
 use super::local_opens::{LocalOpen, LocalOpens, UNKNOWN_PROCESS, process_of};
 use super::orphans::crashed_processes::CrashedProcesses;
 use super::persistent::PersistentHandles;
 use super::tree_connects::TreeConnect;
 use super::tree_connects::gate::Gate;
+use crate::installation::topology::MinorChange;
 use crate::process::connection::{ConnectionError, SmbdConnection};
 use crate::process::file_state::{self, file_of, open_of};
 use crate::process::refused::Refused;
-use crate::setup::degraded::Unprotected;
+use crate::reporting::degraded::Unprotected;
 
-/// The most fetch rounds for one new open: one for the share modes, one for the lease, and one to finish.
+/// The maximum number of attempts to build the image of a new open. The first attempt fetches the share
+/// modes, the second fetches the lease, and the third completes the image.
 const FETCH_ROUNDS_MAX: usize = 3;
 
-/// The TreeId that the shim reports if its VFS module has not seen the open. Samba uses no such id.
+/// The TreeId that the shim reports if its VFS module has not seen the open. Samba never assigns this id.
 const NO_TREE_CONNECT: u32 = 0;
 
 /// How many opens of a crashed process are disconnected at the same time.
@@ -69,10 +73,11 @@ const DISCONNECT_CONCURRENCY: usize = 64;
 /// failure detection if the node dies.
 const DELETED_FILE_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Pause before a grant that conflicts with a deleted file is retried. Each refusal is a cluster event.
+/// The pause before a grant that conflicts with a deleted file is retried. It limits the rate of cluster
+/// events, because each refusal creates one.
 const GRANT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// What the records do not say about the last CREATE of a process: see [`frame::Request::StoreOpen`].
+/// Details of a process's last CREATE that are not in Samba's records. See [`frame::Request::StoreOpen`].
 #[derive(Clone, Copy, Debug)]
 struct Create<'a> {
     tree_id: u32,
@@ -81,19 +86,21 @@ struct Create<'a> {
     groups: Option<&'a [u8]>,
 }
 
-/// Turns changes of the opens' own records into requests.
+/// Turns changes to Samba's records into requests to the cluster.
 #[derive(Debug)]
 pub(crate) struct Capture {
     opens: Arc<LocalOpens>,
     gate: Arc<Gate>,
+    coordination: Arc<dyn Coordination>,
     crashed_processes: Arc<CrashedProcesses>,
     persistent: Arc<PersistentHandles>,
     /// Whether Samba calls all functions that the shim interposes. Otherwise no open can be protected.
     has_all_hooks: bool,
     /// Index of the newest log entry that disconnected an open of a crashed process.
     dead_process_index: AtomicU64,
-    /// For each process that disconnects its opens, the one whose record it may not have stored yet. The
-    /// entry is removed when the exit of the process has been handled.
+    /// Maps each process that is disconnecting its opens to the last open that it disconnected, as long as
+    /// the process may not have stored that open's record yet. The entry is removed after the process has
+    /// exited.
     last_disconnected: Mutex<BTreeMap<u32, Option<DurableFileId>>>,
 }
 
@@ -102,28 +109,29 @@ impl Capture {
     pub(crate) fn new(
         opens: Arc<LocalOpens>,
         gate: Arc<Gate>,
+        coordination: Arc<dyn Coordination>,
         crashed_processes: Arc<CrashedProcesses>,
         persistent: Arc<PersistentHandles>,
         has_all_hooks: bool,
     ) -> Self {
-        let (dead_process_index, last_disconnected) = (AtomicU64::new(0), Mutex::default());
         Self {
             opens,
             gate,
+            coordination,
             crashed_processes,
             persistent,
             has_all_hooks,
-            dead_process_index,
-            last_disconnected,
+            dead_process_index: AtomicU64::new(0),
+            last_disconnected: Mutex::default(),
         }
     }
 
     /// Disconnects the opens of a process that has exited while the rest of `smbd` lives, as after a clean
-    /// loss of the connection. The reconciler rewrites their records. Idempotent.
+    /// loss of the connection. The reconciler rewrites their records. This is idempotent.
     pub(crate) async fn process_ended(&self, process: u32) -> Result<(), RequestError> {
         let mut served = self.opens.index().of_process(process);
         let last_disconnected = self.last_disconnected.lock().get(&process).copied().flatten();
-        // A process that exits normally disconnects its tree connects first.
+        // A process that exits normally ends its tree connects first, so this process has crashed.
         if !self.gate.entered(process).is_empty() {
             self.crashed_processes.report_stale_locks();
             // The process may have been killed before it stored its last disconnect.
@@ -144,7 +152,7 @@ impl Capture {
         self.dead_process_index.load(Ordering::Acquire)
     }
 
-    /// Notes a new request of a process. It shows that the store of its previous request is done.
+    /// Records that a process has sent a new request, which proves that it has completed its previous store.
     pub(crate) fn note_request(&self, process: u32) {
         self.last_disconnected.lock().entry(process).and_modify(|last| *last = None);
     }
@@ -173,8 +181,8 @@ impl Capture {
         if !matches!(outcome, Outcome::Disconnected { .. }) {
             self.crashed_processes.remove(id);
         }
-        // Set before `mark_disconnected` forgets the process: a task that no longer finds the process must
-        // see this index.
+        // Publish the index before `mark_disconnected` forgets the process. Any task that no longer finds the
+        // process must see the new index.
         self.dead_process_index.fetch_max(log_id.index, Ordering::AcqRel);
         self.mark_disconnected(id, &outcome);
         Ok(())
@@ -211,10 +219,12 @@ impl Capture {
                     _ => Reply::Proceed,
                 };
                 shared_record_changed(opens, record, Some(value), connection).await?;
+                self.coordination.record_changed(opens, record, Some(value), connection).await?;
                 return Ok(reply);
             }
             (Delete { .. }, Scope::Record(record)) => {
-                shared_record_changed(opens, record, None, connection).await?
+                shared_record_changed(opens, record, None, connection).await?;
+                self.coordination.record_changed(opens, record, None, connection).await?;
             }
             (Locks { released, taken, .. }, Scope::Record(SharedRecord::Locks(file))) => {
                 locks::locks_changed(opens, file, released, taken, connection.is_first_request()).await?;
@@ -227,9 +237,7 @@ impl Capture {
                 let own = own.iter().copied().map(open_of).collect();
                 let report =
                     FileChanging { file: file_of(file), opens: own, until_ns, changes_data, is_dirty };
-                if !file_changes::file_changing(opens, report).await? {
-                    return Ok(Reply::Skip);
-                }
+                return Ok(file_changes::file_changing(opens, report).await?.into());
             }
             (Unreported { .. }, _) => return Err(Refused::Unreported),
             _ => return Err(connection.unexpected(request.name(), "StoreOpen").into()),
@@ -246,9 +254,10 @@ impl Capture {
         connection: &mut SmbdConnection,
     ) -> Result<Reply, Refused> {
         let record = OpenGlobal::decode(self.opens.smbd.layout()?, value)?;
-        let (id, process) = (record.open_persistent_id, connection.pid());
+        let id = record.open_persistent_id;
+        let process = connection.pid();
         let claim = connection.claim.take();
-        // Samba keeps a persistent handle itself, through the persistent databases.
+        // Samba protects persistent handles itself, in its persistent databases. Holdfast only lists them.
         if record.persistent {
             match (intent, self.gate.share_of(&TreeConnect { process, tree_id: create.tree_id })) {
                 (Intent::New | Intent::Grant, Some(share)) => {
@@ -259,8 +268,9 @@ impl Capture {
             return Ok(if intent == Intent::Claim { Reply::Claimed { known: None } } else { Reply::Proceed });
         }
         let Some(cookie) = record.backend_cookie.as_ref().filter(|_| record.durable) else {
-            // Not durable, or no longer durable. If smbd is about to delete the file, the open is closed only
-            // when its record is deleted: if smbd dies before that, another node must delete the file.
+            // The open is not durable, so the cluster can forget it. The exception is an open whose file smbd
+            // is about to delete. It is kept until its record is deleted, so that another node deletes the
+            // file if smbd dies first.
             let is_tracked = self.opens.index().get(id).is_some();
             if is_tracked && !handle_state::deletes_its_file(&self.opens, id).await? {
                 self.opens.close(id).await?;
@@ -269,7 +279,8 @@ impl Capture {
         };
         let is_connected = process_of(record.holder()).is_some();
         if intent == Intent::Claim && is_connected && create.tree_id == NO_TREE_CONNECT {
-            // Without the VFS module, a new open looks like a claim, and no file would be compared.
+            // The VFS module has not seen this request. Without the module, a new open looks like a claim,
+            // and a real reclaim would skip the check that its file is unchanged.
             return Err(if cookie.allow_reconnect { Refused::not_found(id) } else { Refused::NoTreeConnect });
         }
         let share = self.gate.share_of(&TreeConnect { process, tree_id: create.tree_id });
@@ -278,14 +289,15 @@ impl Capture {
             _ => self.opens.lock_file(cookie.file).await,
         };
         let (standing, local) = self.standing(intent, &record, connection).await?;
-        // An open that has only lost its protection since its claim is granted.
+        // If the open has merely lost its protection since it was claimed, the reclaim may still succeed.
         let is_degraded = intent == Intent::Grant && self.opens.degraded.in_use_from(id, 1) == [id];
         match (decide(intent, standing, share.is_some() && !is_degraded, is_connected), local, share) {
             (Action::Protect, _, Some(share)) => {
                 drop(in_order);
                 let reply = self.protect_new(share, value, create, connection).await;
                 if !matches!(reply, Ok(Reply::Proceed) | Err(Refused::Connection(_))) {
-                    // If the request was deferred, the client already has the open, and takes it for durable.
+                    // If the request was deferred, the client already has the open, and believes that it is
+                    // durable.
                     if self.opens.stored_open(id, connection).await?.is_some_and(|stored| stored.durable) {
                         self.opens.degraded.found(vec![id]);
                     }
@@ -308,16 +320,17 @@ impl Capture {
         Ok(Reply::Proceed)
     }
 
-    /// Who has the open of `record`, and what is known about it.
+    /// Determines who currently holds the open of `record`, and returns what this node knows about the open.
     async fn standing(
         &self,
         intent: Intent,
         record: &OpenGlobal,
         connection: &mut SmbdConnection,
     ) -> Result<(Standing, Option<LocalOpen>), Refused> {
-        let (id, process) = (record.open_persistent_id, connection.pid());
-        // Another node may have closed the open since its claim. If this replica had not applied that, it
-        // would have learnt of it when the process stored its share modes.
+        let id = record.open_persistent_id;
+        let process = connection.pid();
+        // Another node may have closed the open since it was claimed. The local replica is recent enough to
+        // tell, because it would have learnt of the close when the process stored its share modes.
         if intent == Intent::Grant && self.opens.replica.read(|state| state.open(id).is_none()) {
             self.opens.index().remove(id);
         }
@@ -326,7 +339,8 @@ impl Capture {
             Ok(local @ LocalOpen { process: None, .. }) => return Ok((Standing::Kept, Some(local))),
             Ok(local) => Some(local),
             Err(None) => None,
-            // The last request of an earlier run of this sidecar was committed after the start of this run.
+            // The previous run of this sidecar proposed the open, but the commit came after this run had
+            // started.
             Err(Some(open)) if open.connected_through() == Some(self.opens.proposer.owner()) => {
                 Some(LocalOpen::committed(open.description, Some(UNKNOWN_PROCESS)))
             }
@@ -336,17 +350,20 @@ impl Capture {
         };
         let holder = match local.as_ref().and_then(|local| local.process) {
             Some(holder) if ![process, UNKNOWN_PROCESS].contains(&holder) => Some(holder),
-            // Only the stored record names the process of a deferred open, or of any open after a restart of
-            // this sidecar. It also tells a repeated request from a second claim.
+            // For a deferred open, or after a restart of this sidecar, only the stored record says which
+            // process holds the open. The record also distinguishes a repeated request from a second claim.
             _ if intent == Intent::Claim => {
                 let stored = self.opens.stored_open(id, connection).await?;
-                // Without a record, the open is closed, and must not count as disconnected.
-                stored.map_or(Some(process), |it| process_of(it.holder()))
+                // A missing record means that the open is closed. Report a holder, so that the open cannot be
+                // claimed.
+                stored.map_or(Some(process), |record| process_of(record.holder()))
             }
             _ => None,
         };
-        // A deferred open is lost with its process, so a retry would not help.
-        if let Some(other) = holder.filter(|it| *it != process && (local.is_some() || self.lives_here(*it)))
+        // The client should retry if the holder is about to give up the open. This does not apply to a
+        // deferred open whose process is dead, because that open is lost.
+        if let Some(other) =
+            holder.filter(|pid| *pid != process && (local.is_some() || self.lives_here(*pid)))
             && self.opens.smbd.host.has_lost_client(other).await
         {
             return Ok((Standing::Leaving, None));
@@ -358,11 +375,10 @@ impl Capture {
         })
     }
 
-    /// Whether a record's process runs on this node. In a Samba cluster, its id may be of another node.
+    /// Whether the process that a record names is running on this node.
     fn lives_here(&self, process: u32) -> bool {
         let smbd = &self.opens.smbd;
-        !self.gate.entered(process).is_empty()
-            || (smbd.topology.is_only_writer() && !smbd.host.is_ending_or_killed(process))
+        !self.gate.entered(process).is_empty() || smbd.topology.is_live_local_process(smbd.host, process)
     }
 
     /// Commits a new open, or replies that it cannot be durable.
@@ -388,7 +404,8 @@ impl Capture {
         let file_state = Some(file_state::from_smbd(create.file_state, is_relaxed));
         let description =
             OpenDescription { create_options, client_address, file_state, ..image.describe(share) };
-        let (id, subject) = (description.durable_file_id, Some(Subject::from(&description)));
+        let id = description.durable_file_id;
+        let subject = Some(Subject::from(&description));
         let Err(refused) = self.granted(description, connection.pid()).await else {
             return Ok(Reply::Proceed);
         };
@@ -399,7 +416,7 @@ impl Capture {
         Ok(Reply::NotDurable)
     }
 
-    /// Has the cluster protect a new open of `process`.
+    /// Commits a new open of `process`, and starts tracking it.
     async fn granted(&self, description: OpenDescription, process: u32) -> Result<(), Refused> {
         if !self.has_all_hooks {
             return Err(Refused::UnboundHook);
@@ -417,7 +434,8 @@ impl Capture {
         }
         // Track the open again: the reconciler may have dropped it from the filter before it was granted.
         self.opens.key_filter.track(&description);
-        // A restarted sidecar may have found the record of a deferred open before its request.
+        // A restarted sidecar may have counted a deferred open as unprotected, if it found the record before
+        // this request arrived.
         self.opens.degraded.ended(&[description.durable_file_id]);
         self.opens.index().insert(LocalOpen::committed(description, Some(process)));
         Ok(())
@@ -430,7 +448,8 @@ impl Capture {
     /// conflicts with an open of a file to be deleted is retried. Any other conflict is retried once, because
     /// the other open's CLOSE may not be committed yet.
     async fn grant(&self, description: &OpenDescription) -> Result<Outcome, Refused> {
-        let (deadline, mut is_first) = (Instant::now() + DELETED_FILE_CLOSE_TIMEOUT, true);
+        let deadline = Instant::now() + DELETED_FILE_CLOSE_TIMEOUT;
+        let mut is_first = true;
         loop {
             let (_, outcome) = self.opens.propose(Request::Grant(Box::new(description.clone()))).await?;
             match outcome {
@@ -468,12 +487,13 @@ impl Capture {
                     let opened_as = image.cookie().base_name.clone();
                     image.restore_name(&opened_as, |share, path| self.opens.smbd.host.name_hash(share, path));
                     let locks = match connection.sent_ahead() {
-                        // The process leaves all records out if one cannot be sent.
+                        // The process sends no records at all if any of them is too large, so fetch the locks
+                        // now.
                         [] => connection.fetch_one(Database::Brlock, &file_key(image.file())).await?,
                         sent => sent
                             .iter()
-                            .find(|it| it.database == Database::Brlock)
-                            .and_then(|it| it.value.clone()),
+                            .find(|record| record.database == Database::Brlock)
+                            .and_then(|record| record.value.clone()),
                     };
                     let locks =
                         BrlockEntry::decode_all(self.opens.smbd.layout()?, &locks.unwrap_or_default())?;
@@ -489,7 +509,7 @@ impl Capture {
                 }
             }
         }
-        // This happens only if a process returns other records than requested.
+        // This happens only if the process returns records other than those requested.
         Err(ConnectionError::Abandoned.into())
     }
 
@@ -535,9 +555,9 @@ impl Capture {
         }
     }
 
-    /// Reports that a process deletes the record of an open: closed by its client, expired or purged. If the
-    /// process that served the open is dead, the open is disconnected instead: a dead process has closed
-    /// nothing.
+    /// Handles the deletion of an open's record, which means that the open was closed, has expired or was
+    /// purged. If the process that served the open has died, the open is only disconnected, because its
+    /// client never closed it.
     ///
     /// The process that serves the open does not wait for the commit. If the node dies before the commit, the
     /// open becomes an orphan until it times out or another client wants the file. If only this sidecar
@@ -564,16 +584,17 @@ impl Capture {
             return Ok(self.opens.close(id).await?);
         }
         let opens = Arc::clone(&self.opens);
-        // If this node dies before the commit, the next node deletes a delete-on-close file. So such an open
-        // is not marked as closing: the client must not create a new file with this name before the commit.
+        // A delete-on-close open is not marked as closing, so later changes still wait for its commit.
+        // Otherwise the client could create a new file with the same name, and another node would delete that
+        // file if this node died before the commit.
         let keeps_file = opens.index().get(id).is_some_and(|local| !local.description.deletes_its_file());
         if keeps_file {
             opens.index().set_closing(id);
         }
-        // The file's next open needs this commit first. It may come at once if the client opens the file
-        // again and again, or if other nodes serve the file too.
+        // Delay the commit only if the file is unlikely to be opened again at once, because its next open has
+        // to wait for this commit.
         let is_repeated = connection.last_closed.replace(file) == Some(file);
-        let may_wait = keeps_file && !is_repeated && opens.smbd.topology.is_only_writer();
+        let may_wait = keeps_file && !is_repeated && opens.smbd.topology.may_defer(MinorChange::Closed);
         tasks::spawn("capture-close", async move {
             if may_wait {
                 opens.until_next_change().await;

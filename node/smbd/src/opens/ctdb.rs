@@ -1,5 +1,4 @@
-//! What only a CTDB cluster needs. The rest of the sidecar calls [`Ctdb`] and [`record_changed`] in every
-//! topology; without CTDB they do nothing.
+//! Implements [`Coordination`] for a Samba cluster, which runs on either ctdbd or `clusterd`.
 //!
 //! | module | what |
 //! |---|---|
@@ -9,7 +8,8 @@
 //! | `dead_peers` | disconnects nodes that died without closing their connections |
 //! | `stale_records` | keeps stale records out after this node has hung |
 //!
-//! The last three are only for a real ctdbd. `clusterd` has the membership of the replicated state.
+//! The last three modules are needed only with ctdbd, because `clusterd` takes its membership from the
+//! replicated state.
 
 mod dead_peers;
 mod open_lookup;
@@ -21,9 +21,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use frame::Reply;
+use frame::{RecordKey, Reply};
+use futures::future::BoxFuture;
 use samba::CtdbError;
 use samba::ctdb::Connection;
+use samba::records::SharedRecord;
 use statedb::{DurableFileId, FileKey, Owner};
 use support::os;
 use support::tasks::spawn_until;
@@ -31,17 +33,18 @@ use tokio_util::sync::CancellationToken;
 use tracing::error;
 
 use self::open_lookup::OpenLookup;
-pub(crate) use self::remote_opens::record_changed;
+use super::coordination::Coordination;
 use super::local_opens::LocalOpens;
 use super::orphans::crashed_processes::CrashedProcesses;
 use super::orphans::progress::Reconciled;
+use super::tree_connects::gate::GatePolicy;
+use super::tree_connects::gate::any_node::AnyNode;
+use crate::clusterd_link::Clusterd;
+use crate::context::Context;
+use crate::hooks::Hooks;
+use crate::key_filter::KeyFilter;
 use crate::process::connection::SmbdConnection;
 use crate::process::refused::Refused;
-use crate::setup::clusterd::Clusterd;
-use crate::setup::context::Context;
-use crate::setup::hooks::Hooks;
-use crate::setup::key_filter::KeyFilter;
-use crate::setup::topology::Topology;
 
 /// How long the local ctdbd may take to respond, including a request that it forwards.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -49,44 +52,44 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often ctdbd is polled. After a recovery, a stale lock may prevent batch oplocks for up to this long.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// This node's part in a CTDB cluster, if it has one. Cheap to clone.
-#[derive(Clone, Debug)]
-pub(crate) struct Ctdb(Option<Member>);
-
-#[derive(Clone, Debug)]
-struct Member {
+/// This node's part in a Samba cluster.
+#[derive(Debug)]
+pub(crate) struct Ctdb {
     socket: Arc<Path>,
     open_lookup: Arc<OpenLookup>,
-    /// `None` with a real ctdbd.
+    /// The link to `clusterd`, or `None` if this node runs ctdbd.
     clusterd: Option<Arc<Clusterd>>,
 }
 
 impl Ctdb {
-    /// Creates the CTDB support. Its tasks do not run until [`Self::start`] is called.
+    /// Creates the coordination. Its tasks do not run until [`Coordination::start`] is called.
     pub(crate) fn new(
-        topology: &Topology,
+        socket: &Path,
         Context { replica, clusterd, .. }: &Context,
         key_filter: Arc<KeyFilter>,
         reconciled: Reconciled,
     ) -> Self {
-        clusterd.iter().for_each(|clusterd| clusterd.show_deaths_in(Arc::clone(&key_filter)));
-        Self(topology.ctdbd_socket().map(|socket| Member {
+        Self {
             socket: socket.into(),
             open_lookup: Arc::new(OpenLookup::new(replica.clone(), key_filter, reconciled)),
             clusterd: clusterd.clone(),
-        }))
+        }
     }
 
-    /// Starts the tasks that watch ctdbd until `stop` is cancelled. They call `end_incarnation` when the
-    /// databases of this node are lost: see [`recoveries`].
-    pub(crate) fn start(
+    fn has_ctdbd(&self) -> bool {
+        self.clusterd.is_none()
+    }
+}
+
+impl Coordination for Ctdb {
+    fn start(
         &self,
         context: &Context,
         crashed_processes: &Arc<CrashedProcesses>,
-        end_incarnation: impl Fn(Owner) + Send + 'static,
+        end_incarnation: Box<dyn Fn(Owner) + Send>,
         stop: &CancellationToken,
     ) {
-        let Some(Member { socket, open_lookup, .. }) = &self.0 else { return };
+        let Self { socket, open_lookup, .. } = self;
         let Context { replica, lease, .. } = context.clone();
         spawn_until(stop, "ctdb-open-lookup", Arc::clone(open_lookup).run(self.has_ctdbd()));
         if !self.has_ctdbd() {
@@ -105,71 +108,62 @@ impl Ctdb {
         spawn_until(stop, "ctdb-recoveries", recoveries);
     }
 
-    /// Notes a new incarnation of the SMB service.
-    pub(crate) fn begin(&self, main_process: u32, opens: Arc<LocalOpens>) {
-        if let Some(member) = &self.0 {
-            member.open_lookup.begin(main_process, opens);
-        }
+    fn begin(&self, main_process: u32, opens: Arc<LocalOpens>) {
+        self.open_lookup.begin(main_process, opens);
     }
 
-    /// Whether this node confirms to a peer that the records of an open are final.
-    pub(crate) async fn is_settled(&self, open: DurableFileId, applied: u64) -> bool {
-        let Some(member) = &self.0 else { return false };
-        member.open_lookup.is_settled(open, applied).await
+    fn gate_policy(&self) -> Box<dyn GatePolicy> {
+        Box::new(AnyNode)
     }
 
-    /// Resolves when the record of an open is final. Without CTDB, that is `locally_settled`.
-    pub(crate) async fn until_settled(&self, open: DurableFileId, locally_settled: impl Future<Output = ()>) {
-        match &self.0 {
-            Some(member) => member.open_lookup.wait_until_settled(open).await,
-            None => locally_settled.await,
-        }
+    fn is_settled(&self, open: DurableFileId, applied: u64) -> BoxFuture<'_, bool> {
+        Box::pin(self.open_lookup.is_settled(open, applied))
     }
 
-    /// Holds `smbd` until the orphans of a file are in its share modes.
-    pub(crate) async fn before_share_modes(
-        &self,
+    fn until_settled<'a>(&'a self, open: DurableFileId, _: BoxFuture<'a, ()>) -> BoxFuture<'a, ()> {
+        Box::pin(self.open_lookup.wait_until_settled(open))
+    }
+
+    fn before_share_modes<'a>(
+        &'a self,
         file: FileKey,
-        connection: &mut SmbdConnection,
-    ) -> Result<(), Refused> {
-        let Some(member) = &self.0 else { return Ok(()) };
-        member.open_lookup.wait_for_orphans(file, connection).await
+        connection: &'a mut SmbdConnection,
+    ) -> BoxFuture<'a, Result<(), Refused>> {
+        Box::pin(self.open_lookup.wait_for_orphans(file, connection))
     }
 
-    /// Holds `smbd` until the other nodes have a new value of a record.
-    pub(crate) async fn mirror(&self, record: frame::RecordKey, stored: Vec<u8>) -> Reply {
-        match self.0.as_ref().and_then(|member| member.clusterd.as_ref()) {
-            Some(clusterd) if !clusterd.mirror(record.database, record.key, stored).await => Reply::Fence,
-            _ => Reply::Proceed,
-        }
+    fn record_changed<'a>(
+        &'a self,
+        opens: &'a LocalOpens,
+        record: SharedRecord,
+        value: Option<&'a [u8]>,
+        connection: &'a mut SmbdConnection,
+    ) -> BoxFuture<'a, Result<(), Refused>> {
+        Box::pin(remote_opens::record_changed(&self.socket, opens, record, value, connection))
     }
 
-    fn has_ctdbd(&self) -> bool {
-        self.0.as_ref().is_some_and(|member| member.clusterd.is_none())
+    fn mirror(&self, record: RecordKey, stored: Vec<u8>) -> BoxFuture<'_, Reply> {
+        Box::pin(async move {
+            let Some(clusterd) = &self.clusterd else { return Reply::Proceed };
+            let is_mirrored = clusterd.mirror(record.database, record.key, stored).await;
+            if is_mirrored { Reply::Proceed } else { Reply::Fence }
+        })
     }
 
-    /// Holds a tree connect while it is unknown whether a node with a delete-on-close open is alive.
-    pub(crate) async fn wait_for_declaration(&self) {
-        if let Some(member) = &self.0 {
-            member.open_lookup.wait_for_declaration().await;
-        }
+    fn wait_for_declaration(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.open_lookup.wait_for_declaration())
     }
 
-    /// Holds a client's first open until the pending deletions of dead nodes are done.
-    pub(crate) async fn wait_for_deletions(&self) {
-        if let Some(member) = &self.0 {
-            member.open_lookup.wait_for_deletions().await;
-        }
+    fn wait_for_deletions(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.open_lookup.wait_for_deletions())
     }
 
-    /// Has ctdbd move its public addresses to other nodes. False if that has failed.
-    pub(crate) async fn disable(&self, hooks: &Hooks) -> bool {
-        !self.has_ctdbd() || hooks.run_like_hook("ctdb", "disable").await
+    fn disable<'a>(&'a self, hooks: &'a Hooks) -> BoxFuture<'a, bool> {
+        Box::pin(async move { !self.has_ctdbd() || hooks.run_like_hook("ctdb", "disable").await })
     }
 
-    /// Has ctdbd take public addresses again. False if that has failed.
-    pub(crate) async fn enable(&self, hooks: &Hooks) -> bool {
-        !self.has_ctdbd() || hooks.run_like_hook("ctdb", "enable").await
+    fn enable<'a>(&'a self, hooks: &'a Hooks) -> BoxFuture<'a, bool> {
+        Box::pin(async move { !self.has_ctdbd() || hooks.run_like_hook("ctdb", "enable").await })
     }
 }
 

@@ -15,10 +15,11 @@ use parking_lot::Mutex;
 use tokio::sync::RwLock;
 use tokio::time::{Instant, sleep};
 
-/// How long the first request of a group waits for others. Timers of tokio may take a millisecond longer.
+/// How long the first request of a group waits for others. Tokio's timers may take a millisecond longer.
 const DELAY: Duration = Duration::from_millis(2);
 
-/// The fewest concurrent requests that justify a delay. With fewer, processors would idle during the delay.
+/// The minimum number of concurrent requests that justifies a delay. With fewer requests, processors would be
+/// idle during the delay.
 const CONCURRENT_MIN: usize = 5;
 
 /// How long requests still count as concurrent after [`CONCURRENT_MIN`] was reached. The requests of a group
@@ -71,7 +72,8 @@ impl GroupCommit {
 
     /// Counts a request as in progress. Also returns whether enough requests are concurrent to form a group.
     fn begin(&self) -> (InProgress<'_>, bool) {
-        let (mut requests, now) = (self.requests.lock(), Instant::now());
+        let mut requests = self.requests.lock();
+        let now = Instant::now();
         requests.in_progress += 1;
         if requests.in_progress >= CONCURRENT_MIN {
             requests.concurrent_until = now + CONCURRENT_FOR;
@@ -89,7 +91,7 @@ impl Drop for InProgress<'_> {
     }
 }
 
-/// Whether threads wait for a processor now. False if the kernel does not say.
+/// Whether too many threads are waiting for a processor. Returns false if the run queue cannot be read.
 fn is_overloaded() -> bool {
     static RUN_QUEUE: LazyLock<Option<RunQueue>> = LazyLock::new(RunQueue::open);
     RUN_QUEUE.as_ref().is_some_and(|queue| queue.runnable() > Some(RUNNABLE_MAX * queue.processors))
@@ -105,7 +107,7 @@ struct RunQueue {
 impl RunQueue {
     fn open() -> Option<Self> {
         let stat = fs::read_to_string("/proc/stat").ok()?;
-        // The line with the sum of all processors has no number.
+        // Count the lines `cpu0`, `cpu1` and so on, but not the summary line `cpu`.
         let is_processor = |line: &&str| line.starts_with("cpu") && !line.starts_with("cpu ");
         let processors = stat.lines().filter(is_processor).count();
         Some(Self { loadavg: File::open("/proc/loadavg").ok()?, processors })
@@ -133,7 +135,8 @@ mod tests {
     /// How long a commit takes in these tests.
     const COMMIT: Duration = Duration::from_millis(5);
 
-    /// Makes requests so many ms from now. Returns when each of them is proposed, in ms from now.
+    /// Makes one request at each of the given times, and returns when each request was proposed. All times
+    /// are in milliseconds from now.
     async fn proposed<const N: usize>(group: &GroupCommit, made_at_ms: [u64; N]) -> Vec<u64> {
         let began = Instant::now();
         let propose = async || {
@@ -164,12 +167,15 @@ mod tests {
         assert_eq!(proposed(&GroupCommit::new(|| true), four_at_a_time).await, four_at_a_time);
     }
 
-    /// If they were reordered, a CREATE could be refused because of an open that its client has closed.
+    /// If requests were reordered, a CREATE could be refused because of an open that its client has already
+    /// closed.
     #[tokio::test(start_paused = true)]
     async fn the_requests_of_a_group_keep_their_order() {
-        let (group, order) = (Arc::new(GroupCommit::new(|| true)), Arc::new(Mutex::new(Vec::new())));
+        let group = Arc::new(GroupCommit::new(|| true));
+        let order = Arc::new(Mutex::new(Vec::new()));
         let requests = (0..12).map(|number| {
-            let (group, order) = (Arc::clone(&group), Arc::clone(&order));
+            let group = Arc::clone(&group);
+            let order = Arc::clone(&order);
             let propose = async move || {
                 order.lock().push(number);
                 sleep(COMMIT).await;
@@ -184,7 +190,8 @@ mod tests {
     async fn a_new_request_does_not_overtake_a_group_that_is_released() {
         let group = GroupCommit::new(|| false);
         let first = group.group.try_write().expect("it is free");
-        let (mut member, mut new) = (pin!(group.run(async || ())), pin!(group.run(async || ())));
+        let mut member = pin!(group.run(async || ()));
+        let mut new = pin!(group.run(async || ()));
         assert!(poll!(&mut member).is_pending());
         drop(first);
         assert!(poll!(&mut new).is_pending(), "the member has not been proposed yet");

@@ -35,11 +35,12 @@ pub(crate) use self::claims_ahead::outdate_earlier_claims;
 use self::file_locks::FileLocks;
 pub(crate) use self::index::{LocalOpen, OpenIndex};
 use super::group_commit::GroupCommit;
+use crate::installation::SmbdSetup;
+use crate::installation::topology::UpdateCondition;
+use crate::key_filter::KeyFilter;
 use crate::process::connection::SmbdConnection;
 use crate::process::refused::Refused;
-use crate::setup::degraded::{Degraded, Unprotected};
-use crate::setup::installation::SmbdSetup;
-use crate::setup::key_filter::KeyFilter;
+use crate::reporting::degraded::{Degraded, Unprotected};
 
 /// The size limit of one update, which only a single open may exceed. Updates can be large: a new name or
 /// write time changes all opens of a file, and each open's description includes all its locks.
@@ -286,13 +287,13 @@ impl LocalOpens {
             debug!(durable_file_id = %description.durable_file_id, "reporting a changed open");
             self.key_filter.track(description);
         }
-        self.propose_changed(&changed, !self.smbd.topology.is_only_writer()).await
+        self.propose_changed(&changed, self.smbd.topology.update_condition()).await
     }
 
     /// Reports changes of opens that this node does not have. False if another node has changed one of them
     /// first. This node has then applied that change, so the caller can retry on top of it.
     pub(crate) async fn update_others(&self, changed: &[Changed]) -> Result<bool, Refused> {
-        match self.propose_changed(changed, true).await {
+        match self.propose_changed(changed, UpdateCondition::ImageUnchanged).await {
             Err(Refused::Rejected(Outcome::Rejected(
                 Rejection::OpenChanged(_) | Rejection::OpenNotFound(_),
             ))) => Ok(false),
@@ -305,18 +306,18 @@ impl LocalOpens {
     async fn propose_changed(
         &self,
         changed: &[Changed],
-        compares: bool,
+        condition: UpdateCondition,
     ) -> Result<BTreeSet<DurableFileId>, Refused> {
         let mut lost = BTreeSet::new();
         for batch in batches(changed) {
-            match self.propose_update(batch, compares).await {
+            match self.propose_update(batch, condition).await {
                 Err(refused) if refused.cannot_protect().is_some() => {}
                 proposed => {
                     proposed?;
                     continue;
                 }
             }
-            let singles: Vec<_> = batch.chunks(1).map(|one| self.propose_update(one, compares)).collect();
+            let singles: Vec<_> = batch.chunks(1).map(|one| self.propose_update(one, condition)).collect();
             let results: Vec<_> = stream::iter(singles).buffered(RETRIED_AT_ONCE).collect().await;
             let mut failed = Vec::new();
             for ((_, description), result) in batch.iter().zip(results) {
@@ -330,9 +331,9 @@ impl LocalOpens {
         Ok(lost)
     }
 
-    async fn propose_update(&self, changed: &[Changed], compares: bool) -> Result<(), Refused> {
+    async fn propose_update(&self, changed: &[Changed], condition: UpdateCondition) -> Result<(), Refused> {
         let (mut replaces, opens): (Vec<_>, Vec<_>) = changed.iter().cloned().unzip();
-        if !compares {
+        if condition == UpdateCondition::None {
             replaces.clear();
         }
         let update = Update { opens, replaces, locks: Vec::new() };

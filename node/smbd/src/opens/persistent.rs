@@ -21,13 +21,15 @@ use super::local_opens::{LocalOpens, process_of};
 use super::orphans::databases::with_databases;
 use crate::process::admission::descends_from;
 
-/// The pause between two updates of the list. A change is listed after at most two of them.
+/// The pause between two updates of the list. A change appears in the list within two intervals.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// How many records of unchanged handles are read in one interval. `smbd` does not report their CLOSE.
+/// How many listed handles are polled in each interval. Polling is needed because `smbd` does not report the
+/// CLOSE of a persistent handle.
 const POLLED_MAX: usize = 256;
 
-/// How long a reclaim waits for the previous node to give the handle up. Its storage fence may come first.
+/// How long the list waits for the previous node to give up a handle that was reclaimed here. This allows
+/// time to fence that node.
 const GIVEN_UP_WITHIN: Duration = Duration::from_secs(60);
 
 /// The persistent handles of one incarnation.
@@ -36,9 +38,9 @@ pub(crate) struct PersistentHandles(Mutex<Changes>);
 
 #[derive(Debug, Default)]
 struct Changes {
-    /// The handles that clients have got here, new or reclaimed, and that the list does not show here yet.
+    /// The handles that were created or reclaimed on this node, but are not yet listed for this node.
     granted: BTreeMap<DurableFileId, Granted>,
-    /// The handles whose records `smbd` has stored without a grant, as at a disconnect.
+    /// The handles whose records `smbd` has stored without a grant, for example at a disconnect.
     stored: BTreeSet<DurableFileId>,
 }
 
@@ -52,12 +54,13 @@ struct Granted {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Found {
     ConnectedHere,
-    /// It is disconnected, its process has died, or its client is at another node.
+    /// The handle is disconnected, its process has died, or its client has moved to another node.
     Away,
     Closed,
 }
 
-/// Keeps the list up to date until the incarnation ends. `listed` are the handles that it shows here already.
+/// Starts a task that keeps the list up to date until the incarnation ends. `listed` contains the handles
+/// that are already listed for this node.
 pub(crate) fn start(
     opens: Arc<LocalOpens>,
     main_process: u32,
@@ -78,7 +81,7 @@ impl PersistentHandles {
         self.0.lock().granted.insert(record.open_persistent_id, granted);
     }
 
-    /// Notes any other store of a handle's record.
+    /// Records that `smbd` is storing a handle's record for a reason other than a grant.
     pub(crate) fn note_store(&self, id: DurableFileId) {
         self.0.lock().stored.insert(id);
     }
@@ -91,7 +94,8 @@ impl PersistentHandles {
             // The changes are noted before `smbd` stores them, so their records are read an interval later.
             let Changes { mut granted, stored } = std::mem::take(&mut *self.0.lock());
             sleep(INTERVAL).await;
-            // An older release would try to place these opens.
+            // List nothing until all nodes are upgraded, because an older release would try to place these
+            // opens.
             if opens.replica.timeouts().version() < ClusterVersion::REMEDIATION {
                 continue;
             }
@@ -118,7 +122,7 @@ impl PersistentHandles {
                 } else {
                     listed.remove(&id);
                 }
-                // A reclaim waits until the previous node has given the handle up.
+                // Keep a reclaimed handle in `waiting` until the previous node has given it up.
                 if owner.is_none() || owner == Some(Some(here)) {
                     waiting.remove(&id);
                 }
@@ -127,7 +131,8 @@ impl PersistentHandles {
     }
 }
 
-/// A request that fails is decided anew from the state.
+/// Commits the requests in order. Failures are ignored, because each round derives its requests from the
+/// replicated state again.
 async fn commit(opens: &LocalOpens, requests: Vec<Request>) {
     for request in requests {
         if let Ok((log_id, _)) = opens.propose(request).await {
@@ -136,7 +141,8 @@ async fn commit(opens: &LocalOpens, requests: Vec<Request>) {
     }
 }
 
-/// Leaves out the records that cannot be read now.
+/// Reads the records of these handles. Stops at the first record that cannot be read, so the result may be
+/// incomplete.
 async fn look_up(
     opens: &LocalOpens,
     main_process: u32,
@@ -159,7 +165,7 @@ async fn look_up(
     with_databases(&opens.smbd, &opens.replica, &opens.key_filter, read).await.unwrap_or_default()
 }
 
-/// The requests that bring the list closer to Samba's record, in their order.
+/// Returns the requests that update the list to match Samba's record, in the order in which to commit them.
 fn requests(
     state: &State,
     here: Owner,
@@ -192,7 +198,7 @@ fn describe(record: &OpenGlobal, share: ShareName, client_address: Arc<str>) -> 
         durable_owner: Sid(record.open_owner.to_string().into()),
         share,
         path: record.backend_cookie.as_ref().map_or("", |cookie| &cookie.base_name).into(),
-        // No real file has this key, so no rule about the opens of a file sees the handle.
+        // Use a key that no real file has, so that the rules about conflicting opens ignore this handle.
         file: FileKey { extid: u64::MAX, ..record.file },
         granted_access: AccessMask(0),
         share_access: ShareAccess(ShareAccess::READ | ShareAccess::WRITE | ShareAccess::DELETE),

@@ -15,17 +15,20 @@ use statedb::ShareName;
 use tracing::warn;
 
 use crate::drop_one;
+use crate::installation::SmbdSetup;
+use crate::installation::host::TreeConnectRecord;
 use crate::process::admission::descends_from;
-use crate::setup::installation::SmbdSetup;
+use crate::process::answers::AllowedDurability;
 
 /// The tree connects of one instance of the SMB service. Each takes about 50 bytes.
 #[derive(Debug, Default)]
 pub(crate) struct TreeConnects {
     shares: BTreeMap<TreeConnect, ShareName>,
-    /// The number of tree connects to each share. There are no entries with zero.
+    /// The number of tree connects to each share. Shares without tree connects have no entry.
     numbers: BTreeMap<ShareName, usize>,
-    /// For a process and a share: its first tree connect without write-through, until the process has left
-    /// the share. Only the first has a file in the journal, so that a client cannot fill the run directory.
+    /// The first `relaxed` tree connect of each process to each share. An entry stays until the process has
+    /// left the share. Later tree connects are not written to the journal, so that a client cannot fill the
+    /// run directory.
     relaxed: BTreeMap<(u32, ShareName), TreeConnect>,
 }
 
@@ -34,13 +37,13 @@ pub(crate) struct TreeConnects {
 pub(crate) struct TreeConnect {
     /// The process of `smbd`.
     pub process: u32,
-    /// The key of its record.
+    /// The TreeId, which is the key of the tree connect's record in Samba.
     pub tree_id: u32,
 }
 
 impl TreeConnects {
     /// Reads the tree connects of the `smbd` with this main process from its database. `served` are the
-    /// shares that this `smbd` serves according to the cluster. Blocks.
+    /// shares that this `smbd` serves according to the cluster. This call blocks.
     ///
     /// # Errors
     ///
@@ -75,8 +78,11 @@ impl TreeConnects {
         main_process: u32,
         served: &BTreeSet<ShareName>,
     ) -> anyhow::Result<Self> {
-        let (mut this, mut lives, mut is_protected) = (Self::default(), BTreeMap::new(), BTreeMap::new());
-        for (process, tree_id, share) in smbd.host.tree_connects(&smbd.topology.0, smbd.layout()?)? {
+        let mut this = Self::default();
+        let mut lives = BTreeMap::new();
+        let mut is_protected = BTreeMap::new();
+        let records = smbd.host.tree_connects(&smbd.topology.location(), smbd.layout()?)?;
+        for TreeConnectRecord { process, tree_id, share } in records {
             let share = ShareName::new(&share);
             let protects =
                 |share: &ShareName| served.contains(share) || !smbd.shares.may_be_unprotected(share);
@@ -116,22 +122,22 @@ impl TreeConnects {
         self.shares.get(connect)
     }
 
-    /// Records that a tree connect has no write-through. Returns false if that is not possible. The tree
-    /// connect must then use write-through, because the verdict assumes it.
-    pub(crate) fn note_relaxed(&mut self, connect: TreeConnect, smbd: &SmbdSetup) -> bool {
-        let Some(share) = self.share_of(&connect) else { return false };
+    /// Records that a tree connect is `relaxed`. If this cannot be recorded, the tree connect has to stay
+    /// `strict`, because the verdict assumes that all unrecorded tree connects are.
+    pub(crate) fn note_relaxed(&mut self, connect: TreeConnect, smbd: &SmbdSetup) -> AllowedDurability {
+        let Some(share) = self.share_of(&connect) else { return AllowedDurability::Strict };
         let key = (connect.process, share.clone());
         if self.relaxed.contains_key(&key) {
-            return true;
+            return AllowedDurability::Relaxed;
         }
         let journal = Journal::of_relaxed(smbd);
         if let Err(error) = journal.add(connect, share) {
             journal.remove(connect);
             warn!(%share, %error, run_dir = %smbd.run_dir.display(), "a tree connect is strict instead of relaxed: cannot record it in the run directory");
-            return false;
+            return AllowedDurability::Strict;
         }
         self.relaxed.insert(key, connect);
-        true
+        AllowedDurability::Relaxed
     }
 
     /// Whether a process uses a share without write-through.
@@ -196,12 +202,13 @@ impl TreeConnects {
 pub(crate) struct Journal(PathBuf);
 
 impl Journal {
-    /// All tree connects. `None` if the layout of Samba's records is known.
+    /// Returns the journal of all tree connects. It is needed only for an unknown Samba, so this returns
+    /// `None` if the sidecar can read Samba's records.
     pub(crate) fn of(smbd: &SmbdSetup) -> Option<Self> {
         smbd.layout().is_err().then(|| Self(smbd.run_dir.join(frame::PRIVATE_DIR).join("tree_connects")))
     }
 
-    /// Tree connects without write-through: one for each process and share.
+    /// Returns the journal of `relaxed` tree connects, which has one entry per process and share.
     pub(crate) fn of_relaxed(smbd: &SmbdSetup) -> Self {
         Self(smbd.run_dir.join(frame::PRIVATE_DIR).join("relaxed"))
     }
@@ -216,7 +223,8 @@ impl Journal {
         fs::write(self.path_of(connect), share.as_str())
     }
 
-    /// A file that cannot be removed is ignored once its process has exited.
+    /// Removes the file of a tree connect. A failure is harmless, because a leftover file is ignored once its
+    /// process has exited.
     fn remove(&self, connect: TreeConnect) {
         let _ = fs::remove_file(self.path_of(connect));
     }
@@ -225,7 +233,8 @@ impl Journal {
         self.0.join(format!("{}.{}", connect.process, connect.tree_id))
     }
 
-    /// Fails if this node serves shares but the directory is gone, because the shares may have clients.
+    /// Reads the tree connects of live processes. A missing directory is an error if this node serves any
+    /// share, because the share may have clients that would go unnoticed.
     fn read(&self, main_process: u32, served: &BTreeSet<ShareName>) -> io::Result<TreeConnects> {
         if !served.is_empty() {
             fs::read_dir(&self.0)?;
@@ -240,7 +249,8 @@ impl Journal {
         Ok(connects)
     }
 
-    /// The tree connects with their shares, including those that ended while no sidecar was running. Blocks.
+    /// The tree connects with their shares, including those that ended while no sidecar was running. This
+    /// call blocks.
     ///
     /// # Errors
     ///
@@ -267,9 +277,10 @@ mod tests {
 
     #[test]
     fn a_share_is_in_use_until_the_last_process_has_left() {
-        let (data, home) = (ShareName::new("data"), ShareName::new("home"));
+        let data = ShareName::new("data");
+        let home = ShareName::new("home");
         let mut connects = TreeConnects::default();
-        // The last one is a retry.
+        // The last tree connect is a retry of the one before it.
         for (process, tree_id, share) in [(7, 1, &data), (7, 2, &home), (8, 1, &data), (8, 1, &data)] {
             connects.insert(TreeConnect { process, tree_id }, share);
         }

@@ -9,8 +9,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use frame::proc_stat::ProcStat;
-use samba::config::DATABASES_OF_OPENS;
 use samba::running::{self, RunningSmbd};
+
+use crate::installation::topology::Topology;
 
 /// The largest number of forks between `smbd` and one of its processes. `smbd` forks once for a client.
 const GENERATIONS_MAX: usize = 8;
@@ -29,17 +30,13 @@ pub(crate) fn has_other_smb_conf(main_process: u32, theirs: &Path, ours: &Path) 
     theirs.is_some() && theirs != id(ours)
 }
 
-/// A database of opens that a process has open, and that is local although the nodes share their opens, or
-/// the other way round. Samba decides that once, so `smb.conf` may say otherwise by now. `None` also if
-/// the kernel does not show the descriptors.
-pub(crate) fn wrongly_clustered_database(pid: u32, shares_opens: bool) -> Option<PathBuf> {
+/// Finds a database that the process has open, but that does not match the topology. Samba chooses between a
+/// local and a clustered database only when it opens it, so the current `smb.conf` proves nothing. Returns
+/// `None` if there is no such database, or if the process's descriptors cannot be read.
+pub(crate) fn wrongly_clustered_database(pid: u32, topology: &dyn Topology) -> Option<PathBuf> {
     let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten();
-    descriptors.filter_map(|descriptor| fs::read_link(descriptor.path()).ok()).find(|file| {
-        // The name of a clustered database ends with a dot and the node's number.
-        let name = if shares_opens { file.file_name() } else { file.file_stem() };
-        DATABASES_OF_OPENS
-            .contains(&name.unwrap_or_default().to_string_lossy().trim_end_matches(" (deleted)"))
-    })
+    let mut files = descriptors.filter_map(|descriptor| fs::read_link(descriptor.path()).ok());
+    files.find(|file| topology.is_foreign_database(file))
 }
 
 /// Whether this node's PID file names a running `smbd` other than `main_process`. A restarted `smbd` writes
@@ -60,6 +57,8 @@ mod tests {
     use std::process::Command;
 
     use super::*;
+    use crate::installation::topology::samba_cluster::SambaCluster;
+    use crate::installation::topology::separate_servers::SeparateServers;
 
     #[test]
     fn an_open_database_shows_whether_a_process_is_clustered() {
@@ -70,10 +69,13 @@ mod tests {
             let file = fs::File::create(dir.path().join(name)).unwrap();
             let mut child = Command::new("sleep").arg("60").stdin(file).spawn().unwrap();
             fs::remove_file(dir.path().join(name)).unwrap();
-            let is_wrong = |shares_opens| {
-                wrongly_clustered_database(child.id(), shares_opens).is_some_and(|it| it.starts_with(&dir))
+            let is_wrong = |topology: &dyn Topology| {
+                wrongly_clustered_database(child.id(), topology).is_some_and(|file| file.starts_with(&dir))
             };
-            let found = (is_wrong(true), is_wrong(false));
+            let found = (
+                is_wrong(&SambaCluster { socket: PathBuf::new() }),
+                is_wrong(&SeparateServers { lock_directory: PathBuf::new() }),
+            );
             child.kill().unwrap();
             child.wait().unwrap();
             assert_eq!(found, (wrong_if_shared, wrong_if_separate), "{name}");

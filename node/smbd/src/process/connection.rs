@@ -1,4 +1,4 @@
-//! One connection of one `smbd` process: frames in, frames out.
+//! Reads requests from one `smbd` process, and sends the replies.
 //!
 //! A process sends one request at a time, so a connection is a plain loop. While a request is being decided,
 //! the sidecar may ask for records ([`SmbdConnection::fetch`]). The process sends them before anything else.
@@ -30,10 +30,10 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 /// connection delays other connections.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Bytes read from the socket at a time: several usual requests of about 1 KiB.
+/// How many bytes are read from the socket at a time. A typical request has about 1 KiB.
 const READ_LEN: usize = 16 * 1024;
 
-/// How many characters of each text in a hello are kept. They appear in the status.
+/// The maximum number of characters kept from each text in a hello, because these texts appear in the status.
 const HELLO_TEXT_LEN_MAX: usize = 512;
 
 /// The name of the process that closes disconnected opens when their time is up.
@@ -53,30 +53,38 @@ pub(crate) enum ConnectionError {
     Abandoned,
 }
 
+impl ConnectionError {
+    /// Whether the process closed its connection before the sidecar could reply.
+    pub(crate) fn is_broken_pipe(&self) -> bool {
+        matches!(self, Self::Io(error) if error.kind() == io::ErrorKind::BrokenPipe)
+    }
+}
+
 /// The first message of a process.
 #[derive(Clone, Debug)]
 pub(crate) struct Hello {
-    /// The version of its protocol.
+    /// The protocol version that the shim uses.
     pub protocol: u16,
-    /// The instance of the SMB service to which it belongs.
+    /// The instance of the SMB service to which the process belongs.
     pub instance: [u8; 16],
-    /// The main process of `smbd`, which forks one process for each client, as named by the sender.
+    /// The process that the sender claims is the main process of `smbd`.
     pub main_process: u32,
-    /// Its process id in its own PID namespace.
+    /// The sender's process id in its own PID namespace.
     pub pid: u32,
-    /// Its version of Samba; empty if Samba does not say.
+    /// The running version of Samba, or an empty string if it is unknown.
     pub samba_version: String,
-    /// The absolute path of its `smb.conf`; empty if Samba does not say.
+    /// The absolute path of the process's `smb.conf`, or an empty path if it is unknown.
     pub smb_conf: PathBuf,
-    /// The functions of the shim that Samba does not call; empty if it calls all.
+    /// The shim functions that Samba bypasses. This is normally empty.
     pub unbound_hooks: String,
-    /// How Samba's structures differ from those of its version; usually empty.
+    /// Describes how Samba's structures differ from what the shim expects for this version. This is normally
+    /// empty.
     pub differences: String,
 }
 
 impl Hello {
-    /// Derives a new instance from the time at which protection was armed: after a period in observe mode,
-    /// the cluster refuses the old instance. The first 8 bytes stay, because the shared page uses them.
+    /// Derives a new instance id from `armed_at`, because the cluster refuses the old id after a period in
+    /// observe mode. The first 8 bytes are unchanged, because the shared page uses them.
     pub(crate) fn since(mut self, armed_at: u64) -> Self {
         self.instance[8..].iter_mut().zip(armed_at.to_le_bytes()).for_each(|(byte, other)| *byte ^= other);
         self
@@ -109,7 +117,7 @@ pub(crate) struct SmbdConnection {
     is_scavenger: Option<bool>,
     /// The file of the last open that the process has closed.
     pub(crate) last_closed: Option<FileKey>,
-    /// The reclaim in progress. A process makes one at a time.
+    /// The reclaim in progress. A process reclaims only one open at a time.
     pub(crate) claim: Option<Claim>,
 }
 
@@ -117,7 +125,7 @@ pub(crate) struct SmbdConnection {
 #[derive(Debug)]
 pub(crate) struct Claim {
     pub open: DurableFileId,
-    /// The nodes that could have the records of the open at the claim.
+    /// The instances that might have held the open's records when it was claimed.
     pub record_holders: BTreeSet<Instance>,
     /// How much of the open's timeout was left at the claim.
     pub left: Millis,
@@ -128,16 +136,15 @@ pub(crate) struct Claim {
 impl SmbdConnection {
     /// Wraps an accepted socket. `pid` is the process at the other end, as the kernel reports it.
     pub(crate) fn new(stream: UnixStream, pid: u32) -> io::Result<Self> {
-        let (received, expected) = (FrameBuffer::new(), Vec::new());
         Ok(Self {
             socket: Socket::new(stream)?,
-            received,
+            received: FrameBuffer::new(),
             pid,
             protocol: PROTOCOL,
             claim: None,
             request_id: 0,
             requests: 0,
-            expected,
+            expected: Vec::new(),
             client_address: "".into(),
             is_scavenger: None,
             last_closed: None,
@@ -160,7 +167,8 @@ impl SmbdConnection {
         &self.client_address
     }
 
-    /// Whether the process is Samba's scavenger. It has set its name before it sends the first request.
+    /// Whether the process is Samba's scavenger. The result can be cached, because the scavenger sets its
+    /// process name before it sends its first request.
     pub(crate) fn is_scavenger(&mut self) -> bool {
         let pid = self.pid();
         *self.is_scavenger.get_or_insert_with(|| {
@@ -171,40 +179,35 @@ impl SmbdConnection {
 
     /// Waits for the hello.
     pub(crate) async fn hello(&mut self) -> Result<Hello, ConnectionError> {
-        match self.receive_within(HELLO_TIMEOUT).await? {
-            (
-                request_id,
-                Request::Hello {
-                    protocol,
-                    instance,
-                    main_pid,
-                    pid,
-                    samba_version,
-                    client,
-                    smb_conf,
-                    unbound_hooks,
-                    differences,
-                },
-            ) => {
-                self.request_id = request_id;
-                self.protocol = protocol;
-                self.client_address = text_of_address(&client).into();
-                let smb_conf = OsString::from_vec(smb_conf).into();
-                let [samba_version, unbound_hooks, differences] = [samba_version, unbound_hooks, differences]
-                    .map(|text| String::from_utf8_lossy(&text).chars().take(HELLO_TEXT_LEN_MAX).collect());
-                Ok(Hello {
-                    protocol,
-                    instance,
-                    main_process: main_pid,
-                    pid,
-                    samba_version,
-                    smb_conf,
-                    unbound_hooks,
-                    differences,
-                })
-            }
-            (_, other) => Err(self.unexpected(other.name(), "a hello")),
-        }
+        let (request_id, request) = self.receive_within(HELLO_TIMEOUT).await?;
+        let Request::Hello {
+            protocol,
+            instance,
+            main_pid,
+            pid,
+            samba_version,
+            client,
+            smb_conf,
+            unbound_hooks,
+            differences,
+        } = request
+        else {
+            return Err(self.unexpected(request.name(), "a hello"));
+        };
+        self.request_id = request_id;
+        self.protocol = protocol;
+        self.client_address = text_of_address(&client).into();
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).chars().take(HELLO_TEXT_LEN_MAX).collect();
+        Ok(Hello {
+            protocol,
+            instance,
+            main_process: main_pid,
+            pid,
+            samba_version: text(&samba_version),
+            smb_conf: OsString::from_vec(smb_conf).into(),
+            unbound_hooks: text(&unbound_hooks),
+            differences: text(&differences),
+        })
     }
 
     /// Waits for the next request of the process; `None` when it has closed the connection.
@@ -218,7 +221,8 @@ impl SmbdConnection {
                 }
                 // The shim has already cancelled its request.
                 Request::Abandon { .. } => continue,
-                // It gets no reply, and does not count: the next request may still be a retry.
+                // This report needs no reply. It is not counted, so the next request is still treated as a
+                // possible retry.
                 report @ Request::TimerKill { .. } => return Ok(Some(report)),
                 other => other,
             };

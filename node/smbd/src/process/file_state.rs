@@ -2,7 +2,7 @@
 
 use statedb::{DurableFileId, FileKey, FileStamp, FileState};
 
-/// The open with this low half of a persistent id. Samba does not use the high half.
+/// Converts the 32-bit id that the shim sends into a persistent id. Samba does not use the upper 32 bits.
 pub(crate) fn open_of(id: u32) -> DurableFileId {
     DurableFileId(id.into())
 }
@@ -32,8 +32,9 @@ pub(crate) fn from_smbd(state: frame::FileState, is_relaxed: bool) -> FileState 
     }
 }
 
-/// The state that `smbd` compares with a file. An open from an older cluster version has no file state. Then
-/// all changes up to `lost_at_ns`, a wall-clock time, are attributed to that open.
+/// Converts a replicated file state for `smbd`, which compares it with the actual file. Opens from an older
+/// cluster version have no file state. For these, every change up to the wall-clock time `lost_at_ns` is
+/// attributed to the open.
 pub(crate) fn for_smbd(state: Option<FileState>, lost_at_ns: i64) -> frame::FileState {
     let state = state.unwrap_or(FileState { changing_until_ns: lost_at_ns, ..FileState::default() });
     let FileStamp { size, write_time_ns, change_time_ns } = state.synced;

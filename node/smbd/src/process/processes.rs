@@ -27,7 +27,7 @@ use tokio::sync::watch;
 use tracing::debug;
 
 use super::admission::descends_from;
-use crate::setup::host::{Host, Process};
+use crate::installation::host::{Host, Process, TreeConnectRecord};
 
 /// The living processes of one incarnation of the SMB service.
 #[derive(Debug)]
@@ -35,7 +35,7 @@ pub struct Processes {
     /// The process that accepts clients. All others descend from it.
     pub main_process: u32,
     host: &'static dyn Host,
-    /// Changes wake the waiting tasks. No wait can fail, because the sender lives in `self`.
+    /// The live processes. Waiting on this channel cannot fail, because `self` owns the sender.
     living: watch::Sender<BTreeMap<u32, Watched>>,
     /// See [`Self::spare`].
     is_spared: AtomicBool,
@@ -65,13 +65,13 @@ impl Processes {
         if self.has(pid) {
             return Ok(None);
         }
-        // Before the check, so that a later reuse of the pid cannot redirect a signal.
+        // Get the handle before checking the ancestry, so that a reused pid cannot redirect a later signal.
         let process = self.host.process(pid)?;
         if !self.host.descends_from(pid, self.main_process) {
             return Err(io::ErrorKind::NotFound.into());
         }
         let watched = Watched(Arc::clone(&process));
-        // Another task may have been faster.
+        // Another task may have started watching the process in the meantime.
         if !self.living.send_if_modified(|living| living.insert(pid, watched).is_none()) {
             return Ok(None);
         }
@@ -178,11 +178,14 @@ impl Host for Linux {
         &self,
         location: &Location,
         layout: Layout,
-    ) -> Result<Vec<(u32, u32, String)>, StoreError> {
+    ) -> Result<Vec<TreeConnectRecord>, StoreError> {
         let records = samba::tree_connects::read(&Tdb::load()?, location, layout)?.into_iter();
-        Ok(records
-            .map(|it| (it.server_id.pid.try_into().unwrap_or_default(), it.tcon_global_id, it.share_name))
-            .collect())
+        let connects = records.map(|record| TreeConnectRecord {
+            process: record.server_id.pid.try_into().unwrap_or_default(),
+            tree_id: record.tcon_global_id,
+            share: record.share_name,
+        });
+        Ok(connects.collect())
     }
 
     fn name_hash(&self, service_path: &str, path: &str) -> u32 {
@@ -190,7 +193,7 @@ impl Host for Linux {
     }
 }
 
-/// A pidfd.
+/// On Linux, a process is represented by a pidfd.
 impl Process for OwnedFd {
     fn signal(&self, signal: Signal) -> io::Result<()> {
         Ok(pidfd_send_signal(self, signal)?)
@@ -206,7 +209,7 @@ impl Process for OwnedFd {
 /// Whether a process still serves a client, that is, has a live connection on a port on which its parent
 /// listens. Returns true if this cannot be determined.
 pub(crate) async fn has_client(pid: u32) -> bool {
-    // On a thread that may block, because a process can have thousands of open files.
+    // Use a blocking thread, because a process can have thousands of open files.
     let found = os::run_blocking(move || {
         by_sockets(pid).or_else(|error| {
             debug!(pid, %error, "cannot copy the sockets of a process; reading the list of all connections");
@@ -216,7 +219,7 @@ pub(crate) async fn has_client(pid: u32) -> bool {
     !matches!(found.await, Ok(false))
 }
 
-/// Checks for a client by duplicating the process's sockets. `kernel.yama.ptrace_scope = 3` forbids that.
+/// Checks for a client by duplicating the process's sockets. This fails if `kernel.yama.ptrace_scope` is 3.
 fn by_sockets(pid: u32) -> io::Result<bool> {
     let parent = ProcStat::of(pid.into())?.ok_or(io::ErrorKind::NotFound)?.parent;
     let mut ports = BTreeSet::new();
@@ -233,12 +236,13 @@ fn by_sockets(pid: u32) -> io::Result<bool> {
 /// Like [`by_sockets`], but reads the kernel's list of all connections. With 10,000 of them, this takes some
 /// tens of milliseconds.
 fn by_table(pid: u32) -> io::Result<bool> {
-    let (table, own) = (TcpTable::of(pid)?, sockets_of(pid)?);
+    let table = TcpTable::of(pid)?;
+    let own = sockets_of(pid)?;
     Ok(table.accepted_by(|_| true).any(|connection| own.contains(&connection.inode)))
 }
 
-/// Whether `is_wanted` is true for a socket of a process. It is called with a duplicate of each descriptor.
-/// While a duplicate exists, the process cannot close the connection.
+/// Whether any socket of a process satisfies `is_wanted`. The function gets a duplicate of each descriptor.
+/// It should return quickly, because the duplicate keeps the connection open.
 fn any_socket(pid: u32, mut is_wanted: impl FnMut(&Socket) -> bool) -> io::Result<bool> {
     let raw = i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or(io::ErrorKind::NotFound)?;
     let pidfd = pidfd_open(raw, PidfdFlags::empty())?;
@@ -280,7 +284,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_process_has_a_client_until_that_closes_its_connection() {
+    async fn a_process_has_a_client_until_the_client_closes_its_connection() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (server, _) = listener.accept().unwrap();
@@ -296,7 +300,7 @@ mod tests {
         assert!(has_client(child.id()).await, "if it is unknown, it counts as served");
     }
 
-    /// A shell, and what it has started.
+    /// Starts a shell with one child. Returns the shell and the child's process id.
     fn process_with_child() -> (std::process::Child, u32) {
         let mut command = Command::new("sh");
         command.args(["-c", "sleep 60 & echo $!; wait"]).stdout(std::process::Stdio::piped());
@@ -334,7 +338,7 @@ mod tests {
         let started_at = ProcStat::of(child.into()).unwrap().unwrap().started_at;
         let to_another = signal(child, started_at + 1, Signal::KILL);
         signal(child, started_at, Signal::KILL).unwrap();
-        // The shell waits for its child alone.
+        // The shell exits as soon as its only child has been killed.
         assert!(main.wait().unwrap().success());
         let is_alive = unrelated.try_wait().unwrap().is_none();
         unrelated.kill().unwrap();

@@ -1,8 +1,9 @@
 //! The reasons why a step of an `smbd` process fails, and the reply that the process gets for each.
 //!
-//! Most errors only mean that opens cannot be protected ([`Refused::cannot_protect`]), and the step is made
+//! Most errors only mean that opens cannot be protected ([`Refused::cannot_protect`]), and `smbd` proceeds
 //! anyway. A step is refused only if it could give an open or a share two owners. The shim turns a refusal
-//! into an error only for a claim. Otherwise it ends the process, because Samba may have changed the file.
+//! into an error only for a claim. For any other step, it ends the process, because Samba may have changed
+//! the file.
 
 use cluster::proposer::RequestError;
 use frame::{Reply, Request, TdbError};
@@ -12,7 +13,7 @@ use support::error_chain::chain;
 use tracing::{debug, warn};
 
 use super::connection::ConnectionError;
-use crate::setup::installation::UnknownLayout;
+use crate::installation::UnknownLayout;
 
 /// Why a step is not allowed.
 #[derive(Debug, thiserror::Error)]
@@ -26,7 +27,7 @@ pub(crate) enum Refused {
     /// A record is invalid.
     #[error("cannot decode the record")]
     Record(#[from] samba::RecordError),
-    /// The process has sent a record, although its Samba is unknown.
+    /// The process has sent a record, but the record layout of its Samba is unknown.
     #[error(transparent)]
     Layout(#[from] UnknownLayout),
     /// The records of an open contradict each other.
@@ -108,7 +109,7 @@ impl Refused {
                 | Rejection::OpenConnected { .. }
                 | Rejection::NotOwner { .. }
                 | Rejection::CreateGuidMismatch(_) => TdbError::NoExist,
-                // Another node has the share. For this error and all below, the shim says
+                // Another node serves the share. The shim turns this error, and the two errors below, into
                 // STATUS_FILE_NOT_AVAILABLE.
                 _ => TdbError::Lock,
             },
@@ -139,7 +140,8 @@ impl Refused {
                 debug!(pid, reason = %self, "skipping a store: this smbd process does not own the open");
                 Reply::Skip
             }
-            // The client has asked for an open that is closed or not its own. That is normal, so no warning.
+            // The client has asked for an open that is closed or not its own. This is normal, so it is not
+            // logged as a warning.
             (None, tdb_error @ TdbError::NoExist) => {
                 debug!(pid, reason = %self, "refusing a claim");
                 Reply::Refuse { tdb_error }
@@ -152,8 +154,8 @@ impl Refused {
     }
 }
 
-/// The warning to log if a step cannot be replicated, for steps that `smbd` takes regardless of the reply.
-/// `None` if the step can be refused.
+/// Some steps happen whatever the sidecar replies. For such a step, returns the warning to log if it cannot
+/// be replicated. Returns `None` if the step can be refused.
 fn consequence_if_unknown(request: &Request) -> Option<&'static str> {
     Some(match request {
         Request::Break { .. } => {

@@ -15,38 +15,46 @@ use samba::strangers::{Lineage, Search, Stranger};
 use support::health_warning::HealthWarning;
 use support::os;
 
-use crate::setup::config::SambaConfig;
-use crate::setup::shares::Shares;
+use crate::config::SambaConfig;
+use crate::installation::shares::Shares;
 
-/// Pause between two searches.
+/// The pause between two searches.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long the results of a search for other `smbd`s (*strangers*) are cached.
 const REMEMBERED_FOR: Duration = Duration::from_secs(10);
 
-/// A stranger's `smb.conf` is read again when it changes, and after this time, because it may include other
-/// files. A share that is in use is found without it.
+/// The maximum time for which a stranger's `smb.conf` is cached. A change to the file itself is noticed at
+/// once, but a change to an included file is not.
 const CONFIG_CACHED_FOR: Duration = Duration::from_secs(60);
 
-/// How many strangers are examined. Under inetd there is one for each client, and each costs a `testparm`.
+/// The maximum number of strangers examined. Under inetd, every client has its own `smbd`, and examining each
+/// takes a run of `testparm`.
 const STRANGERS_MAX: usize = 8;
 
 /// Where Debian's Samba has its configuration.
 const DEFAULT_SMB_CONF: &str = "/etc/samba/smb.conf";
 
 /// Keeps `found` up to date, with one message for each other `smbd` that serves protected files. Never
-/// returns. `own` gets the id of one that was started for this sidecar, and has not loaded the library.
+/// returns. If an `smbd` was started for this sidecar but has not loaded the shim, its process id is stored
+/// in `own` instead.
 pub(crate) async fn watch(
     config: SambaConfig,
     shares: Arc<Shares>,
     found: Arc<HealthWarning>,
     own: Arc<AtomicU32>,
 ) {
-    let (search, directories) = Default::default();
-    let mut watch = Watch { config, shares, own, search, directories, since: Instant::now() };
+    let mut watch = Watch {
+        config,
+        shares,
+        own,
+        search: Search::default(),
+        directories: BTreeMap::new(),
+        since: Instant::now(),
+    };
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        // On a blocking thread, because the storage may hang.
+        // Search on a separate thread, because the storage may hang.
         let sentences;
         (sentences, watch) = os::run_detached(move || (watch.look(), watch)).await;
         found.set(sentences);
@@ -58,25 +66,43 @@ struct Watch {
     shares: Arc<Shares>,
     search: Search,
     own: Arc<AtomicU32>,
-    /// By a stranger's pid and the write time of its `smb.conf`: when that was read, and the directories of
-    /// its shares.
-    directories: BTreeMap<(u32, Option<SystemTime>), (Instant, Vec<PathBuf>)>,
+    /// Caches the directories that each stranger shares, because reading them takes a run of `testparm`.
+    directories: BTreeMap<ConfigVersion, SharedDirectories>,
+    /// When the cached search results were last discarded.
     since: Instant,
+}
+
+/// Identifies one version of a stranger's `smb.conf`.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ConfigVersion {
+    pid: u32,
+    modified_at: Option<SystemTime>,
+}
+
+struct SharedDirectories {
+    paths: Vec<PathBuf>,
+    read_at: Instant,
 }
 
 impl Watch {
     fn look(&mut self) -> Vec<String> {
         if self.since.elapsed() >= REMEMBERED_FOR {
             self.search.forget();
-            self.directories.retain(|_, (read_at, _)| read_at.elapsed() < CONFIG_CACHED_FOR);
+            self.directories.retain(|_, cached| cached.read_at.elapsed() < CONFIG_CACHED_FOR);
             self.since = Instant::now();
         }
-        let (config, mut strangers) = (self.shares.config(), self.search.find());
+        let config = self.shares.config();
+        let mut strangers = self.search.find();
         let own = running::pid_in(&config.pid_directory);
         // The smbd in the PID file is left to `unprotected`, unless it runs under an unusual name.
-        strangers.retain(|it| Some(it.pid) != own || matches!(running::RunningSmbd::of(it.pid), Ok(None)));
-        // A fenced process that hangs in the storage has lost its shim thread. Its directory would hang, too.
-        strangers.retain(|it| !it.processes.iter().copied().all(super::processes::is_ending_or_killed));
+        strangers.retain(|stranger| {
+            Some(stranger.pid) != own || matches!(running::RunningSmbd::of(stranger.pid), Ok(None))
+        });
+        // Skip killed processes. A process that is stuck in the storage has lost its shim thread, so it looks
+        // like a stranger, and examining its working directory would hang too.
+        strangers.retain(|stranger| {
+            !stranger.processes.iter().copied().all(super::processes::is_ending_or_killed)
+        });
         if strangers.is_empty() {
             self.own.store(0, Ordering::Relaxed);
             return Vec::new();
@@ -86,11 +112,7 @@ impl Watch {
             protected.filter_map(|share| Some((&share.name, Lineage::of(&directory_of(share))?))).collect();
         let mut own_smbd = 0;
         let sentence = |stranger: &Stranger| {
-            let smb_conf = stranger.smb_conf().unwrap_or_else(|| stranger.path(Path::new(DEFAULT_SMB_CONF)));
-            let key = (stranger.pid, smb_conf.metadata().and_then(|file| file.modified()).ok());
-            let read = || (Instant::now(), directories_of(stranger, &smb_conf, &self.config.testparm));
-            let (_, configured) = self.directories.entry(key).or_insert_with(read);
-            let configured: Vec<_> = configured.iter().filter_map(|path| Lineage::of(path)).collect();
+            let configured = self.configured_directories(stranger);
             // The directories in use also reveal shares that are not in its smb.conf, such as usershares.
             let used: Vec<_> =
                 stranger.processes.iter().filter_map(|pid| Lineage::of_process(*pid)).collect();
@@ -98,13 +120,7 @@ impl Watch {
                 configured.iter().any(|other| other.contains(own) || own.contains(other))
                     || used.iter().any(|other| own.contains(other))
             })?;
-            // In a container, its PID file has another id, and the run directory may have another path.
-            let started = running::RunningSmbd::of(stranger.pid).ok().flatten().filter(|it| !it.has_shim);
-            let run_dir = started.and_then(|it| Lineage::of(&stranger.path(&it.run_dir?)));
-            if run_dir
-                .zip(Lineage::of(&self.config.run_dir))
-                .is_some_and(|(theirs, ours)| ours.contains(&theirs))
-            {
+            if self.was_started_for_this_sidecar(stranger) {
                 own_smbd = stranger.pid;
                 return None;
             }
@@ -117,6 +133,27 @@ impl Watch {
         self.own.store(own_smbd, Ordering::Relaxed);
         sentences
     }
+
+    /// The directories that a stranger shares according to its `smb.conf`.
+    fn configured_directories(&mut self, stranger: &Stranger) -> Vec<Lineage> {
+        let smb_conf = stranger.smb_conf().unwrap_or_else(|| stranger.path(Path::new(DEFAULT_SMB_CONF)));
+        let modified_at = smb_conf.metadata().and_then(|file| file.modified()).ok();
+        let version = ConfigVersion { pid: stranger.pid, modified_at };
+        let cached = self.directories.entry(version).or_insert_with(|| SharedDirectories {
+            read_at: Instant::now(),
+            paths: directories_of(stranger, &smb_conf, &self.config.testparm),
+        });
+        cached.paths.iter().filter_map(|path| Lineage::of(path)).collect()
+    }
+
+    /// Whether an `smbd` without the shim was given this sidecar's run directory. This recognises the node's
+    /// own `smbd` in a container, where both its process id and the path of the run directory may differ.
+    fn was_started_for_this_sidecar(&self, stranger: &Stranger) -> bool {
+        let smbd = running::RunningSmbd::of(stranger.pid).ok().flatten().filter(|smbd| !smbd.has_shim);
+        let theirs = smbd.and_then(|smbd| Lineage::of(&stranger.path(&smbd.run_dir?)));
+        let ours = Lineage::of(&self.config.run_dir);
+        theirs.zip(ours).is_some_and(|(theirs, ours)| ours.contains(&theirs))
+    }
 }
 
 /// The directory that contains a share's files for all users. `/home` if the path has no fixed part, as with
@@ -125,7 +162,7 @@ fn directory_of(share: &ShareSection) -> PathBuf {
     share.fixed_directory().map_or_else(|| "/home".into(), |directory| directory.as_str().into())
 }
 
-/// The directories of a stranger's shares. None if its configuration cannot be read.
+/// Reads the directories of a stranger's shares. The list is empty if its configuration cannot be read.
 fn directories_of(stranger: &Stranger, smb_conf: &Path, testparm: &Path) -> Vec<PathBuf> {
     let shares = samba::config::SambaConfig::read(testparm, smb_conf).map(|config| config.shares);
     shares.iter().flatten().map(|share| stranger.path(&directory_of(share))).collect()

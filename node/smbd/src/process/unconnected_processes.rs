@@ -1,11 +1,11 @@
-//! Processes of `smbd` that may be about to exit.
+//! Tracks the `smbd` processes that may be about to exit.
 //!
 //! A client whose process dies often reconnects to the same node within a millisecond. It must not look for
 //! its opens before they are disconnected. So a tree connect checks whether a process is exiting. Asking the
 //! kernel about every process would take longer with every client. It is enough to ask about processes whose
-//! connection to this sidecar has closed: a dying process closes it before the connection to its client. The
-//! kernel closes descriptors from the highest number to the lowest, and the shim gives its own descriptor the
-//! highest number (`samba/shim/src/connection.rs`).
+//! connection to this sidecar has closed: a dying process closes that connection before its connection to its
+//! client. The kernel closes descriptors from the highest number to the lowest, and the shim gives its own
+//! descriptor the highest number (`samba/shim/src/connection.rs`).
 //!
 //! The kernel does not guarantee this order. So a claim of an open always checks the process that had it,
 //! independently of this module
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_leaves_with_its_last_connection() {
+    fn a_process_is_unconnected_once_its_last_connection_has_closed() {
         let unconnected = UnconnectedProcesses::default();
         let is_unconnected = || unconnected.any(|process| process == 7);
         unconnected.expect(7);

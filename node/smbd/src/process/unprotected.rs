@@ -18,21 +18,21 @@ use samba::running::{self, RunningSmbd};
 use tracing::{debug, warn};
 
 use super::processes;
-use crate::setup::context::Context;
+use crate::context::Context;
 
-/// Pause between two checks.
+/// The pause between two checks.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why an `smbd` is not protected.
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum Flaw {
-    /// It was started without the library.
+    /// `smbd` was started without the library.
     #[display("smbd runs without libholdfast_tdb.so")]
     NotPreloaded,
-    /// It was started with the library, but the loader has ignored it.
+    /// `smbd` was started with the library, but the dynamic loader ignored it.
     #[display("smbd should have loaded libholdfast_tdb.so, but runs without it")]
     NotLoaded,
-    /// It has the library, but without HOLDFAST_RUN_DIR the library does nothing.
+    /// `smbd` has loaded the library, but the library does nothing because HOLDFAST_RUN_DIR is not set.
     #[display("smbd was started without HOLDFAST_RUN_DIR")]
     NoRunDir,
     /// The library looks for the sidecar in another directory, and refuses all clients.
@@ -59,7 +59,7 @@ impl Flaw {
         }
     }
 
-    /// The remedy.
+    /// Tells the operator how to correct the flaw.
     pub fn advice(&self) -> &'static str {
         match self {
             Self::NotPreloaded | Self::NoRunDir => {
@@ -70,7 +70,7 @@ impl Flaw {
         }
     }
 
-    /// Whether such an `smbd` serves clients.
+    /// Whether an `smbd` with this flaw still serves clients.
     fn lets_clients_in(&self) -> bool {
         match self {
             Self::NotPreloaded | Self::NotLoaded | Self::NoRunDir => true,
@@ -83,7 +83,7 @@ impl Flaw {
 pub(crate) struct Watch<F> {
     /// The directory where `smbd` writes its process id.
     pub(crate) pid_directory: PathBuf,
-    /// The id of the `smbd` if [`super::strangers`] has found it. Otherwise 0.
+    /// The process id of this node's `smbd` if [`super::strangers`] has found it, and 0 otherwise.
     pub(crate) found: Arc<AtomicU32>,
     /// The sidecar's run directory.
     pub(crate) run_dir: PathBuf,
@@ -94,7 +94,8 @@ pub(crate) struct Watch<F> {
 }
 
 impl<F: Fn(u32) -> bool> Watch<F> {
-    /// Never returns. In observe mode, no `smbd` is registered or ended.
+    /// Checks for an unprotected `smbd` periodically, and never returns. In observe mode, flaws are only
+    /// reported.
     pub(crate) async fn run(self, Context { replica, problems, .. }: Context) {
         let mut before: Option<RunningSmbd> = None;
         let mut asked_to_end = false;
@@ -107,7 +108,8 @@ impl<F: Fn(u32) -> bool> Watch<F> {
             // Act only if two checks in a row find the same `smbd`: a new one may still be loading its
             // libraries, or be about to send its hello.
             if found.is_none() || found != before {
-                (before, asked_to_end) = (found, false);
+                before = found;
+                asked_to_end = false;
                 continue;
             }
             let Some(smbd) = found else { continue };
@@ -139,7 +141,7 @@ impl<F: Fn(u32) -> bool> Watch<F> {
         }
     }
 
-    /// The `smbd` that runs, unless it is registered.
+    /// Returns the running `smbd` if it is not registered with this sidecar.
     fn unregistered(&self) -> Option<RunningSmbd> {
         let found = Some(self.found.load(Ordering::Relaxed)).filter(|pid| *pid != 0);
         let pid = found
@@ -157,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_missing_is_named() {
+    fn the_flaw_names_the_setting_that_smbd_was_started_without() {
         let sound = RunningSmbd {
             pid: 1,
             started_at: 1,

@@ -1,9 +1,9 @@
-//! The clients. Each has one file, and at most one handle.
+//! The simulated clients. Each client uses one file, and holds at most one handle.
 
 use statedb::ShareName;
 
 use super::smbd::{self, NOT_FOUND, READER, share_of};
-use super::world::{NODES, World, below, pause, world};
+use super::world::{NODES, Task, World, below, pause, world};
 
 /// What a client does with its handle. A *rival* is another client, which opens the same file for a moment.
 /// `reclaim-again` uses a second connection while the first one lasts.
@@ -17,22 +17,23 @@ pub(super) fn spawn(work: impl Future<Output = ()> + 'static) {
     };
     world(|world| {
         world.busy_clients += 1;
-        world.new_tasks.push((None, Box::pin(task)));
+        world.new_tasks.push(Task { process: None, future: Box::pin(task) });
     });
 }
 
-/// Mostly the node that serves the share of a client.
+/// Chooses a node for a client. This is usually the node that serves its share, and sometimes a random node.
 pub(super) fn node_for(client: u64) -> u64 {
     let serving = world(|world| Some(world.state.serving_node(&ShareName::new(share_of(client)))?.node.0));
     serving.filter(|_| below(8) != 0).unwrap_or_else(|| 1 + below(*NODES.end()))
 }
 
-/// Makes random requests until the faults end. Then closes its file, and purges an open that it has given up.
+/// Makes random requests until the faults end. The client then closes its file, and opens it once more as a
+/// rival to purge any open that it has abandoned.
 pub(super) async fn work(client: u64) {
     loop {
-        let (has_faults, has_handle, is_connected) = world(|world| {
-            (world.has_faults, world.file(client).handle.is_some(), is_connected(world, client))
-        });
+        let has_faults = world(|world| world.has_faults);
+        let has_handle = world(|world| world.file(client).handle.is_some());
+        let is_connected = world(|world| is_connected(world, client));
         let name = match (has_handle, is_connected) {
             (false, _) if has_faults => "open",
             (false, false) => "rival",
@@ -63,11 +64,11 @@ pub(super) async fn write_beside_reader() {
 
 fn is_connected(world: &mut World, client: u64) -> bool {
     let connection = world.file(client).connection;
-    world.processes.get(&connection).is_some_and(|it| it.has_client)
+    world.processes.get(&connection).is_some_and(|process| process.has_client)
 }
 
 fn hang_up(world: &mut World, connection: u32) {
-    world.processes.entry(connection).and_modify(|it| it.has_client = false);
+    world.processes.entry(connection).and_modify(|process| process.has_client = false);
 }
 
 /// Sends a request, on a new connection if there is a `node`. Returns whether it has succeeded.
@@ -76,13 +77,17 @@ pub(super) async fn request(client: u64, name: &str, node: Option<u64>) -> bool 
     let pid = node.map_or(old, |node| smbd::accept(node, client).unwrap_or_default());
     world(|world| {
         world.file(client).handle.take_if(|_| name == "close");
-        world.processes.entry(pid).and_modify(|it| it.request = Some(name.to_owned()));
+        world.processes.entry(pid).and_modify(|process| process.request = Some(name.to_owned()));
         if name == "disconnect" {
             hang_up(world, pid);
         }
     });
     let response = loop {
-        match world(|world| world.processes.get_mut(&pid).map(|it| (it.response.take(), it.has_client))) {
+        let polled = world(|world| {
+            let process = world.processes.get_mut(&pid)?;
+            Some((process.response.take(), process.has_client))
+        });
+        match polled {
             Some((Some(response), _)) => break response,
             Some((None, true)) => futures::pending!(),
             _ => break Err("no connection"),
@@ -92,7 +97,8 @@ pub(super) async fn request(client: u64, name: &str, node: Option<u64>) -> bool 
         world.note(format!("client {client} {name}: {}", response.err().unwrap_or("ok")));
         let node = world.file(client).node;
         if name == "reclaim" && response == Err(NOT_FOUND) {
-            let (is_unfenced, file) = (world.machine(node).has_broken_fence, world.file(client));
+            let is_unfenced = world.machine(node).has_broken_fence;
+            let file = world.file(client);
             let is_broken = file.lease_break.is_some_and(|sent| Some(sent.open) == file.handle);
             assert!(file.may_be_lost || is_broken || is_unfenced, "a handle is lost: {file:?}");
             file.handle = None;

@@ -29,14 +29,14 @@ use tokio::sync::{broadcast, oneshot, watch};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use super::world::{TICK_MS, below, world};
+use super::world::{Entry, Incoming, Proposal, TICK_MS, below, world};
+use crate::installation::SmbdSetup;
+use crate::installation::host::{Host, Process, TreeConnectRecord};
+use crate::installation::shares::Shares;
 use crate::lifecycle::drain::Drainer;
 use crate::lifecycle::registrar::Registrar;
 use crate::process::connection::SmbdConnection;
 use crate::service::{self, Context};
-use crate::setup::host::{Host, Process};
-use crate::setup::installation::SmbdSetup;
-use crate::setup::shares::Shares;
 
 const TICK: Duration = Duration::from_millis(TICK_MS);
 
@@ -48,7 +48,7 @@ pub(super) struct Sidecar {
 }
 
 impl Sidecar {
-    /// What `SmbService` does at its start.
+    /// Starts a sidecar with the same steps that `SmbService` takes.
     pub(super) fn start(node: u64, smb_conf: &samba::config::SambaConfig) -> Self {
         let runtime =
             Builder::new_current_thread().enable_all().start_paused(true).build().expect("a runtime");
@@ -63,7 +63,8 @@ impl Sidecar {
         log.catch_up();
         let (dir, lease) = world(|world| {
             let main = world.machine(node).main;
-            let (lives, machine) = (world.processes.contains_key(&main), world.machine(node));
+            let lives = world.processes.contains_key(&main);
+            let machine = world.machine(node);
             if !(lives && machine.lease.runs() && machine.lease.main_process() == Some(main)) {
                 std::mem::take(&mut machine.lease).unbind();
             }
@@ -85,7 +86,8 @@ impl Sidecar {
         let mounts = MountTable::empty(tempfile::tempfile().expect("a file"));
         tokio::spawn(context.clone().report_waiting_clients());
         let (registrar, reconciler) = Registrar::new(context, smbd, key_filter, mounts);
-        let (registrar, never) = (Arc::new(registrar), CancellationToken::new);
+        let registrar = Arc::new(registrar);
+        let never = CancellationToken::new;
         let list = Arc::new(ClusterAddresses::new(KnownAddresses::default(), true, replica.clone()));
         let addresses = Arc::new(OwnAddresses::new(list, true, replica.clone(), lease));
         let fencer = Fencer {
@@ -106,7 +108,9 @@ impl Sidecar {
         if self.log.has_quorum() {
             self.heartbeat();
         }
-        for (stream, pid) in world(|world| std::mem::take(&mut world.machine(self.log.node).backlog)) {
+        for Incoming { stream, pid } in
+            world(|world| std::mem::take(&mut world.machine(self.log.node).backlog))
+        {
             let registrar = Arc::clone(&self.registrar);
             self.runtime.spawn(async move {
                 let mut connection = SmbdConnection::new(stream.try_into()?, pid)?;
@@ -115,19 +119,23 @@ impl Sidecar {
             });
         }
         self.runtime.block_on(async {
-            // Reads the sockets before the clock jumps.
+            // Let the tasks read their sockets before the simulated clock advances.
             tokio::task::yield_now().await;
             sleep(TICK).await;
         });
     }
 
     fn heartbeat(&self) {
-        let (Context { lease, crashes, .. }, node) = (&self.registrar.context, self.log.node);
-        // A follower may get the response to its proposal before the entry.
+        let Context { lease, crashes, .. } = &self.registrar.context;
+        let node = self.log.node;
+        // Sometimes lag behind, because a real follower may get the response to a proposal before it has
+        // applied the entry.
         if !world(|world| world.has_faults) || below(2) == 0 {
             self.log.catch_up();
         }
-        crashes.send_if_modified(|it| std::mem::replace(&mut it.released, it.reported) < it.reported);
+        crashes.send_if_modified(|crashes| {
+            std::mem::replace(&mut crashes.released, crashes.reported) < crashes.reported
+        });
         world(|world| world.machine(node).heard_at_ms = world.now_ms);
         let Some(owner) = *lease.owner().borrow() else { return };
         if world(|world| world.state.is_up(owner)) {
@@ -159,12 +167,14 @@ impl Log {
         let mut state = self.state.write().expect("no entry has panicked");
         let next = state.applied().map_or(0, |applied| applied.index + 1);
         let new = world(|world| world.log[next as usize..].to_vec()).into_iter().zip(next..);
-        let apply =
-            |((at, command), index)| AppliedEntry::apply(&mut state, LogId { term: 1, index }, at, command);
+        let apply = |(Entry { at, command }, index)| {
+            AppliedEntry::apply(&mut state, LogId { term: 1, index }, at, command)
+        };
         let entries = Vec::from_iter(new.map(apply));
         if !entries.is_empty() {
             self.timeouts.adopt(state.settings().expect("they are the first entry"));
-            let (upto, changes) = (state.applied(), state.take_changes());
+            let upto = state.applied();
+            let changes = state.take_changes();
             drop(self.changes.send(Arc::new(StateChange::Applied { upto, entries, changes })));
             self.applied.send_replace(upto);
         }
@@ -220,7 +230,10 @@ impl Consensus for Log {
     fn propose(&self, command: Command) -> BoxFuture<'_, Answer> {
         let (sender, answer) = oneshot::channel();
         if self.has_quorum() {
-            world(|world| world.proposals.push((world.now_ms + world.delay_ms(), command, sender)));
+            world(|world| {
+                let commits_at_ms = world.now_ms + world.delay_ms();
+                world.proposals.push(Proposal { commits_at_ms, command, answer: sender });
+            });
         }
         let is_lost = world(|world| world.has_faults) && below(30) == 0;
         Box::pin(async move {
@@ -279,11 +292,11 @@ impl Fence for Machine {
 impl Host for Machine {
     fn process(&self, pid: u32) -> io::Result<Arc<dyn Process>> {
         let exit = world(|world| Some(world.processes.get(&pid)?.exit.clone()));
-        Ok(Arc::new((pid, exit.ok_or(io::ErrorKind::NotFound)?)))
+        Ok(Arc::new(ProcessHandle { pid, exit: exit.ok_or(io::ErrorKind::NotFound)? }))
     }
 
     fn descends_from(&self, pid: u32, ancestor: u32) -> bool {
-        world(|world| world.processes.get(&pid).is_some_and(|it| it.main == ancestor))
+        world(|world| world.processes.get(&pid).is_some_and(|process| process.main == ancestor))
     }
 
     fn is_ending(&self, pid: u32) -> bool {
@@ -295,7 +308,7 @@ impl Host for Machine {
     }
 
     fn has_lost_client(&self, pid: u32) -> BoxFuture<'static, bool> {
-        Box::pin(ready(world(|world| world.processes.get(&pid).is_none_or(|it| !it.has_client))))
+        Box::pin(ready(world(|world| world.processes.get(&pid).is_none_or(|process| !process.has_client))))
     }
 
     fn databases(
@@ -307,9 +320,12 @@ impl Host for Machine {
         Ok(LocalDatabases::of(Box::new(*self), layout, timeout))
     }
 
-    fn tree_connects(&self, _: &Location, _: Layout) -> Result<Vec<(u32, u32, String)>, StoreError> {
+    fn tree_connects(&self, _: &Location, _: Layout) -> Result<Vec<TreeConnectRecord>, StoreError> {
         Ok(world(|world| {
-            world.processes.values().filter_map(|it| Some((it.pid, 1, it.share?.into()))).collect()
+            let connects = world.processes.values().filter_map(|process| {
+                Some(TreeConnectRecord { process: process.pid, tree_id: 1, share: process.share?.into() })
+            });
+            connects.collect()
         }))
     }
 
@@ -318,25 +334,32 @@ impl Host for Machine {
     }
 }
 
-impl Process for (u32, CancellationToken) {
+/// The simulated counterpart of a pidfd.
+#[derive(Debug)]
+struct ProcessHandle {
+    pid: u32,
+    exit: CancellationToken,
+}
+
+impl Process for ProcessHandle {
     fn signal(&self, signal: Signal) -> io::Result<()> {
         world(|world| {
-            world.processes.get_mut(&self.0).ok_or(io::ErrorKind::NotFound)?.has_sigterm = true;
-            world.kill(|it| it.pid == self.0 && signal == Signal::KILL);
+            world.processes.get_mut(&self.pid).ok_or(io::ErrorKind::NotFound)?.has_sigterm = true;
+            world.kill(|process| process.pid == self.pid && signal == Signal::KILL);
             Ok(())
         })
     }
 
     fn exit(self: Arc<Self>) -> BoxFuture<'static, io::Result<()>> {
         Box::pin(async move {
-            self.1.cancelled().await;
+            self.exit.cancelled().await;
             Ok(())
         })
     }
 }
 
 impl RecordStore for Machine {
-    /// This thread cannot wait for a lock, so the wait times out at once.
+    /// Reads a record. A locked record causes an immediate timeout, because the only thread must not block.
     fn fetch(&mut self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
         let key = RecordKey { database: table.into(), key: key.to_vec() };
         world(|world| match world.machine(self.0) {

@@ -1,7 +1,7 @@
 //! A model of Samba 4.17 with the shim. It stores real records in Samba's order, and sends real frames.
 //!
-//! A process serves one client, which has one file. Its open shares nothing, and has an RWH lease. Only the
-//! [`READER`] has an RH lease, and shares its file with a writer.
+//! A process serves one client, which has one file. The client's open denies all sharing, and has an RWH
+//! lease. Only the [`READER`] has an RH lease, and shares its file with a writer.
 
 use std::io::{ErrorKind, Read, Write as _};
 use std::os::unix::net::UnixStream;
@@ -17,7 +17,7 @@ use samba::records::{
 };
 use statedb::{ByteRangeLock, DurableFileId, FileKey, LeaseKey, LeaseState, Millis};
 
-use super::world::{File, LeaseBreak, Machine, Process, TICK_MS, Write, pause, world};
+use super::world::{File, Incoming, LeaseBreak, Machine, Process, TICK_MS, Task, Write, pause, world};
 
 const LAYOUT: Layout = Layout::V4_17;
 
@@ -26,7 +26,7 @@ const IDLE_MS: u64 = 300;
 
 pub(super) const NOT_FOUND: &str = "OBJECT_NAME_NOT_FOUND";
 
-/// The client whose file another one writes.
+/// The client that only reads, while another client writes to the same file.
 pub(super) const READER: u64 = 5;
 
 type Response = Result<(), &'static str>;
@@ -35,13 +35,14 @@ pub(super) fn share_of(client: u64) -> &'static str {
     if client.is_multiple_of(2) { "relaxed" } else { "strict" }
 }
 
-/// Starts an `smbd` with empty databases, unless one runs.
+/// Starts an `smbd` with empty databases, unless the node already has a running `smbd`.
 pub(super) fn start(node: u64) {
     world(|world| {
-        if world.processes.values().all(|it| it.node != node) {
+        if world.processes.values().all(|process| process.node != node) {
             world.machine(node).records.clear();
             let pid = world.fork(node, false);
-            world.new_tasks.push((Some(pid), Box::pin(Smbd { node, pid, ..Smbd::default() }.listen())));
+            let future = Box::pin(Smbd { node, pid, ..Smbd::default() }.listen());
+            world.new_tasks.push(Task { process: Some(pid), future });
         }
     });
 }
@@ -49,9 +50,10 @@ pub(super) fn start(node: u64) {
 /// Connects a client to a node, and returns its process.
 pub(super) fn accept(node: u64, client: u64) -> Option<u32> {
     world(|world| {
-        world.processes.values().find(|it| it.node == node)?;
+        world.processes.values().find(|process| process.node == node)?;
         let pid = world.fork(node, true);
-        world.new_tasks.push((Some(pid), Box::pin(Smbd { node, pid, client, ..Smbd::default() }.serve())));
+        let future = Box::pin(Smbd { node, pid, client, ..Smbd::default() }.serve());
+        world.new_tasks.push(Task { process: Some(pid), future });
         Some(pid)
     })
 }
@@ -67,26 +69,26 @@ fn share_modes(record: &mut LockingRecord) -> &mut ShareModes {
     record.lock.as_mut().and_then(|lock| lock.share_modes.as_mut()).expect("the file has an open")
 }
 
-/// One process.
+/// One simulated `smbd` process.
 #[derive(Default)]
 struct Smbd {
     node: u64,
     pid: u32,
     client: u64,
     connection: Option<(UnixStream, FrameBuffer)>,
-    /// The id of its last open.
+    /// The id of the open that this process created or reclaimed last.
     id: u32,
     open: Option<OpenGlobal>,
     is_deferred: bool,
-    /// Whether changes are announced, and not reported as synced.
+    /// Whether the process has announced changes that it has not yet reported as synced.
     is_changing: bool,
 }
 
-/// Samba.
+/// These methods model Samba itself.
 impl Smbd {
     async fn serve(mut self) {
         let share = share_of(self.client);
-        self.process(|it| it.share = Some(share));
+        self.process(|process| process.share = Some(share));
         let connect =
             Request::TreeConnect { tree_id: 1, share: share.into(), is_home: false, is_smb1: false };
         let directory = format!("/{share}").into();
@@ -94,11 +96,11 @@ impl Smbd {
         let has_entered =
             self.ask(connect).await == Reply::Proceed && self.ask(enter).await == Reply::Proceed;
         let mut idle_ms = 0;
-        while has_entered && self.process(|it| it.has_client && !it.has_sigterm) {
-            if let Some(request) = self.process(|it| it.request.take()) {
+        while has_entered && self.process(|process| process.has_client && !process.has_sigterm) {
+            if let Some(request) = self.process(|process| process.request.take()) {
                 let response = self.respond(&request).await;
                 self.unlock();
-                self.process(|it| it.response = Some(response));
+                self.process(|process| process.response = Some(response));
                 idle_ms = 0;
             } else if idle_ms == IDLE_MS {
                 self.settle().await;
@@ -107,7 +109,7 @@ impl Smbd {
             self.receive();
             futures::pending!();
         }
-        self.process(|it| it.has_client = false);
+        self.process(|process| process.has_client = false);
         self.settle().await;
         if let Some(open) = self.open.take() {
             self.lock(Locking).await;
@@ -116,7 +118,7 @@ impl Smbd {
             self.store_open(open, Intent::Disconnect).await;
         }
         self.ask(Request::LeaveShare { tree_id: 1 }).await;
-        world(|world| world.kill(|it| it.pid == self.pid));
+        world(|world| world.kill(|process| process.pid == self.pid));
     }
 
     async fn respond(&mut self, request: &str) -> Response {
@@ -125,7 +127,10 @@ impl Smbd {
             "reclaim" | "reclaim-again" => self.reclaim().await?,
             "rival" => {
                 self.take_file().await?;
-                self.file(|file| (file.holder, file.is_stale) = (None, true));
+                self.file(|file| {
+                    file.holder = None;
+                    file.is_stale = true;
+                });
             }
             "rival-write" => self.write_beside().await,
             "write" => self.write().await,
@@ -137,7 +142,9 @@ impl Smbd {
                 self.file(|file| file.is_locked = Some(is_locked));
             }
             "close" => {
-                (self.open, self.is_deferred, self.is_changing) = (None, false, false);
+                self.open = None;
+                self.is_deferred = false;
+                self.is_changing = false;
                 self.lock(Locking).await;
                 // The shim reports only the last step of a CLOSE.
                 [Brlock, Locking, Leases].into_iter().for_each(|database| self.put(database, None));
@@ -154,7 +161,7 @@ impl Smbd {
     async fn take_file(&mut self) -> Response {
         self.lock(Locking).await;
         if let Some(modes) = self.locking().as_ref().and_then(LockingRecord::share_modes) {
-            let lives = |pid| world(|world| world.processes.keys().any(|it| u64::from(*it) == pid));
+            let lives = |pid| world(|world| world.processes.keys().any(|living| u64::from(*living) == pid));
             if modes.entries.iter().any(|entry| lives(entry.server_id.pid)) {
                 return Err("SHARING_VIOLATION");
             }
@@ -168,25 +175,27 @@ impl Smbd {
 
     async fn create(&mut self) -> Response {
         self.take_file().await?;
-        self.id = self.client as u32 * 0x100
-            + self.file(|file| {
-                file.created += 1;
-                file.created
-            });
-        let (id, file) = (u64::from(self.id), self.file_id());
+        self.file(|file| file.created += 1);
+        self.id = self.client as u32 * 0x100 + self.file(|file| file.created);
+        let id = u64::from(self.id);
+        let file = self.file_id();
         let mut open = OpenGlobal::decode(LAYOUT, &sample(Database::OpenGlobal)).unwrap();
-        (open.open_global_id, open.open_persistent_id) = (self.id, DurableFileId(id));
-        (open.server_id, open.durable_timeout) = (self.server_id(), Millis(300_000));
+        open.open_global_id = self.id;
+        open.open_persistent_id = DurableFileId(id);
+        open.server_id = self.server_id();
+        open.durable_timeout = Millis(300_000);
         open.backend_cookie.as_mut().unwrap().file = file;
         let mut locking = LockingRecord::decode(LAYOUT, &sample(Locking)).unwrap();
         let modes = share_modes(&mut locking);
         modes.data.as_mut().unwrap().file = file;
         let entry = &mut modes.entries[0];
-        (entry.server_id, entry.lease_key) = (open.server_id, self.lease_key());
-        (entry.client_guid, open.client_guid) = Default::default();
-        // Its time tells the entry of an open from those of the process's other opens.
-        (entry.time.seconds, open.open_time.0) =
-            (entry.time.seconds + id, open.open_time.0 + id * 10_000_000);
+        entry.server_id = open.server_id;
+        entry.lease_key = self.lease_key();
+        entry.client_guid = Default::default();
+        open.client_guid = Default::default();
+        // Give each open a unique time, which is what distinguishes the entries of one process.
+        entry.time.seconds += id;
+        open.open_time.0 += id * 10_000_000;
         let mut lease = LeaseRecord::decode(LAYOUT, &sample(Leases)).unwrap();
         lease.files[0].file = file;
         if self.client == READER {
@@ -198,8 +207,11 @@ impl Smbd {
         self.is_deferred = self.is_relaxed() && !self.is_tracked(Locking);
         self.store_open(open, Intent::New).await;
         self.file(|file| {
-            (file.handle, file.is_locked, file.acknowledged) = (Some(self.id), Some(false), 0);
-            (file.may_be_lost, file.is_stale) = (self.is_deferred, false);
+            file.handle = Some(self.id);
+            file.is_locked = Some(false);
+            file.acknowledged = 0;
+            file.may_be_lost = self.is_deferred;
+            file.is_stale = false;
         });
         Ok(())
     }
@@ -216,7 +228,7 @@ impl Smbd {
             return Err(NOT_FOUND);
         }
         self.lock(Locking).await;
-        let has_entry = self.locking().is_some_and(|it| it.has_disconnected(open.open_persistent_id));
+        let has_entry = self.locking().is_some_and(|record| record.has_disconnected(open.open_persistent_id));
         if !has_entry || !open.backend_cookie.as_ref().unwrap().allow_reconnect {
             self.unlock();
             self.store_open(open, Intent::Disconnect).await;
@@ -248,7 +260,7 @@ impl Smbd {
             file.holder.replace(self.pid)
         });
         assert!(
-            before.is_none_or(|pid| world(|it| !it.processes.contains_key(&pid))),
+            before.is_none_or(|pid| world(|world| !world.processes.contains_key(&pid))),
             "a file is open twice"
         );
     }
@@ -259,7 +271,8 @@ impl Smbd {
         let entries = &mut share_modes(&mut locking).entries;
         entries.retain(|entry| entry.lease().is_some());
         let entry = &mut entries[0];
-        (entry.server_id, entry.share_file_id) = (server_id, self.id.into());
+        entry.server_id = server_id;
+        entry.share_file_id = self.id.into();
         self.store(Locking, Some(locking.encode(LAYOUT))).await;
         if self.stored(Brlock).is_some() {
             self.set_lock(Some(server_id)).await;
@@ -277,7 +290,9 @@ impl Smbd {
 
     async fn write(&mut self) {
         if !std::mem::replace(&mut self.is_changing, true) && !self.is_deferred {
-            let (file, opens, is_dirty) = (file_key(self.file_id()), vec![self.id], self.is_relaxed());
+            let file = file_key(self.file_id());
+            let opens = vec![self.id];
+            let is_dirty = self.is_relaxed();
             self.file(|file| file.may_be_lost |= is_dirty);
             self.ask(Request::Changing { file, opens, until_ns: 1, changes_data: true, is_dirty }).await;
         }
@@ -288,7 +303,8 @@ impl Smbd {
         self.file(|file| file.acknowledged = file.begun);
     }
 
-    /// Writes through a second open of the file, which purges nothing, like one that was made long ago.
+    /// Writes to the reader's file through a second open. The second open purges nothing, as if it had
+    /// existed all along.
     async fn write_beside(&mut self) {
         self.lock(Locking).await;
         let Some(before) = self.locking() else { return };
@@ -322,7 +338,8 @@ impl Smbd {
     }
 
     async fn sync(&self) {
-        let (Self { node, pid, client: file, .. }, number) = (self, self.file(|file| file.begun));
+        let Self { node, pid, client: file, .. } = self;
+        let number = self.file(|file| file.begun);
         world(|world| {
             let arrives_at_ms = world.now_ms + 3 * TICK_MS + world.delay_ms();
             world.writes.push(Write { node: *node, pid: *pid, file: *file, number, arrives_at_ms });
@@ -334,23 +351,24 @@ impl Smbd {
     }
 }
 
-/// The shim.
+/// These methods model the shim.
 impl Smbd {
-    /// The main process: stays connected, and has the timer of the fence.
+    /// Runs the main process, which stays connected to the sidecar and enforces the self-fence.
     async fn listen(mut self) {
-        let (instance, mut is_bound) = (u128::from(self.pid).to_le_bytes(), false);
+        let instance = u128::from(self.pid).to_le_bytes();
+        let mut is_bound = false;
         loop {
             let until_ns = self.page(|page| page.serving_until(&instance));
             is_bound |= until_ns.is_some();
             if self.receive() == Some(Reply::Fence) || (is_bound && until_ns <= Some(frame::page::now_ns())) {
-                world(|world| world.note(format!("smbd of node {} is fenced", self.node)));
-                return world(|world| world.kill(|it| it.main == self.pid));
+                world(|world| world.note(format!("smbd of node {} has self-fenced", self.node)));
+                return world(|world| world.kill(|process| process.main == self.pid));
             }
             futures::pending!();
         }
     }
 
-    /// Syncs the file, and reports all that has waited for that.
+    /// Syncs the file, and sends the reports that were waiting for the sync.
     async fn settle(&mut self) {
         let Some(open) = self.open.clone() else { return };
         let was_changing = std::mem::take(&mut self.is_changing);
@@ -360,7 +378,8 @@ impl Smbd {
         if std::mem::take(&mut self.is_deferred) {
             self.store_open(open, Intent::New).await;
         } else if was_changing {
-            let (file, opens) = (file_key(self.file_id()), vec![self.id]);
+            let file = file_key(self.file_id());
+            let opens = vec![self.id];
             if self.is_relaxed() {
                 self.ask(Request::CatchUp { open: self.id }).await;
             }
@@ -389,7 +408,7 @@ impl Smbd {
         self.put(database, value);
     }
 
-    /// Stores the record of the open. False if a claim is refused.
+    /// Stores the record of the open. Returns false if a claim is refused.
     async fn store_open(&mut self, mut open: OpenGlobal, intent: Intent) -> bool {
         self.lock(Database::OpenGlobal).await;
         let disconnects = intent == Intent::Disconnect;
@@ -397,7 +416,8 @@ impl Smbd {
         if intent != Intent::Claim {
             open.backend_cookie.as_mut().unwrap().allow_reconnect = disconnects;
         }
-        let (value, file_state) = (open.encode(LAYOUT), FileState::default());
+        let value = open.encode(LAYOUT);
+        let file_state = FileState::default();
         let request = Request::StoreOpen {
             open: self.id,
             intent,
@@ -425,14 +445,16 @@ impl Smbd {
             match self.receive() {
                 _ if self.connection.is_none() => is_sent = false,
                 Some(Reply::Need { keys }) => self.send_records(keys),
-                Some(Reply::Fence) => world(|world| world.kill(|it| it.pid == self.pid)),
+                Some(Reply::Fence) => world(|world| world.kill(|process| process.pid == self.pid)),
                 Some(reply) => return reply,
                 None if !std::mem::replace(&mut is_sent, true) => {
                     if matches!(
                         request,
                         Request::StoreOpen { intent: Intent::New, .. } | Request::CatchUp { .. }
                     ) {
-                        self.send_records([Locking, Leases, Brlock].map(|it| self.key(it)).into());
+                        self.send_records(
+                            [Locking, Leases, Brlock].map(|database| self.key(database)).into(),
+                        );
                     }
                     self.send(&request);
                 }
@@ -444,7 +466,7 @@ impl Smbd {
 
     fn send_records(&mut self, keys: Vec<RecordKey>) {
         let record = |key| Record {
-            value: self.machine(|it| it.records.get(&key).cloned()),
+            value: self.machine(|machine| machine.records.get(&key).cloned()),
             database: key.database,
             key: key.key,
         };
@@ -457,12 +479,13 @@ impl Smbd {
         self.connection.iter_mut().for_each(|(stream, _)| drop(stream.write_all(&bytes)));
     }
 
-    /// The next reply other than a welcome, if it has arrived. Connects if that is necessary.
+    /// Returns the next reply that has arrived, skipping any welcome. Connects to the sidecar if necessary.
     fn receive(&mut self) -> Option<Reply> {
         let Some((stream, received)) = &mut self.connection else {
-            let ((near, far), main_pid) = (UnixStream::pair().unwrap(), self.process(|it| it.main));
+            let (near, far) = UnixStream::pair().unwrap();
+            let main_pid = self.process(|process| process.main);
             near.set_nonblocking(true).and(far.set_nonblocking(true)).unwrap();
-            self.machine(|it| it.backlog.push((far, self.pid)));
+            self.machine(|machine| machine.backlog.push(Incoming { stream: far, pid: self.pid }));
             self.connection = Some((near, FrameBuffer::new()));
             self.send(&Request::Hello {
                 protocol: frame::frame::PROTOCOL,
@@ -497,7 +520,7 @@ impl Smbd {
     }
 }
 
-/// Its part of the world.
+/// These methods access the process's part of the simulated world.
 impl Smbd {
     fn machine<R>(&self, action: impl FnOnce(&mut Machine) -> R) -> R {
         world(|world| action(world.machine(self.node)))
@@ -512,7 +535,7 @@ impl Smbd {
     }
 
     fn page<R>(&self, read: impl FnOnce(&PageReader) -> R) -> R {
-        self.machine(|it| read(it.page.as_ref().expect("a sidecar has run")))
+        self.machine(|machine| read(machine.page.as_ref().expect("a sidecar has run")))
     }
 
     fn is_relaxed(&self) -> bool {
@@ -541,7 +564,7 @@ impl Smbd {
     }
 
     fn stored(&self, database: Database) -> Option<Vec<u8>> {
-        self.machine(|it| it.records.get(&self.key(database)).cloned())
+        self.machine(|machine| machine.records.get(&self.key(database)).cloned())
     }
 
     fn locking(&self) -> Option<LockingRecord> {
@@ -549,19 +572,20 @@ impl Smbd {
     }
 
     fn put(&self, database: Database, value: Option<Vec<u8>>) {
-        self.machine(|it| match value {
-            Some(value) => it.records.insert(self.key(database), value),
-            None => it.records.remove(&self.key(database)),
+        self.machine(|machine| match value {
+            Some(value) => machine.records.insert(self.key(database), value),
+            None => machine.records.remove(&self.key(database)),
         });
     }
 
     async fn lock(&self, database: Database) {
-        while self.machine(|it| *it.locks.entry(self.key(database)).or_insert(self.pid)) != self.pid {
+        while self.machine(|machine| *machine.locks.entry(self.key(database)).or_insert(self.pid)) != self.pid
+        {
             pause().await;
         }
     }
 
     fn unlock(&self) {
-        self.machine(|it| it.locks.retain(|_, holder| *holder != self.pid));
+        self.machine(|machine| machine.locks.retain(|_, holder| *holder != self.pid));
     }
 }

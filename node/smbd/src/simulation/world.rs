@@ -1,4 +1,5 @@
-//! Everything around the sidecars: the log with its leader, the machines with their processes, the storage.
+//! Models everything around the sidecars: the log and its leader, the machines and their processes, and the
+//! storage.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -26,17 +27,22 @@ pub(super) const NODES: RangeInclusive<u64> = 1..=3;
 /// Each message takes at least one tick.
 pub(super) const TICK_MS: u64 = 10;
 
-/// Above all ids that Linux gives to real processes.
+/// The first simulated process id. It is higher than any id that Linux gives to a real process.
 const FIRST_PID: u32 = 5_000_000;
 
-/// How long a write of a machine without power stays on its way. The node is declared down earlier.
+/// How long a write stays in flight after its machine has lost power. This is longer than it takes to declare
+/// the node down.
 const LATE_WRITE_MS: u64 = 1500;
 
 /// Code that is polled in each tick, until its process ends.
-pub(super) type Task = (Option<u32>, LocalBoxFuture<'static, ()>);
+pub(super) struct Task {
+    /// The process that runs the task, or `None` if the task is a client.
+    pub process: Option<u32>,
+    pub future: LocalBoxFuture<'static, ()>,
+}
 
 thread_local! {
-    // Never dropped: after a panic, other parts of this thread may be gone already.
+    // The world is never dropped, because other thread-local values may already be gone after a panic.
     static WORLD: ManuallyDrop<RefCell<Option<World>>> = ManuallyDrop::default();
 }
 
@@ -44,7 +50,7 @@ pub(super) fn world<R>(action: impl FnOnce(&mut World) -> R) -> R {
     WORLD.with(|world| action(world.borrow_mut().as_mut().expect("it has begun")))
 }
 
-/// A number that follows from the seed.
+/// Returns a random number below `end`. The seed determines the sequence.
 pub(super) fn below(end: u64) -> u64 {
     rand::random_range(0..end)
 }
@@ -56,45 +62,63 @@ pub(super) async fn pause() {
     }
 }
 
-type Responder = oneshot::Sender<(LogId, Outcome)>;
+/// A command on its way to the leader.
+pub(super) struct Proposal {
+    pub commits_at_ms: u64,
+    pub command: Command,
+    pub answer: oneshot::Sender<(LogId, Outcome)>,
+}
+
+/// A committed log entry.
+#[derive(Clone)]
+pub(super) struct Entry {
+    pub at: Timestamp,
+    pub command: Command,
+}
+
+/// A connection from an `smbd` process to its sidecar.
+pub(super) struct Incoming {
+    pub stream: UnixStream,
+    pub pid: u32,
+}
 
 pub(super) struct World {
     pub now_ms: u64,
     pub has_faults: bool,
-    pub log: Vec<(Timestamp, Command)>,
+    pub log: Vec<Entry>,
     /// The state of the leader.
     pub state: State,
-    /// The commands on their way to the leader, each with the time of its commit.
-    pub proposals: Vec<(u64, Command, Responder)>,
+    pub proposals: Vec<Proposal>,
     machines: BTreeMap<u64, Machine>,
     pub processes: BTreeMap<u32, Process>,
     next_pid: u32,
-    /// By the number of the client that uses it.
+    /// The files, keyed by the number of the client that uses each file.
     files: BTreeMap<u64, File>,
     pub writes: Vec<Write>,
     pub new_tasks: Vec<Task>,
     pub busy_clients: usize,
-    /// What has happened.
+    /// The trace of everything that has happened, with one line per event.
     pub lines: Vec<String>,
 }
 
 #[derive(Default)]
 pub(super) struct Machine {
     pub dir: PathBuf,
-    /// The main process of its newest `smbd`.
+    /// The main process of the `smbd` that was started last.
     pub main: u32,
     pub records: BTreeMap<RecordKey, Vec<u8>>,
     /// The process that has locked each record.
     pub locks: BTreeMap<RecordKey, u32>,
     pub page: Option<PageReader>,
-    /// The connections that no sidecar has accepted yet, each with its process.
-    pub backlog: Vec<(UnixStream, u32)>,
-    /// A restarted sidecar resumes it.
+    /// The connections that no sidecar has accepted yet.
+    pub backlog: Vec<Incoming>,
+    /// The service lease. It is kept here so that a restarted sidecar can resume it.
     pub lease: Arc<ServiceLease>,
-    /// When the leader has last heard its sidecar, and has last renewed its lease.
+    /// When the leader last heard from this machine's sidecar.
     pub heard_at_ms: u64,
+    /// When the leader last renewed this machine's service lease.
     pub renewed_at_ms: u64,
-    /// From the other nodes and from the storage, but not from its clients.
+    /// Whether the machine is cut off from the other nodes and the storage. Its clients can still reach it.
     pub is_cut_off: bool,
     pub is_fenced: bool,
     pub has_broken_fence: bool,
@@ -116,23 +140,27 @@ pub(super) struct Process {
 /// A file on the storage, and what its client was promised.
 #[derive(Debug, Default)]
 pub(super) struct File {
-    /// The number of the newest write that has arrived, that was acknowledged, and that was begun.
+    /// The number of the newest write that has reached the storage.
     pub stored: u64,
+    /// The number of the newest write that was acknowledged to the client.
     pub acknowledged: u64,
+    /// The number of the newest write that has begun.
     pub begun: u64,
-    /// The node that has opened it last, and the process that has it open.
+    /// The node that opened the file most recently.
     pub node: u64,
+    /// The process that currently has the file open.
     pub holder: Option<u32>,
-    /// The process to which its client is connected.
+    /// The process to which the file's client is connected.
     pub connection: u32,
-    /// The open that its client has, and how many it has asked for.
+    /// The id of the open that the client holds.
     pub handle: Option<u32>,
+    /// How many opens have been created for the client.
     pub created: u32,
-    /// Whether that open has a byte-range lock. `None` while a LOCK has no response.
+    /// Whether the client's open has a byte-range lock. This is `None` while a LOCK request is unanswered.
     pub is_locked: Option<bool>,
     /// Whether the open is dirty or deferred, or another client is about to take the file.
     pub may_be_lost: bool,
-    /// Whether another client has opened the file since.
+    /// Whether another client has opened the file since this client got its handle.
     pub is_stale: bool,
     /// The last break of a read lease that a writer has begun.
     pub lease_break: Option<LeaseBreak>,
@@ -141,7 +169,8 @@ pub(super) struct File {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LeaseBreak {
     pub open: u32,
-    /// The process to which it was sent. That may be dead, or be the id of disconnected opens.
+    /// The process to which the break was sent. It may be dead, or be the placeholder id for disconnected
+    /// opens.
     pub receiver: u64,
     /// Whether the writer has changed data that the open's client may have cached.
     pub is_cache_stale: bool,
@@ -175,7 +204,7 @@ impl World {
             busy_clients: 0,
             lines: Vec::new(),
         };
-        // A small budget gives a small shared page.
+        // Use a small budget, to keep the shared page small.
         let limits = Limits { state_bytes_max: 1 << 20, user_bytes_max: 1 << 20, ..Limits::DEFAULT };
         let set = SettingsChange::Set {
             timing: statedb::Timing::from(Profile::Fast.timing()),
@@ -198,7 +227,7 @@ impl World {
         self.files.entry(client).or_default()
     }
 
-    /// How much longer than usual a step takes.
+    /// Returns a random extra delay for one step. There are no delays once the faults have ended.
     pub(super) fn delay_ms(&self) -> u64 {
         if self.has_faults && below(8) == 0 { below(10 * TICK_MS) } else { 0 }
     }
@@ -209,7 +238,8 @@ impl World {
     }
 
     pub(super) fn commit(&mut self, command: Command) -> (LogId, Outcome) {
-        let (log_id, now) = (LogId { term: 1, index: self.log.len() as u64 }, Timestamp(self.now_ms));
+        let log_id = LogId { term: 1, index: self.log.len() as u64 };
+        let now = Timestamp(self.now_ms);
         let outcome = self.state.apply(log_id, now, &command);
         self.state.check_invariants();
         let text = match &command {
@@ -228,7 +258,7 @@ impl World {
             command => command.to_string(),
         };
         self.note(format!("  {text} -> {outcome}"));
-        self.log.push((now, command));
+        self.log.push(Entry { at: now, command });
         (log_id, outcome)
     }
 
@@ -242,26 +272,31 @@ impl World {
         pid
     }
 
-    /// Ends processes. A process exits only after its write, unless the storage is out of reach.
+    /// Kills the matching processes. Their pending writes reach the storage at the next tick, unless the
+    /// machine is cut off.
     pub(super) fn kill(&mut self, is_killed: impl Fn(&Process) -> bool) {
-        for (pid, process) in Vec::from_iter(self.processes.extract_if(.., |_, it| is_killed(it))) {
+        for (pid, process) in Vec::from_iter(self.processes.extract_if(.., |_, process| is_killed(process))) {
             self.machine(process.node).locks.retain(|_, holder| *holder != pid);
-            self.writes.iter_mut().filter(|it| it.pid == pid).for_each(|it| it.arrives_at_ms = 0);
+            self.writes.iter_mut().filter(|write| write.pid == pid).for_each(|write| write.arrives_at_ms = 0);
             process.exit.cancel();
         }
     }
 
     pub(super) fn power_off(&mut self, node: u64) {
-        self.kill(|it| it.node == node);
+        self.kill(|process| process.node == node);
         let late_ms = self.now_ms + LATE_WRITE_MS;
-        self.writes.iter_mut().filter(|it| it.node == node).for_each(|it| it.arrives_at_ms = late_ms);
+        self.writes
+            .iter_mut()
+            .filter(|write| write.node == node)
+            .for_each(|write| write.arrives_at_ms = late_ms);
     }
 
     pub(super) fn tick(&mut self) {
         self.now_ms += TICK_MS;
         let now_ms = self.now_ms;
         seeds::CLOCK.set(Some(seeds::Clock { now_ms, wrong_s: 0 }));
-        let arrives = |it: &mut Write| it.arrives_at_ms <= now_ms && !self.machines[&it.node].is_cut_off;
+        let arrives =
+            |write: &mut Write| write.arrives_at_ms <= now_ms && !self.machines[&write.node].is_cut_off;
         for Write { node, file, number, .. } in Vec::from_iter(self.writes.extract_if(.., arrives)) {
             if self.machine(node).is_fenced {
                 self.note(format!("the storage rejects a late write of node {node}"));
@@ -270,14 +305,16 @@ impl World {
                 self.file(file).stored = number;
             }
         }
-        for (_, command, answer) in Vec::from_iter(self.proposals.extract_if(.., |it| it.0 <= now_ms)) {
+        let is_due = |proposal: &mut Proposal| proposal.commits_at_ms <= now_ms;
+        for Proposal { command, answer, .. } in Vec::from_iter(self.proposals.extract_if(.., is_due)) {
             drop(answer.send(self.commit(command)));
         }
         NODES.for_each(|node| self.follow(NodeId(node)));
         self.remediate();
     }
 
-    /// These machines have no probes, so the only remedy is the fence of a silent node.
+    /// Runs the real remediation rules. The simulated machines have no probes, so the only possible remedy is
+    /// to fence a silent node.
     fn remediate(&mut self) {
         let is_silent = |node: &u64| self.machines[node].heard_at_ms + 10 * TICK_MS <= self.now_ms;
         let cluster = remediation::Cluster {
@@ -293,24 +330,30 @@ impl World {
         }
     }
 
-    /// What the failure detector does about a node, and that node's own client of the storage.
+    /// Models the failure detector, which declares a silent node down, and the node's storage client, which
+    /// attaches and releases the storage.
     fn follow(&mut self, node: NodeId) {
-        let (machine, is_up) = (&self.machines[&node.0], self.state.is_service_up(node));
+        let machine = &self.machines[&node.0];
+        let is_up = self.state.is_service_up(node);
         let silence = Duration::from_millis(self.now_ms - machine.renewed_at_ms);
         if is_up && silence >= Timeouts::from(statedb::Timing::from(Profile::Fast.timing())).node_down_after()
         {
             let incarnation = self.state.node(node).expect("it is up").incarnation;
             self.commit(Command::NodeDown { node, incarnation, silence: None });
         } else if machine.heard_at_ms + TICK_MS == self.now_ms
-            && self.writes.iter().all(|it| it.node != node.0)
+            && self.writes.iter().all(|write| write.node != node.0)
         {
             let client = self.state.storage(node);
-            let change = match client.map_or(StorageState::Released, |it| it.state) {
+            let change = match client.map_or(StorageState::Released, |client| client.state) {
                 StorageState::Released if is_up => StorageChange::Attach { host: node.to_string().into() },
                 StorageState::Due | StorageState::Fenced | StorageState::Unfenced => StorageChange::Release,
                 _ => return,
             };
-            self.commit(Command::ChangeStorage { node, after: client.map_or(0, |it| it.changed_at), change });
+            self.commit(Command::ChangeStorage {
+                node,
+                after: client.map_or(0, |client| client.changed_at),
+                change,
+            });
             self.machine(node.0).is_fenced = false;
         }
     }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use daemon::config::Config;
-use smbd::setup::config::SambaConfig;
+use smbd::config::SambaConfig;
 use support::os::run_blocking;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;

@@ -17,9 +17,9 @@ use support::health_warning::Topic;
 use support::survey::Found;
 use tokio_util::sync::CancellationToken;
 
-use crate::setup::config::SambaConfig;
-use crate::setup::context::Context;
-use crate::setup::shares::Shares;
+use crate::config::SambaConfig;
+use crate::context::Context;
+use crate::installation::shares::Shares;
 
 /// The pause between two runs of the probe.
 const INTERVAL: Duration = Duration::from_secs(1);

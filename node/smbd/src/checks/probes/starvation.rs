@@ -16,7 +16,7 @@ use rustix::thread::sched_getaffinity;
 use support::cgroup;
 use support::health_warning::finding;
 
-use crate::setup::context::Context;
+use crate::context::Context;
 
 /// If the main process exits after its thread has stalled for this long, the timer is assumed to have killed
 /// it. The margin allows for the interval between two probes.

@@ -24,8 +24,8 @@ use super::handles::HandleJobs;
 use super::job::Job;
 use super::shares::{Circumstances, HOME, ShareJobs, Standing};
 use super::{INTERVAL, POLL_INTERVAL, Site};
+use crate::context::{Context, Untried};
 use crate::lifecycle::incarnation::Incarnation;
-use crate::setup::context::{Context, Untried};
 
 /// After a scan of the opens, wait this long for each open. That limits scans to 0.25 % of a core.
 const SCAN_PAUSE_PER_OPEN: Duration = Duration::from_micros(400);

@@ -1,4 +1,4 @@
-//! The requests by which `smbd` takes part in the storage fence.
+//! Handles the requests from `smbd` that concern the storage fence.
 
 use std::time::Duration;
 
@@ -17,14 +17,15 @@ use super::Incarnation;
 use crate::process::connection::SmbdConnection;
 use crate::process::refused::Refused;
 
-/// How long an open waits for a node that is up, but does not confirm that its writes have ended.
+/// How long an open waits for a live node to confirm that its killed processes have no writes in flight.
 const WRITERS_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// How often that node is asked.
+/// How often a node is asked whether its killed processes still have writes in flight.
 const WRITERS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Incarnation {
-    /// Records a session of CephFS. One without an id is served too, and the status says so.
+    /// Commits a process's CephFS session, so that a fence can evict it. If the session has no id, the
+    /// process may still serve its client, but the status reports the problem.
     pub(super) async fn record_session(
         &self,
         process: u32,
@@ -32,7 +33,7 @@ impl Incarnation {
         is_home: bool,
         found: &frame::StorageSession,
     ) {
-        // A mount that only unprotected shares use has nothing for which a failover waits.
+        // A mount that only unprotected shares use does not need a fence, so it is not recorded.
         if !found.ends_with_process && self.opens.smbd.shares.is_unprotected(&share, is_home) {
             return;
         }
@@ -51,7 +52,7 @@ impl Incarnation {
         let replica = &self.context.replica;
         let node = replica.id();
         let authenticator = replica.authenticator();
-        // A session from before this node had the key is recorded again.
+        // Compare the tag too, so that a session is recorded again once this node has the authentication key.
         let is_same = |known: &StorageSession| {
             known.id == id && *known.cluster == cluster && known.tag == known.new_tag(node, authenticator)
         };
@@ -74,8 +75,8 @@ impl Incarnation {
         self.ended().run_until_cancelled(recorded).await;
     }
 
-    /// The one of `[storage] mounts` that a process sees at `point`. The same path may be another mount
-    /// there.
+    /// Finds the entry in `[storage] mounts` for the file system that a process sees at `point`. Devices are
+    /// compared instead of paths, because the process may run in another mount namespace.
     async fn declared_mount(&self, process: u32, point: String) -> Option<&str> {
         if point.is_empty() {
             return None;
@@ -88,16 +89,18 @@ impl Incarnation {
         self.context.storage_mounts.iter().find(is_same).map(|declared| declared.trim_end_matches('/'))
     }
 
-    /// Holds the open of a file until no write of a killed process can reach it.
+    /// Delays the opening of a file until no write from a killed process can still reach the file.
     ///
-    /// The nodes are asked, because a client can be faster than the commit that declares a process dead.
+    /// The other nodes are asked directly, because the client may arrive before the death of its old process
+    /// has been committed.
     pub(super) async fn await_writes(
         &self,
         file: FileKey,
         connection: &mut SmbdConnection,
     ) -> Result<(), Refused> {
         let record = self.opens.share_modes_of(file, connection).await?;
-        // Others would wait for the holder of the lock, which has asked before it took it.
+        // Never hold a process that has locked the share modes, because other processes would block behind
+        // it. It already waited here before it took the lock.
         if record.lock_holder().is_some_and(|holder| holder.pid == u64::from(connection.pid())) {
             return Ok(());
         }
@@ -116,7 +119,7 @@ impl Incarnation {
                 warn!(%file, "opening a file although a killed smbd process may still write to it; see `holdfast status`");
             }
         }
-        // A fence ends by its own timeout.
+        // This wait needs no timeout, because every fence has its own.
         replica.until(|state| state.late_writers().next().is_none()).await;
         Ok(())
     }
@@ -137,8 +140,8 @@ impl Incarnation {
         }
     }
 
-    /// Whether none of these is a process of this node that is ending, and may have a write in flight. The
-    /// gate knows a process until its writes have ended.
+    /// Returns false if any of `writers` is a dying process on this node that may still have a write in
+    /// flight. Such a process stays listed in the gate until its writes have ended.
     pub(crate) fn are_writers_settled(&self, writers: &[u32]) -> bool {
         let is_ending = |process| self.opens.smbd.host.is_ending_or_killed(process);
         self.context.replica.read(|state| is_attached(state, self.owner().node))

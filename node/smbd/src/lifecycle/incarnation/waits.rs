@@ -1,5 +1,5 @@
-//! The steps at which a returning client is held. All follow Samba's access checks, and none runs under a
-//! record lock.
+//! The steps at which a returning client is held. Every step comes after Samba's access checks, and no step
+//! runs while a record is locked.
 //!
 //! | step | before | waits for | after [`crate::HELD_MAX`] |
 //! |---|---|---|---|
@@ -7,9 +7,11 @@
 //! | `enter_share` | the response | the serving node, the share's orphans | the same |
 //! | `look_up` | a reclaim reads its open | its previous process or node | in a Samba cluster, a reset |
 //!
-//! A wait for a dead node is longer by the grace of its fence.
+//! If the client is waiting for a dead node, the timeout is extended by the grace period of that node's
+//! fence.
 //!
-//! The timeouts of disconnected opens stand still meanwhile, unless the client has come to the wrong node.
+//! The timeouts of disconnected opens are paused while a client is held, unless the client has connected to
+//! the wrong node.
 
 use cluster::proposer::RequestError;
 use frame::{Reply, TdbError};
@@ -20,6 +22,7 @@ use tracing::{info, warn};
 use super::Incarnation;
 use crate::opens::tree_connects::TreeConnect;
 use crate::opens::tree_connects::gate::{GateDecision, Root};
+use crate::process::answers::UnprotectedShare;
 use crate::process::connection::SmbdConnection;
 use crate::{CLIENT_POLL_INTERVAL, history};
 
@@ -33,9 +36,10 @@ impl Incarnation {
         is_home: bool,
         is_smb1: bool,
     ) -> Result<Reply, RequestError> {
-        let (process, shares) = (connect.process, &self.opens.smbd.shares);
+        let process = connect.process;
+        let shares = &self.opens.smbd.shares;
         let reply = if shares.is_unprotected(share, is_home) {
-            Reply::Skip
+            Reply::from(UnprotectedShare)
         } else if is_smb1 {
             // The requests of SMB1 bypass the functions that the shim intercepts.
             warn!(%share, pid = process, "refusing an SMB1 client, which could see outdated files; to admit it, add the share to unprotected_shares");
@@ -45,8 +49,8 @@ impl Incarnation {
             let _held = self.gate.hold(process);
             reply_to(&self.bring_storage(connect, share, client).await?)
         };
-        // A restarted sidecar may already know this tree connect from its record. It is removed here, because
-        // `smbd` reports the end only of tree connects that got `Proceed`.
+        // A restarted sidecar may already have read this tree connect from Samba's records. Remove it now,
+        // because `smbd` reports a tree disconnect only if the tree connect was answered with `Proceed`.
         if reply != Reply::Proceed && self.gate.share_of(&connect).is_some() {
             self.gate.leave(&connect).await?;
         }
@@ -64,7 +68,7 @@ impl Incarnation {
             return Ok(GateDecision::Drained);
         }
         let waiting = self.context.waiting_clients.begin();
-        self.ctdb.wait_for_declaration().await;
+        self.coordination.wait_for_declaration().await;
         if timeout(self.context.held_max(), self.gate.until_storage_is_ready(client)).await.is_err() {
             warn!(%share, "refusing a tree connect: timed out waiting for this node to attach the storage, or for the storage fence of a dead node; see `holdfast status`");
             return Ok(GateDecision::Undecided);
@@ -80,9 +84,11 @@ impl Incarnation {
     pub(super) async fn enter_share(&self, connect: TreeConnect, root: &Root) -> Result<Reply, RequestError> {
         let Some(share) = self.gate.share_of(&connect) else { return Ok(reply_to(&GateDecision::Undecided)) };
         let deadline = Instant::now() + self.context.held_max();
-        // The gate comes first, because only the serving node may close an orphan that it cannot place.
+        // Become the serving node before waiting for orphans, because only the serving node may close an
+        // orphan that it cannot place.
         let decision = self.gate.enter(&share, root).await?;
-        // A process that has died during the wait had no share to release then.
+        // If the process died during the wait, its cleanup ran before this node had the share. Release the
+        // share now.
         if self.gate.share_of(&connect).is_none() {
             self.gate.release([share.clone()].into()).await?;
         }
@@ -95,7 +101,8 @@ impl Incarnation {
             return Ok(reply_to(&GateDecision::Undecided));
         }
         self.context.problems.note_entry(&share);
-        // An unknown Samba has no deleter. The deletions stay pending for a node with a known one.
+        // An unknown version of Samba cannot complete deletions. They stay pending until a node with a known
+        // version serves the share.
         if self.opens.smbd.layout().is_ok() {
             self.deletions.note_entry(&share);
         }
@@ -103,7 +110,8 @@ impl Incarnation {
         Ok(Reply::Proceed)
     }
 
-    /// A client that reconnects before the kernel has removed its old process waits here.
+    /// Waits until the opens of crashed processes can be reclaimed. A client may reconnect before its old
+    /// process has even finished exiting.
     async fn until_crashed_opens_are_placed(&self, share: &ShareName) {
         // The sender lives in `self`, so the wait cannot fail.
         let _ = self.is_known.subscribe().wait_for(|is_known| *is_known).await;
@@ -122,16 +130,15 @@ impl Incarnation {
     pub(super) async fn look_up(&self, open: DurableFileId, connection: &SmbdConnection) -> Reply {
         let _waiting = self.context.waiting_clients.begin();
         let disconnected = self.capture.wait_for_previous_process(open, connection.pid(), &self.reconciled);
-        let is_final =
-            timeout(self.context.held_max(), self.ctdb.until_settled(open, disconnected)).await.is_ok();
+        let settled = self.coordination.until_settled(open, Box::pin(disconnected));
+        let is_final = timeout(self.context.held_max(), settled).await.is_ok();
         let found = self.opens.replica.read(|state| history::opens::found(state.open(open)));
         self.context.history.opens.asked(open, connection.client_address(), found);
         if is_final {
             return Reply::Proceed;
         }
         warn!(durable_file_id = %open, "a durable reconnect has timed out: the smbd process or node that had the handle has not released it, so the client may lose the handle; see `holdfast status`");
-        // A process that hangs here would hang in each retry too, and cost the client its other handles.
-        if self.opens.smbd.topology.is_only_writer() { Reply::Proceed } else { Reply::Fence }
+        self.opens.smbd.topology.reply_to_timed_out_lookup()
     }
 }
 
@@ -143,7 +150,7 @@ fn reply_to(decision: &GateDecision) -> Reply {
         GateDecision::NotMounted => Reply::Retry,
         GateDecision::ServedBy(_) => Reply::Unavailable { is_served_elsewhere: true },
         GateDecision::Drained => {
-            info!("refusing a tree connect: this node is drained or sick; see `holdfast status`");
+            info!("refusing a tree connect: this node is drained or unhealthy; see `holdfast status`");
             Reply::Unavailable { is_served_elsewhere: false }
         }
         GateDecision::Undecided => Reply::Unavailable { is_served_elsewhere: false },

@@ -9,9 +9,10 @@
 //! connection is lost during the break, the open is not placed again
 //! ([`LeaseRecord::may_be_outdated`](samba::records::LeaseRecord::may_be_outdated)).
 //!
-//! A disconnected open has no process that could get the message. Such an open is closed (MS-SMB2 3.3.4.7).
-//! So is a *claimed* open: the cluster has given it to a process, but its entry in the share modes is still
-//! disconnected. That process may have compared the file already, so its grant is stopped (`decision`).
+//! A disconnected open has no process that could get the message. Such an open is closed (MS-SMB2 3.3.4.7). A
+//! *claimed* open is closed too. The cluster has given such an open to a process, but its share-mode entry is
+//! still marked as disconnected. The process may already have checked that the file is unchanged, so
+//! `decision` stops the reclaim at its grant.
 
 use frame::Reply;
 use samba::records::{LockingRecord, OplockBreak, ServerId, SharedRecord};
@@ -60,7 +61,8 @@ pub(crate) async fn before_break(
         }
     }
     report_break_of_others(opens, record, request, &share_modes).await?;
-    // Samba sends one break for a lease, to its first entry. That is a disconnected one, if there is any.
+    // Samba sends only one break per lease, to the lease's first entry, and disconnected entries come first.
+    // Redirect the break to a connected open, so that the client receives it.
     let connected =
         share_modes.entries_of_lease(lease).find(|entry| entry.server_id != ServerId::DISCONNECTED);
     Ok(match connected.filter(|_| receiver == ServerId::DISCONNECTED) {

@@ -27,6 +27,7 @@ use tracing::{info, warn};
 
 use super::Capture;
 use super::degrade::{Scope, degrade};
+use crate::installation::topology::MinorChange;
 use crate::opens::local_opens::{LocalOpen, described};
 use crate::opens::orphans::databases::with_databases;
 use crate::opens::tree_connects::TreeConnect;
@@ -71,7 +72,7 @@ impl Capture {
             opens.claim_ahead(&local.description).await?;
         }
         // Other nodes find the open's entry in the share modes by its process.
-        if !opens.smbd.topology.is_only_writer() {
+        if !opens.smbd.topology.may_defer(MinorChange::NewProcess) {
             self.report_later(local, value.to_vec(), None, async {}, in_order);
         }
         let away_ns = timeout.0.saturating_sub(left.0).saturating_mul(1_000_000);

@@ -1,4 +1,4 @@
-//! What to do about the store of a durable open's record. No I/O.
+//! Decides what to do when `smbd` stores the record of a durable open. This module performs no I/O.
 
 use frame::Intent;
 
@@ -7,19 +7,20 @@ use frame::Intent;
 pub(super) enum Standing {
     /// The cluster does not know the open: it is new, unprotected or closed.
     Unknown,
-    /// The process that stores it.
+    /// The process that is storing the record holds the open.
     Own,
-    /// Another process of this node. For a claim, also another handle of the same process.
+    /// Another process on this node holds the open. A claim also gets this standing if the claiming process
+    /// already holds the open through another handle.
     OtherProcess,
-    /// Another process of this node that is dead, or has lost its client.
+    /// Another process on this node holds the open, but has died or lost its client.
     Leaving,
-    /// It is disconnected, and this node keeps it.
+    /// The open is disconnected, and this node is keeping it for its client.
     Kept,
-    /// Another node, or none.
+    /// Another node holds the open, or the open is an orphan.
     Elsewhere,
 }
 
-/// The step that a store needs.
+/// What the sidecar does in response to a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Action {
     /// Commit a new open, or withhold its durability.
@@ -30,22 +31,23 @@ pub(super) enum Action {
     Claim,
     /// Fail the reclaim.
     Refuse,
-    /// End the connection, so that the client retries. After a refusal it would give its handle up.
+    /// Reset the connection, so that the client retries. A refusal would make the client give up its handle.
     Reset,
     /// Report the end of a reclaim.
     Grant,
     /// Commit the changed record.
     Update,
-    /// Commit the changed record, and that the open is disconnected.
+    /// Commit the changed record, and mark the open as disconnected.
     Disconnect,
     /// Store the record: it does not concern the cluster.
     Proceed,
-    /// Do not store the record, but return success: it would overwrite that of the open's holder.
+    /// Report success without storing the record, because the store would overwrite the current holder's
+    /// record.
     Skip,
 }
 
-/// `is_protected` says whether the share of the current CREATE is. `is_connected` says whether the new record
-/// names a process.
+/// Chooses the action for a store. `is_protected` says whether the current CREATE is in a protected share.
+/// `is_connected` says whether the new record names a process.
 pub(super) fn decide(intent: Intent, standing: Standing, is_protected: bool, is_connected: bool) -> Action {
     use Standing::*;
     match (intent, standing) {
@@ -56,19 +58,20 @@ pub(super) fn decide(intent: Intent, standing: Standing, is_protected: bool, is_
         (Intent::New, Unknown) if is_protected => Action::Protect,
         // The cluster has closed the open, but its record is still there.
         (Intent::Claim, Unknown) if is_protected => Action::Refuse,
-        // The cluster has closed the open since its claim. Samba cannot take a grant back, so the retry is
-        // refused.
+        // The cluster has closed the open since it was claimed. Samba cannot undo a grant, so the client is
+        // reset, and its next attempt is refused.
         (Intent::Grant, Unknown) if is_protected => Action::Reset,
         (_, Unknown) => Action::Proceed,
 
-        // A process repeats its request after a restart of the sidecar. So each row also has the standing
-        // that its action leads to.
+        // A process repeats its request after the sidecar has restarted. Each of these arms therefore also
+        // accepts the standing that results from its own action.
         (Intent::New | Intent::Change, Own) => Action::Update,
         (Intent::Claim, Kept | Elsewhere | Own) => Action::Claim,
         (Intent::Grant, Own) => Action::Grant,
         (Intent::Disconnect, Own | Kept) => Action::Disconnect,
 
-        // The lookup has not waited for that process, because its last request was not committed yet.
+        // The lookup did not wait for the previous process, because that process's last request was not yet
+        // committed.
         (Intent::Claim, Leaving) => Action::Reset,
         (Intent::New, _) => Action::NotDurable,
         (Intent::Claim | Intent::Grant, _) => Action::Refuse,

@@ -1,24 +1,28 @@
-//! Handles all steps that cannot be replicated: their opens lose their protection, and `smbd` proceeds.
+//! Handles changes that cannot be replicated. The affected opens lose their protection, and `smbd` proceeds.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use frame::{Database, Reply, Request};
-use samba::databases::LocalDatabases;
+use samba::databases::{LocalDatabases, PlaceError};
 use samba::records::{SharedRecord, open_of_key};
 use statedb::{DurableFileId, State};
 use support::error_chain::chain;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
+use tracing::warn;
 
 use crate::opens::local_opens::{LocalOpens, process_of};
 use crate::opens::orphans::databases::with_databases;
 use crate::process::admission::descends_from;
 use crate::process::processes::is_ending_or_killed;
 use crate::process::refused::Refused;
-use crate::setup::degraded::Unprotected;
+use crate::reporting::degraded::Unprotected;
 
 /// How often the records of opens that have lost their protection are looked up.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The pause before a failed search for unprotected opens is repeated. Each search reads every open's record.
+const SEARCH_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How many records are looked up in one batch. The reconciler is blocked during a batch.
 const LOOKED_UP_MAX: usize = 256;
@@ -33,7 +37,8 @@ pub(crate) enum Scope {
 }
 
 impl Scope {
-    /// `None` if a request changes no open. Samba keeps its replay cache in the same databases.
+    /// Returns the opens that a request changes, or `None` if it changes no open. For example, a store may
+    /// concern Samba's replay cache, which is kept in the same databases.
     pub(crate) fn of(request: &Request) -> Option<Self> {
         let of_record = |database, key: &[u8]| match database {
             Database::OpenGlobal => open_of_key(key).map(Self::Open),
@@ -84,25 +89,43 @@ pub(crate) async fn degrade(
     Ok(Reply::Proceed)
 }
 
-/// Finds the unprotected durable opens: those created in observe mode, and those that lost their
-/// protection under an earlier sidecar.
-async fn find_unprotected(opens: &LocalOpens, main_process: u32) {
+/// Why a search could not determine whether `smbd` has unprotected opens.
+#[derive(Debug, thiserror::Error)]
+enum SearchError {
+    #[error("cannot open the databases of smbd")]
+    NoDatabases,
+    #[error(transparent)]
+    Unreadable(#[from] PlaceError),
+}
+
+/// Finds the durable opens that were created in observe mode, or that lost their protection under an earlier
+/// sidecar.
+async fn find_unprotected(opens: &LocalOpens, main_process: u32) -> Result<(), SearchError> {
     if !opens.replica.read(State::protects) {
         opens.replica.until(State::protects).await;
-        note_unknown_opens(opens, main_process).await;
+        // If this search fails, the second search finds the same opens.
+        let _ = note_unknown_opens(opens, main_process).await;
         // Give every process time to see the new mode before the second search.
         sleep(2 * POLL_INTERVAL).await;
     }
-    note_unknown_opens(opens, main_process).await;
+    note_unknown_opens(opens, main_process).await
 }
 
-async fn note_unknown_opens(opens: &LocalOpens, main_process: u32) {
-    let (smbd, replica) = (Arc::clone(&opens.smbd), opens.replica.clone());
+/// Records every durable open that `smbd` has in a protected share, but that the cluster does not know.
+async fn note_unknown_opens(opens: &LocalOpens, main_process: u32) -> Result<(), SearchError> {
+    // The records of an unknown Samba can never be read. The status reports that problem separately.
+    if opens.smbd.layout().is_err() {
+        return Ok(());
+    }
+    let smbd = Arc::clone(&opens.smbd);
+    let replica = opens.replica.clone();
     let find = move |databases: &mut LocalDatabases| {
         let mut unknown = Vec::new();
-        for open in databases.connected_opens().unwrap_or_default() {
-            let (id, cookie) = (open.open_persistent_id, open.backend_cookie.as_ref());
-            // Under CTDB there are also copies of the records of other nodes.
+        for open in databases.connected_opens()? {
+            let id = open.open_persistent_id;
+            let cookie = open.backend_cookie.as_ref();
+            // Under CTDB, the database also contains records from other nodes, so check that the process is
+            // local.
             if !open.persistent
                 && replica.read(|state| state.open(id).is_none())
                 && cookie.is_some_and(|cookie| smbd.shares.protect_path(&cookie.service_path))
@@ -112,20 +135,35 @@ async fn note_unknown_opens(opens: &LocalOpens, main_process: u32) {
                 unknown.push(id);
             }
         }
-        unknown
+        Ok::<_, PlaceError>(unknown)
     };
     let found = with_databases(&opens.smbd, &opens.replica, &opens.key_filter, find).await;
-    let mut found = found.unwrap_or_default();
+    let mut found = found.ok_or(SearchError::NoDatabases)??;
     found.retain(|open| opens.index().get(*open).is_none());
     opens.degraded.found(found);
+    Ok(())
 }
 
 /// Polls the opens that have lost their protection, and forgets those that are closed. `smbd` does not
 /// report these closes, because the cluster does not know the opens. Runs until the incarnation ends.
-pub(crate) async fn forget_unprotected(opens: Arc<LocalOpens>, main_process: u32) {
-    let (ended, mut next) = (opens.proposer.ended().clone(), DurableFileId(0));
-    ended.run_until_cancelled(find_unprotected(&opens, main_process)).await;
+///
+/// `has_clients` says whether `smbd` already had clients in protected shares when it registered.
+pub(crate) async fn forget_unprotected(opens: Arc<LocalOpens>, main_process: u32, has_clients: bool) {
+    let ended = opens.proposer.ended().clone();
+    let mut search_failed_at = match ended.run_until_cancelled(find_unprotected(&opens, main_process)).await {
+        None | Some(Ok(())) => None,
+        // An smbd without clients may not have created its databases yet, and has no opens to find.
+        Some(Err(SearchError::NoDatabases)) if !has_clients => None,
+        Some(Err(error)) => {
+            warn!(error = %chain(&error), "cannot search smbd's records for unprotected opens; retrying");
+            Some(Instant::now())
+        }
+    };
+    let mut next = DurableFileId(0);
     while ended.run_until_cancelled(sleep(POLL_INTERVAL)).await.is_some() {
+        if search_failed_at.is_some_and(|failed_at| failed_at.elapsed() >= SEARCH_RETRY_INTERVAL) {
+            search_failed_at = note_unknown_opens(&opens, main_process).await.is_err().then(Instant::now);
+        }
         let mut ids = opens.degraded.in_use_from(next, LOOKED_UP_MAX);
         let last = ids.last().filter(|_| ids.len() == LOOKED_UP_MAX);
         next = DurableFileId(last.map_or(0, |last| last.0));
@@ -136,12 +174,15 @@ pub(crate) async fn forget_unprotected(opens: Arc<LocalOpens>, main_process: u32
             ids.retain(|open| has_ended(databases, *open));
             ids
         });
-        opens.degraded.ended(&gone.await.unwrap_or_default());
+        // If the databases cannot be opened, the opens still count as in use.
+        if let Some(gone) = gone.await {
+            opens.degraded.ended(&gone);
+        }
     }
     opens.degraded.ended(&opens.degraded.in_use_from(DurableFileId(0), usize::MAX));
 }
 
-/// Whether an open no longer has a live process. False if its record cannot be read.
+/// Whether an open no longer has a live process. Returns false if its record cannot be read.
 fn has_ended(databases: &mut LocalDatabases, open: DurableFileId) -> bool {
     databases.open_global(open).is_ok_and(|record| {
         record.and_then(|record| process_of(record.holder())).is_none_or(is_ending_or_killed)

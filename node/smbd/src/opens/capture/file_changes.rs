@@ -1,22 +1,22 @@
-//! Changes of files, which `smbd` announces and reports ([`statedb::FileState`]). The sidecar passes them on,
-//! and never looks at a file itself.
+//! Forwards to the cluster what `smbd` announces and reports about changes to files ([`statedb::FileState`]).
+//! The sidecar never accesses the files itself.
 //!
 //! The file stays locked until the commit. Otherwise the last request of a killed process could be committed
-//! after the reclaim of its open, and make that open dirty or clean.
+//! after the reclaim of its open, and wrongly mark that open as dirty or clean.
 
 use std::time::Instant;
 
 use statedb::{FileChanging, FileSynced, Outcome, Request};
 
 use crate::opens::local_opens::LocalOpens;
+use crate::process::answers::Announcement;
 use crate::process::refused::Refused;
 
-/// Reports changes that a process is about to make. Returns false if the cluster does not record the
-/// announcement. The process then syncs each change before it acknowledges the change.
-pub(crate) async fn file_changing(opens: &LocalOpens, report: FileChanging) -> Result<bool, Refused> {
-    // The shared page has false positives.
+/// Reports changes that a process is about to make.
+pub(crate) async fn file_changing(opens: &LocalOpens, report: FileChanging) -> Result<Announcement, Refused> {
+    // The filter in the shared page has false positives, so the file may have no protected opens.
     if !opens.key_filter.has_file(report.file) {
-        return Ok(true);
+        return Ok(Announcement::Accepted);
     }
     let arrived_at = Instant::now();
     let _in_order = opens.lock_file(report.file).await;
@@ -24,10 +24,11 @@ pub(crate) async fn file_changing(opens: &LocalOpens, report: FileChanging) -> R
         opens.index().set_announced(*id, Some((report.until_ns, Some(arrived_at))));
     }
     let (_, outcome) = opens.proposer.propose(Request::FileChanging(report)).await?;
-    Ok(outcome == Outcome::Updated)
+    Ok(if outcome == Outcome::Updated { Announcement::Accepted } else { Announcement::NotRecorded })
 }
 
-/// Renews the announcements of one process, or of all, that no report has followed.
+/// Renews the announcements whose changes have not been reported as synced. If `process` is `None`, this
+/// applies to all processes.
 pub(crate) async fn renew_announcements(opens: &LocalOpens, process: Option<u32>) {
     let renewed = opens.index().last_announced(process).into_iter().map(|(id, file, until_ns)| {
         Request::FileChanging(FileChanging {
@@ -38,7 +39,7 @@ pub(crate) async fn renew_announcements(opens: &LocalOpens, process: Option<u32>
             is_dirty: false,
         })
     });
-    // Without a renewal, a reclaim may be refused, which is safe.
+    // Errors are safe to ignore. At worst, a missing renewal causes a reclaim to be refused.
     let _ = opens.proposer.propose_all(renewed.collect()).await;
 }
 

@@ -1,4 +1,5 @@
-//! State that a client sets on its handle. While the client is connected, no Samba record contains it.
+//! Replicates the state that a client sets on its handle. While the client is connected, no Samba record
+//! contains it.
 //!
 //! When a client is disconnected, Samba closes those of its opens that have marked their files for deletion
 //! (FileDispositionInformation), and deletes the files unless they have other opens. If a different open has

@@ -1,5 +1,5 @@
-//! Byte-range locks. smbd stores all locks of a file when one changes, and a database file may have thousands
-//! of them. So only the changes are reported to the cluster.
+//! Replicates byte-range locks. `smbd` stores all of a file's locks whenever one lock changes, and a database
+//! file may have thousands of locks. Only the differences are therefore sent to the cluster.
 
 use std::collections::BTreeSet;
 
@@ -23,11 +23,13 @@ pub(crate) async fn locks_changed(
 ) -> Result<(), Refused> {
     let layout = opens.smbd.layout()?;
     let decode = |locks| BrlockEntry::decode_all(layout, locks);
-    let (released, taken) = (decode(released)?, decode(taken)?);
+    let released = decode(released)?;
+    let taken = decode(taken)?;
     let _in_order = opens.lock_file(file).await;
     let ids: BTreeSet<_> = released.iter().chain(&taken).map(|lock| DurableFileId(lock.smblctx)).collect();
     for open in ids {
-        let [released, taken] = [&released, &taken].map(|locks| BrlockEntry::ranges_of(open, locks));
+        let released = BrlockEntry::ranges_of(open, &released);
+        let taken = BrlockEntry::ranges_of(open, &taken);
         let mut change = LocksChange::between(open, released, taken);
         if is_first_request && let Some(local) = opens.index().get(open) {
             change = change.without_known(&local.description.byte_range_locks);
@@ -61,7 +63,7 @@ pub(super) async fn locks_stored(
 /// Reports a change of an open's locks. If that is not possible, only this open loses its protection.
 async fn report_locks(opens: &LocalOpens, change: LocksChange) -> Result<(), Refused> {
     let open = change.open;
-    // A lock has not changed if only its process or tree connect is different.
+    // The change is empty if the locks have only moved to another process or tree connect.
     if change.is_empty() || opens.index().get(open).is_none() {
         return Ok(());
     }

@@ -43,7 +43,7 @@ impl Capture {
         while self.last_disconnected.lock().values().any(|last| *last == Some(id)) {
             sleep(CLIENT_POLL_INTERVAL).await;
         }
-        // The record is final unless this sidecar has to rewrite or to remove it.
+        // Wait for the reconciler, in case it has to rewrite or remove the record.
         reconciled.placed(id, self.record_changed_at(id)).await;
     }
 

@@ -34,7 +34,7 @@ pub(crate) fn ends_open_too_early(opens: &LocalOpens, request: &Request) -> Resu
         opens_sharing(state, record).filter(|open| has_time_left(state, open)).cloned().collect()
     });
     for Open { description, .. } in kept {
-        // The cluster's description of an open of this node may be older than the last reclaim.
+        // Prefer the local description, because the replicated one may predate the last reclaim.
         let newest = opens.index().get(description.durable_file_id).map(|local| local.description.clone());
         if is_ended_by(opens, request, record, &newest.unwrap_or(description))? {
             return Ok(true);

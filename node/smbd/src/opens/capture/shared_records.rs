@@ -1,4 +1,4 @@
-//! Records that several opens share: the share modes of a file, its byte-range locks, and leases.
+//! Replicates the records that several opens share: share modes, byte-range locks and leases.
 
 use std::cell::LazyCell;
 
@@ -9,7 +9,7 @@ use statedb::{CloseReason, DurableFileId, FileKey, LeaseId, Open, OpenDescriptio
 use support::error_chain::chain;
 use tracing::{debug, info};
 
-use crate::opens::ctdb;
+use crate::installation::topology::{MinorChange, MissingEntry};
 use crate::opens::local_opens::{Changed, LocalOpen, LocalOpens, UNKNOWN_PROCESS, described, process_of};
 use crate::process::connection::SmbdConnection;
 use crate::process::refused::Refused;
@@ -37,7 +37,8 @@ impl Effects {
     }
 }
 
-/// Decides whether a record may be changed. `value` is `None` if it is deleted.
+/// Reports how the new value of a shared record affects this node's opens. `value` is `None` if the record is
+/// being deleted.
 pub(crate) async fn shared_record_changed(
     opens: &LocalOpens,
     record: SharedRecord,
@@ -47,10 +48,10 @@ pub(crate) async fn shared_record_changed(
     let process = connection.pid();
     match record {
         SharedRecord::ShareModes(file) => {
-            // An open's entry is found by its process. After a restart of this sidecar, the image may still
-            // name the process before the last reclaim.
-            let id_of = |it: &LocalOpen| {
-                (it.process == Some(UNKNOWN_PROCESS)).then_some(it.description.durable_file_id)
+            // An open's share-mode entry is identified by its process. After a restart of this sidecar, the
+            // image may name the process from before the last reclaim, so look up the current process first.
+            let id_of = |local: &LocalOpen| {
+                (local.process == Some(UNKNOWN_PROCESS)).then_some(local.description.durable_file_id)
             };
             let unknown = Vec::from_iter(opens.index().sharing(record).filter_map(id_of));
             for id in unknown {
@@ -64,18 +65,19 @@ pub(crate) async fn shared_record_changed(
         }
         SharedRecord::Locks(file) => super::locks::locks_stored(opens, file, value).await?,
     }
-    ctdb::record_changed(opens, record, value, connection).await
+    Ok(())
 }
 
-/// Handles [`frame::Request::CatchUp`], in one commit. If its records were too large, the open loses its
-/// protection.
+/// Handles [`frame::Request::CatchUp`] by replicating an open's deferred changes in one commit. If the
+/// records were too large to send, the open loses its protection.
 pub(super) async fn catch_up(
     opens: &LocalOpens,
     id: DurableFileId,
     connection: &SmbdConnection,
 ) -> Result<(), Refused> {
     let Some((local, _in_order)) = opens.lock_open(id).await else { return Ok(()) };
-    let (layout, changed) = (opens.smbd.layout()?, connection.sent_ahead());
+    let layout = opens.smbd.layout()?;
+    let changed = connection.sent_ahead();
     if changed.is_empty() {
         return Err(Refused::Unreported);
     }
@@ -154,11 +156,10 @@ fn effects_of_share_modes(
     process: u32,
 ) -> Result<Effects, Refused> {
     let record = SharedRecord::ShareModes(file);
-    // Under CTDB, any node may have removed an entry from the record. `remote_opens` handles that case.
-    let is_only_ours = opens.smbd.topology.is_only_writer();
+    let topology = &opens.smbd.topology;
     let mut effects = Effects::default();
     let layout = opens.smbd.layout()?;
-    // Decoded lazily: an undecodable record is no error if it concerns no protected open.
+    // Decode lazily, so that an invalid record causes an error only if it concerns a protected open.
     let locking = LazyCell::new(|| LockingRecord::decode(layout, value.unwrap_or_default()));
     let affected = if opens.index().sharing(record).next().is_some() {
         let share_modes = locking.as_ref().ok().and_then(LockingRecord::share_modes);
@@ -169,7 +170,10 @@ fn effects_of_share_modes(
     let is_missing = |open: &Open| {
         !locking.as_ref().is_ok_and(|record| record.has_disconnected(open.description.durable_file_id))
     };
-    let orphans = if is_only_ours { opens.others_sharing(record, is_missing) } else { Vec::new() };
+    let orphans = match topology.explain_missing_entry() {
+        MissingEntry::Purged => opens.others_sharing(record, is_missing),
+        MissingEntry::Inconclusive => Vec::new(),
+    };
     if affected.is_empty() && orphans.is_empty() {
         return Ok(effects);
     }
@@ -182,20 +186,17 @@ fn effects_of_share_modes(
         let Some(change) = effects.unless_failed(&local.description, updated) else { continue };
         match change {
             ImageChange::Same => {}
-            // The open has only lost its caching, which is reported later. smbd starts a CLOSE this way,
-            // and the CLOSE is reported when the open's own record is deleted. Another client may also
-            // have broken an oplock (not a lease). That client's smbd stores its own entry before it
-            // responds, and that store reports the break. Under CTDB the report is unreliable, because
-            // that smbd's node may not know the open yet.
+            // The open has only lost caching rights, and a later store will report the result. Either smbd is
+            // starting a CLOSE, and deletes the open's record next. Or another client has broken the oplock,
+            // and that client's process stores its own entry before it responds.
             ImageChange::Changed
-                if (is_only_ours || before.lease_record_key().is_some())
+                if topology.may_defer(loss_of_caching(&before))
                     && local.process == Some(process)
                     && image.has_only_lost_caching_since(&before, share_modes) => {}
-            // Under CTDB, another node may change the open meanwhile. Then this node retries from the
-            // cluster's image, which must contain the new process.
+            // Only the open's process has changed. This is reported with the open's own record, which smbd
+            // stores next.
             ImageChange::Changed
-                if image.has_only_moved_since(&before)
-                    && (is_only_ours || image.entry().server_id == ServerId::DISCONNECTED) =>
+                if image.has_only_moved_since(&before) && topology.may_defer(change_of_process(&image)) =>
             {
                 let description = described(&image, &local.description);
                 effects.moved.push(LocalOpen { description, ..local });
@@ -203,10 +204,13 @@ fn effects_of_share_modes(
             ImageChange::Changed => {
                 effects.changed.push((local.committed, described(&image, &local.description)));
             }
-            // To purge an open that is disconnected or has a dead process, smbd removes its share-mode
-            // entry but not its own record. If the open survived in the cluster, its client would reclaim
-            // a stale cache. Only its own process removes the entry of a connected open.
-            ImageChange::Gone if is_only_ours && is_purged_by(opens, process, &local, &before) => {
+            // To purge an open that is disconnected or has a dead process, smbd removes its share-mode entry
+            // but not its own record. If the open survived in the cluster, its client would reclaim a stale
+            // cache. The entry of a connected open is only ever removed by the open's own process.
+            ImageChange::Gone
+                if topology.explain_missing_entry() == MissingEntry::Purged
+                    && is_purged_by(opens, process, &local, &before) =>
+            {
                 effects.purged.push(local.description.durable_file_id);
             }
             // The open is being closed. The delete of its own record follows.
@@ -221,6 +225,21 @@ fn effects_of_share_modes(
         }
     }
     Ok(effects)
+}
+
+fn loss_of_caching(before: &OpenImage) -> MinorChange {
+    match before.lease_record_key() {
+        Some(_) => MinorChange::LeaseLostCaching,
+        None => MinorChange::OplockLostCaching,
+    }
+}
+
+fn change_of_process(after: &OpenImage) -> MinorChange {
+    if after.entry().server_id == ServerId::DISCONNECTED {
+        MinorChange::Disconnected
+    } else {
+        MinorChange::NewProcess
+    }
 }
 
 /// Determines how the opens under a lease are affected when the lease's record changes.

@@ -1,8 +1,9 @@
 //! Removes the leases that Samba leaves behind for disconnected opens.
 //!
-//! A client such as Linux keeps one lease key for a file, also after it has given a handle up. If Samba still
-//! has a record of that key, the client's next open is refused because the file has another name by now, or
-//! gets caching that was never broken. `docs/internals/samba-reports.md` has the reproduction.
+//! Some clients, including Linux, keep using the same lease key for a file after they have given up a handle.
+//! If Samba still has a record for that key, the client's next open goes wrong. It is refused if the file has
+//! been renamed, or it inherits caching rights that should have been broken.
+//! `docs/internals/samba-reports.md` has the reproduction.
 
 use std::collections::BTreeSet;
 
@@ -17,8 +18,9 @@ use crate::opens::local_opens::LocalOpens;
 use crate::opens::orphans::databases::with_databases;
 use crate::process::refused::Refused;
 
-/// The reply to a store of a file's share modes, which names the leases that the store takes from
-/// disconnected opens. Only `smbd` can remove these safely, under its lock of the share modes.
+/// Builds the reply to a store of a file's share modes. If the store removes disconnected opens, the reply
+/// lists their leases for `smbd` to delete. Only `smbd` can delete them safely, because it holds the lock on
+/// the share modes.
 pub(super) fn reply_to_store(
     opens: &LocalOpens,
     file: FileKey,
@@ -41,8 +43,9 @@ pub(super) fn reply_to_store(
     Ok(if keys.is_empty() { Reply::Proceed } else { Reply::Purged { leases: keys } })
 }
 
-/// Handles [`frame::Request::LeaseRefused`]. The client has opened the file anew under its lease key, so it
-/// would not reclaim the lease's opens by their old name.
+/// Handles [`frame::Request::LeaseRefused`] by purging the lease's disconnected opens if the file has been
+/// renamed. The client is opening the file under its new name, so it will not reclaim the opens that have the
+/// old name.
 pub(crate) async fn remove_if_renamed(
     opens: &LocalOpens,
     key: &[u8],
@@ -70,13 +73,15 @@ pub(crate) async fn remove_if_renamed(
     drop(in_order);
     let removed = attempt(opens, move |databases| {
         ids.into_iter().try_for_each(|id| databases.remove(id, file).map(drop))?;
-        // A record may be left of earlier opens. Only `smbd` can remove that safely.
+        // Earlier opens may have left a lease record behind. Only `smbd` can delete it safely, so update its
+        // file name instead.
         databases.rename_lease(lease, file, &new_path)
     });
     Ok(removed.await.map_or(Reply::Proceed, |()| Reply::Retry))
 }
 
-/// After a failure, the lease stays as it does in plain Samba.
+/// Runs `work` on the databases, and logs any error. After a failure, the stale lease remains, as it would in
+/// plain Samba.
 async fn attempt<R: Send + 'static>(
     opens: &LocalOpens,
     work: impl FnOnce(&mut LocalDatabases) -> Result<R, PlaceError> + Send + 'static,

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use cluster::raft::StateChange;
+use cluster::raft::{AppliedEntry, StateChange};
 use cluster::replica::Replica;
 use samba::OpenImage;
 use samba::ctdb::{self, Connection, Pnn};
@@ -39,51 +39,56 @@ const ATTEMPTS: usize = 2;
 /// How long to keep closing the connections. After this time CTDB has detected the dead node itself.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How many opens of a dead node are examined to find its CTDB node number, which their records contain.
+/// The maximum number of opens whose records are examined to find a dead node's CTDB node number.
 const OPENS_EXAMINED_MAX: usize = 64;
 
-/// Handles nodes that are declared down, until Raft has stopped.
+/// Checks the ctdbd of each node that is declared down. Runs until Raft has stopped.
 pub(super) async fn watch(replica: Replica, socket: PathBuf) {
     let mut state_changes = replica.state_changes();
     loop {
         let received = state_changes.recv().await;
         match received.as_deref() {
             Ok(StateChange::Applied { entries, .. }) => {
-                let lost: Vec<_> = entries
-                    .iter()
-                    .filter_map(|entry| match (entry.command(), &entry.outcome) {
-                        (
-                            Command::NodeDown { .. } | Command::ChangeStorage { .. },
-                            Outcome::NodeDown { disconnected, .. },
-                        ) => Some(disconnected),
-                        _ => None,
-                    })
-                    .collect();
-                if lost.is_empty() {
-                    continue;
-                }
-                let images: Vec<_> = replica.read(|state| {
-                    // If the dead node had many opens, `NodeDown` does not list them. So they are read from
-                    // the state.
-                    let left = state.opens_to_orphan(OPENS_EXAMINED_MAX);
-                    let opens = lost.into_iter().flatten().chain(&left).take(OPENS_EXAMINED_MAX);
-                    let opens = opens
-                        .filter_map(|id| state.open(*id))
-                        .chain(state.opens_awaiting_fence(OPENS_EXAMINED_MAX));
-                    opens.map(|open| Arc::clone(&open.description.image)).collect()
-                });
+                let images = images_of_dead_nodes(&replica, entries);
                 if !images.is_empty() {
                     let socket = socket.clone();
                     let disconnect = move || disconnect_unresponsive(&socket, nodes_of(&images));
-                    // Not awaited: another node may die meanwhile.
+                    // Run this in its own task, because another node may die in the meantime.
                     tasks::spawn("ctdb-disconnect", os::run_blocking(disconnect));
                 }
             }
-            // Declarations may have been missed. CTDB then detects the death itself, only later.
+            // A `NodeDown` entry may have been missed. This only causes a delay, because CTDB eventually
+            // detects the death itself.
             Ok(StateChange::Replaced) | Err(RecvError::Lagged(_)) => {}
             Err(RecvError::Closed) => return,
         }
     }
+}
+
+/// Returns the images of a few opens from the nodes that these log entries have declared down.
+fn images_of_dead_nodes(replica: &Replica, entries: &[AppliedEntry]) -> Vec<Arc<[u8]>> {
+    let lost: Vec<_> = entries
+        .iter()
+        .filter_map(|entry| match (entry.command(), &entry.outcome) {
+            (
+                Command::NodeDown { .. } | Command::ChangeStorage { .. },
+                Outcome::NodeDown { disconnected, .. },
+            ) => Some(disconnected),
+            _ => None,
+        })
+        .collect();
+    if lost.is_empty() {
+        return Vec::new();
+    }
+    replica.read(|state| {
+        // If the dead node had many opens, `NodeDown` does not list them. So they are read from
+        // the state.
+        let left = state.opens_to_orphan(OPENS_EXAMINED_MAX);
+        let opens = lost.into_iter().flatten().chain(&left).take(OPENS_EXAMINED_MAX);
+        let opens =
+            opens.filter_map(|id| state.open(*id)).chain(state.opens_awaiting_fence(OPENS_EXAMINED_MAX));
+        opens.map(|open| Arc::clone(&open.description.image)).collect()
+    })
 }
 
 /// The CTDB numbers of the nodes that had these opens, from their records.
@@ -124,7 +129,8 @@ fn disconnect_unresponsive(socket: &Path, mut suspects: BTreeSet<Pnn>) {
     }
 }
 
-/// The suspects that are connected in CTDB but do not respond, with the two ends of the connection to each.
+/// Returns the suspected nodes that CTDB considers connected, but that do not respond. Each node comes with
+/// the local and remote address of its connection.
 fn unresponsive(
     socket: &Path,
     suspects: &BTreeSet<Pnn>,

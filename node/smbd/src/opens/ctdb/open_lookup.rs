@@ -1,4 +1,4 @@
-//! When `smbd` may read the record of an open that another node had.
+//! Decides when `smbd` may read the record of an open that was held by another node.
 //!
 //! When a node dies, its client connects to another one, and `smbd` looks for the client's open there at
 //! once. That can be too early. While CTDB is recovering, the records that the dead node used last are
@@ -9,8 +9,8 @@
 //! proves that it is alive. For an orphan, the node that places the orphans is responsible
 //! (`keeper_of_orphans`).
 //!
-//! A file that the dead node should have deleted is treated alike: a client's first open in a share waits
-//! until the file is gone ([`OpenLookup::wait_for_deletions`]).
+//! A file that the dead node should have deleted is handled in the same way: a client's first open in a share
+//! waits until the file is gone ([`OpenLookup::wait_for_deletions`]).
 //!
 //! # What must stay true
 //!
@@ -25,29 +25,29 @@ use std::time::Duration;
 use cluster::raft::StateChange;
 use cluster::replica::Replica;
 use parking_lot::Mutex;
-use statedb::{Arbiter, DeleteState, DurableFileId, FileKey, Open, Owner, State};
+use statedb::{Arbiter, DeleteState, DurableFileId, FileKey, NodeId, Owner, State};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{MissedTickBehavior, sleep, timeout};
 use tracing::{debug, warn};
 
 use crate::CLIENT_POLL_INTERVAL;
 use crate::HELD_MAX;
+use crate::installation::topology::samba_cluster::keeper_of_orphans;
+use crate::key_filter::KeyFilter;
 use crate::opens::local_opens::LocalOpens;
 use crate::opens::orphans::progress::Reconciled;
 use crate::process::connection::SmbdConnection;
 use crate::process::refused::Refused;
-use crate::setup::key_filter::KeyFilter;
-use crate::setup::topology::keeper_of_orphans;
 
-/// How long a client waits for a due deletion: as long as a CTDB recovery may take. The wait needs a limit,
+/// How long a client waits for a pending deletion. This allows for a CTDB recovery. The wait needs a limit,
 /// because another client may keep the file open for hours with a non-durable handle.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a file's share modes wait for its orphans, which are placed before others meanwhile.
+/// How long a process waits for a file's orphans before it uses the file's share modes. The reconciler gives
+/// these orphans priority.
 const ORPHANS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// After this many heartbeat intervals without a heartbeat of the leader, this node may not know the newest
-/// opens.
+/// If the leader has been silent for this many heartbeat intervals, this node may have missed new opens.
 const HEARTBEATS_MISSED_MAX: u32 = 2;
 
 /// Serves requests about the records of opens, from this node's `smbd` and from other nodes.
@@ -70,11 +70,38 @@ struct Smbd {
     opens: Arc<LocalOpens>,
 }
 
+/// What the replicated state says about an open at one point in the log.
+struct Lookup {
+    open: Option<FoundOpen>,
+    /// The node that places orphans.
+    keeper: Option<NodeId>,
+    /// The index of the last applied log entry.
+    applied: u64,
+}
+
+struct FoundOpen {
+    /// The incarnation that has the open, or `None` if the open is an orphan.
+    holder: Option<Owner>,
+    is_disconnected: bool,
+    is_only_listed: bool,
+}
+
+impl Lookup {
+    fn of(state: &State, id: DurableFileId) -> Self {
+        let open = state.open(id).map(|open| FoundOpen {
+            holder: open.holder(),
+            is_disconnected: open.deadline().is_some(),
+            is_only_listed: open.description.is_only_listed(),
+        });
+        let applied = state.applied().map_or(0, |log_id| log_id.index);
+        Self { open, keeper: keeper_of_orphans(state), applied }
+    }
+}
+
 impl OpenLookup {
     /// Creates the lookup. It knows no `smbd` until [`Self::begin`] is called.
     pub(crate) fn new(replica: Replica, key_filter: Arc<KeyFilter>, reconciled: Reconciled) -> Self {
-        let (smbd, in_use) = (Mutex::default(), Mutex::default());
-        Self { replica, key_filter, reconciled, smbd, in_use }
+        Self { replica, key_filter, reconciled, smbd: Mutex::default(), in_use: Mutex::default() }
     }
 
     /// Sets the opens of a new incarnation of the SMB service, and its main process.
@@ -93,7 +120,8 @@ impl OpenLookup {
                 _ = interval.tick() => {
                     let may_have_missed = self.may_have_missed();
                     self.key_filter.page().set_ask_before_all_reads(may_have_missed);
-                    // ctdbd recovers without waiting for the storage fence.
+                    // ctdbd recovers without waiting for the storage fence, so `smbd` has to ask before it
+                    // uses share modes until the fence has ended.
                     if has_ctdbd {
                         let is_fencing = self.replica.read(|state| state.awaiting_fence().next().is_some());
                         self.key_filter.page().set_ask_before_share_modes(is_fencing);
@@ -106,7 +134,8 @@ impl OpenLookup {
                             smbd.opens.forget_moved(changes.opens.iter().copied());
                         }
                     }
-                    // An open that has moved unnoticed is forgotten when its next report is refused.
+                    // Missed changes are harmless. An open that has moved is also forgotten when the cluster
+                    // refuses its next update.
                     Ok(StateChange::Replaced) | Err(RecvError::Lagged(_)) => {}
                     Err(RecvError::Closed) => return,
                 },
@@ -122,17 +151,19 @@ impl OpenLookup {
         connection: &mut SmbdConnection,
     ) -> Result<(), Refused> {
         let orphans: Vec<_> = self.replica.read(|state| {
-            let orphans =
-                state.opens_of_file(file).filter(|open| open.holder().is_none_or(|it| !state.is_up(it)));
+            let orphans = state
+                .opens_of_file(file)
+                .filter(|open| open.holder().is_none_or(|holder| !state.is_up(holder)));
             orphans.map(|open| open.description.durable_file_id).collect()
         });
         let Some(smbd) = self.smbd.lock().clone().filter(|_| !orphans.is_empty()) else { return Ok(()) };
         let record = smbd.opens.share_modes_of(file, connection).await?;
-        // Placing waits for the holder of the lock, so that process must go on.
+        // Never hold a process that has locked the share modes, because placing the orphans needs the same
+        // lock.
         if record.lock_holder().is_some_and(|holder| holder.pid == u64::from(connection.pid())) {
             return Ok(());
         }
-        // A fence ends by its own timeout.
+        // This wait needs no timeout, because every fence has its own.
         let is_fenced = |state: &State| {
             state
                 .awaiting_fence()
@@ -219,7 +250,7 @@ impl OpenLookup {
         }
     }
 
-    /// The files that must be deleted now, without those that are known to be open.
+    /// Returns the files whose deletion is due, except files that are known to be still open.
     fn due(&self, state: &State) -> BTreeSet<FileKey> {
         let due = state.deletes_pending().map(|(file, _)| file).filter(|file| is_due(state, *file));
         let mut due: BTreeSet<_> = due.collect();
@@ -233,21 +264,18 @@ impl OpenLookup {
     pub(super) async fn wait_until_settled(&self, open: DurableFileId) {
         let mut has_caught_up = false;
         loop {
-            let (holder, keeper, applied) = self.replica.read(|state| {
-                let holder =
-                    state.open(open).filter(|open| !open.description.is_only_listed()).map(Open::holder);
-                (holder, keeper_of_orphans(state), state.applied().map_or(0, |log_id| log_id.index))
-            });
-            match holder {
+            let Lookup { open: found, keeper, applied } = self.replica.read(|state| Lookup::of(state, open));
+            match found.filter(|found| !found.is_only_listed) {
                 None if has_caught_up || !self.may_have_missed() => return,
                 None => {
                     self.replica.caught_up().await;
                     has_caught_up = true;
                 }
-                Some(Some(owner)) if self.running() == Some(owner) => return,
-                Some(owner) => {
-                    // This node is up, so there is always a keeper.
-                    let node = owner.map(|owner| owner.node).or(keeper).unwrap_or(self.replica.id());
+                Some(FoundOpen { holder: Some(owner), .. }) if self.running() == Some(owner) => return,
+                Some(FoundOpen { holder, .. }) => {
+                    // For an orphan, ask the keeper. A keeper always exists, because at least this node is
+                    // up.
+                    let node = holder.map(|owner| owner.node).or(keeper).unwrap_or(self.replica.id());
                     // A live node responds within a heartbeat interval, unless it must wait itself.
                     let timeout = self.replica.timeouts().now().heartbeat_interval();
                     let is_settled = if node == self.replica.id() {
@@ -266,22 +294,18 @@ impl OpenLookup {
 
     /// Whether this node confirms that the records of an open are final.
     ///
-    /// The response is based on the log up to `applied` at least: the requesting node has applied that much.
+    /// `applied` is the requesting node's log index. This node catches up to that index before it answers.
     pub(crate) async fn is_settled(&self, open: DurableFileId, applied: u64) -> bool {
         let settled = async {
             self.replica.applied_through(applied).await;
             let smbd = self.smbd.lock().clone().filter(|smbd| !smbd.opens.proposer.ended().is_cancelled())?;
-            let (found, keeper, index) = self.replica.read(|state| {
-                let found = state.open(open).map(|open| (open.holder(), open.deadline().is_some()));
-                (found, keeper_of_orphans(state), state.applied().map_or(0, |log_id| log_id.index))
-            });
-            let (is_ours, is_kept) = match found {
-                None => return Some(()),
-                Some((Some(owner), is_kept)) => {
-                    (owner == smbd.opens.proposer.owner() && smbd.has(open), is_kept)
-                }
-                Some((None, _)) => (keeper == Some(self.replica.id()), true),
+            let lookup = self.replica.read(|state| Lookup::of(state, open));
+            let Some(found) = lookup.open else { return Some(()) };
+            let is_ours = match found.holder {
+                Some(owner) => owner == smbd.opens.proposer.owner() && smbd.has(open),
+                None => lookup.keeper == Some(self.replica.id()),
             };
+            let is_kept = found.is_disconnected || found.holder.is_none();
             // Do not confirm while the client's old process here still has the open: the other node would
             // refuse the reclaim. The other node retries its request.
             let within = self.replica.timeouts().now().heartbeat_interval() / 2;
@@ -289,7 +313,7 @@ impl OpenLookup {
                 return None;
             }
             if is_ours && is_kept {
-                self.reconciled.placed(open, index).await;
+                self.reconciled.placed(open, lookup.applied).await;
             }
             is_ours.then_some(())
         };

@@ -26,8 +26,9 @@ use tracing::debug;
 use super::{POLL_INTERVAL, RESPONSE_TIMEOUT, call};
 use crate::opens::orphans::crashed_processes::CrashedProcesses;
 
-/// The local `smbd`s are terminated after 1/n of CTDB's keepalive timeout. At the full timeout the other
-/// nodes recover without the hung ctdbd. The difference gives the processes time to exit.
+/// CTDB's keepalive timeout is divided by this number to get the time after which `smbd` is terminated. At
+/// the full timeout the other nodes recover without the hung ctdbd. The difference gives the processes time
+/// to exit.
 const TIMEOUT_DIVISOR: u32 = 2;
 
 /// Calls [`CrashedProcesses::report_stale_locks`] after each recovery, and `on_loss` once each time that the
@@ -82,7 +83,7 @@ struct Silence {
 }
 
 impl Silence {
-    /// Adds a request that got no response for `waited`. Returns whether the silence has just become too
+    /// Records a request that failed after the time `waited`. Returns whether the silence has just become too
     /// long.
     fn is_too_long_after(&mut self, waited: Duration) -> bool {
         // The wait is capped: a longer one means that this sidecar was suspended, not that ctdbd hangs.
@@ -93,7 +94,7 @@ impl Silence {
 
 /// The state of a ctdbd.
 struct Ctdbd {
-    /// Whether it participates in the cluster's databases.
+    /// Whether ctdbd takes part in the cluster, which means that it is neither stopped nor banned.
     is_active: bool,
     /// The number of the last recovery; `None` during a recovery and before the first one.
     recovery: Option<u32>,
@@ -103,7 +104,8 @@ struct Ctdbd {
 
 async fn read_status(socket: &Path) -> Result<Ctdbd, CtdbError> {
     let read_status = |ctdbd: &mut Connection| {
-        // The generation is read before the recovery mode, because a recovery sets it before finishing.
+        // Read the generation before the recovery mode, because a recovery sets the new generation before it
+        // has finished.
         let recovery = ctdbd.generation(ctdbd.pnn())?;
         let is_under_way = ctdbd.is_recovering()?;
         let keepalive_timeout = ctdbd.keepalive_timeout()?;
@@ -121,7 +123,7 @@ mod tests {
     fn a_hanging_ctdbd_is_reported_once_after_enough_timeouts() {
         let timeout = 3 * (RESPONSE_TIMEOUT + POLL_INTERVAL);
         let mut silence = Silence { timeout: Some(timeout), ..Silence::default() };
-        // The second time the sidecar itself was stopped for an hour.
+        // During the second request, the sidecar itself is suspended for an hour.
         let waits = [RESPONSE_TIMEOUT, Duration::from_secs(3600), RESPONSE_TIMEOUT, RESPONSE_TIMEOUT];
         assert_eq!(waits.map(|waited| silence.is_too_long_after(waited)), [false, false, true, false]);
     }

@@ -21,6 +21,7 @@
 //! older record, do not count as contradictions (see [`samba::placing::LiveHolders`]).
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::path::Path;
 use std::time::Duration;
 
 use frame::{Database, RecordKey};
@@ -39,8 +40,8 @@ use crate::opens::local_opens::{Changed, LocalOpens, described, opens_sharing};
 use crate::process::connection::SmbdConnection;
 use crate::process::refused::Refused;
 
-/// How long ctdbd may take to say whether a process lives, while `smbd` waits in a store. It asks at most one
-/// other node.
+/// How long ctdbd may take to say whether a process lives, while `smbd` waits in a store. To answer, ctdbd
+/// asks at most one other node.
 const CTDBD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The effects of a new record on opens of other nodes, and on orphans.
@@ -50,17 +51,15 @@ struct Effects {
     missing: Vec<OpenImage>,
 }
 
-/// Reports the effects of a changed record on opens that the process does not serve itself. Opens of other
-/// processes of this node count only if their entries are missing.
-pub(crate) async fn record_changed(
+/// Reports how a changed record affects the opens that the storing process does not serve. An open of another
+/// local process is considered only if its entry is missing from the record.
+pub(super) async fn record_changed(
+    socket: &Path,
     local: &LocalOpens,
     record: SharedRecord,
     value: Option<&[u8]>,
     connection: &mut SmbdConnection,
 ) -> Result<(), Refused> {
-    if local.smbd.topology.ctdbd_socket().is_none() {
-        return Ok(());
-    }
     let mut has_caught_up = false;
     loop {
         let Effects { changed, missing } = effects(local, record, value, connection.pid())?;
@@ -71,7 +70,7 @@ pub(crate) async fn record_changed(
         }
         for image in &missing {
             let Some(value) = value else { break };
-            close_if_contradicted(local, image, record, value, connection).await?;
+            close_if_contradicted(socket, local, image, record, value, connection).await?;
         }
         if local.update_others(&changed).await? {
             return Ok(());
@@ -94,7 +93,7 @@ fn effects(
     if opens.is_empty() {
         return Ok(effects);
     }
-    // Decoded only once, because the file may have thousands of opens.
+    // Decode the record only once, because the file may have thousands of opens.
     let locking = match record {
         SharedRecord::ShareModes(_) => LockingRecord::decode(layout, value.unwrap_or_default())?,
         _ => LockingRecord::default(),
@@ -127,7 +126,7 @@ fn effects(
         };
         match change {
             ImageChange::Gone => effects.missing.push(known),
-            // The move is reported with the open's own record.
+            // Only the open's process has changed, which is reported when the open's own record is stored.
             ImageChange::Changed if image.has_only_moved_since(&known) => {}
             ImageChange::Changed if is_elsewhere => {
                 effects.changed.push((ImageDigest::of(&description.image), described(&image, &description)));
@@ -140,6 +139,7 @@ fn effects(
 
 /// Closes an open that is missing from `value`, if another entry there contradicts it.
 async fn close_if_contradicted(
+    socket: &Path,
     local: &LocalOpens,
     image: &OpenImage,
     record: SharedRecord,
@@ -149,14 +149,14 @@ async fn close_if_contradicted(
     let id = image.durable_file_id();
     let is_contradicted = if let SharedRecord::Locks(_) = record {
         let locks = BrlockEntry::decode_all(local.smbd.layout()?, value)?;
-        let ended = ended(local, locks.iter().map(|lock| lock.server_id)).await;
+        let ended = ended(socket, locks.iter().map(|lock| lock.server_id)).await;
         let locks = live_holders(local, &ended).locks_of(&locks);
         // The share modes are not read: another process may hold their lock while it waits for this record.
         // So even a lock under the open's own lease counts as a contradiction. Refusing the new lock is not
         // an option, because smbd would panic.
         has_contradicting_lock(&locks, &LockingRecord::default(), image, |_| true)
     } else {
-        is_contradicted(local, image, value, connection).await?
+        is_contradicted(socket, local, image, value, connection).await?
     };
     if is_contradicted {
         info!(durable_file_id = %id, "closing an open that is missing from Samba's records: another client has opened the file since");
@@ -169,6 +169,7 @@ async fn close_if_contradicted(
 
 /// Whether the share modes in `value` contradict an open that is missing there.
 async fn is_contradicted(
+    socket: &Path,
     local: &LocalOpens,
     image: &OpenImage,
     value: &[u8],
@@ -181,7 +182,7 @@ async fn is_contradicted(
     let entries_of = |record: &LockingRecord| {
         record.share_modes().map_or_else(Vec::new, |share_modes| share_modes.entries.clone())
     };
-    let ended = ended(local, entries_of(&record).iter().map(|entry| entry.server_id)).await;
+    let ended = ended(socket, entries_of(&record).iter().map(|entry| entry.server_id)).await;
     let record = live_holders(local, &ended).entries_of(&record, &[traces]);
     let leases: BTreeSet<_> = entries_of(&record).iter().filter_map(ShareModeEntry::lease).collect();
     let lease_key = |(client, key): (ClientGuid, LeaseKey)| lease_record_key(client, key).to_vec();
@@ -197,11 +198,11 @@ async fn is_contradicted(
 }
 
 /// Which of these processes have exited, on any node. If ctdbd does not respond, all count as alive.
-async fn ended(local: &LocalOpens, processes: impl Iterator<Item = ServerId>) -> HashSet<ServerId> {
+async fn ended(socket: &Path, processes: impl Iterator<Item = ServerId>) -> HashSet<ServerId> {
     let named: HashSet<_> = processes.filter(|process| *process != ServerId::DISCONNECTED).collect();
-    let Some(socket) = local.smbd.topology.ctdbd_socket().filter(|_| !named.is_empty()) else {
+    if named.is_empty() {
         return HashSet::new();
-    };
+    }
     let find_ended = move |ctdbd: &mut Connection| {
         let mut ended = HashSet::new();
         for process in named {

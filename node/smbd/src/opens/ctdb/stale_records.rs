@@ -6,11 +6,11 @@
 //!
 //! So after the lease expires, this module polls the ctdbd until it knows whether the ctdbd took part in the
 //! latest recovery. If not, the ctdbd is banned briefly, which makes CTDB discard its records. No client is
-//! affected, because `smbd` was fenced when the lease expired. The lease also ends if only the ctdbd hangs
+//! affected, because `smbd` self-fenced when the lease expired. The lease also ends if only the ctdbd hangs
 //! ([`super::recoveries`]).
 //!
-//! Not covered: a ctdbd that is partitioned from the others while the sidecar on its node is not. The cluster
-//! lock of ctdb.conf(5) covers that.
+//! This module does not detect a ctdbd that is partitioned while the sidecar on its node stays connected. The
+//! cluster lock in ctdb.conf(5) handles that case.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -24,18 +24,18 @@ use tracing::{error, warn};
 
 use super::{RESPONSE_TIMEOUT, call};
 
-/// Pause between two requests while the records may be stale. After the ctdbds see each other again, it takes
-/// about a second until a recovery reads all records.
+/// The pause between two requests while the records may be stale. After the ctdbds see each other again, it
+/// takes about a second until a recovery reads all records.
 const DOUBTFUL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Pause between two requests while there is no lease but the records are known to be current.
+/// The pause between two requests while there is no lease but the records are known to be current.
 const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long the ban lasts. If a ctdbd has not frozen its databases by the end of the ban, it bans itself for
 /// much longer: for `RecoveryBanPeriod`, five minutes by default.
 const BAN: Duration = Duration::from_secs(5);
 
-/// Checks the ctdbd with this socket. Never returns.
+/// Checks the local ctdbd for stale records whenever the service lease has expired. Never returns.
 pub(super) async fn watch(socket: PathBuf, replica: Replica, lease: Arc<ServiceLease>) {
     let mut until = lease.until();
     let mut is_doubtful = true;
@@ -44,7 +44,7 @@ pub(super) async fn watch(socket: PathBuf, replica: Replica, lease: Arc<ServiceL
         let leased = until.borrow_and_update().filter(|until| !until.left().is_zero());
         let pause = match leased {
             Some(until) if !is_doubtful => until.left(),
-            // An observed smbd serves without a lease.
+            // In observe mode, smbd serves clients without a lease, so its ctdbd must not be banned.
             _ if !replica.read(statedb::State::protects) => SLOW_POLL_INTERVAL,
             _ => {
                 let membership = ban_if_stale(&socket).await;

@@ -73,7 +73,7 @@ struct UnusedClaim {
 impl LocalOpens {
     /// Claims the other orphans that the client of the orphan `first` has in the same share.
     pub(crate) async fn claim_ahead(self: &Arc<Self>, first: &OpenDescription) -> Result<(), RequestError> {
-        if !self.smbd.topology.is_only_writer() || !is_worthwhile(&self.replica) {
+        if !self.smbd.topology.may_claim_ahead() || !is_worthwhile(&self.replica) {
             return Ok(());
         }
         let mut files = Vec::new();
@@ -220,7 +220,7 @@ impl LocalOpens {
     /// The files of the orphans under a record. A change of the record locks them, so that no orphan is
     /// claimed ahead while it is being purged.
     pub(super) fn files_of_orphans(&self, record: SharedRecord) -> BTreeSet<FileKey> {
-        if !self.smbd.topology.is_only_writer() {
+        if !self.smbd.topology.may_claim_ahead() {
             return BTreeSet::new();
         }
         self.replica.read(|state| {
@@ -248,7 +248,7 @@ impl LocalOpens {
     /// Returns the claims that an earlier run of this sidecar has left unused. `records` are Samba's records
     /// of the opens that the cluster knows as connected through this node.
     pub(crate) async fn return_earlier_claims(&self, records: &[OpenGlobal]) {
-        if !self.smbd.topology.is_only_writer() {
+        if !self.smbd.topology.may_claim_ahead() {
             return;
         }
         let unused = records.iter().filter(|record| record.holder() == Holder::Disconnected);

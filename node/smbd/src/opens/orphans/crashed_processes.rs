@@ -1,4 +1,4 @@
-//! Opens of `smbd` processes that have crashed or were killed while the rest of `smbd` lives.
+//! Tracks the opens of processes that have crashed or were killed while the rest of `smbd` keeps running.
 //!
 //! The cluster disconnects the durable opens of such a process, as after a clean loss of the connection. But
 //! their records still name the dead process, and `smbd` does not allow a reclaim from such records. So the
@@ -29,7 +29,7 @@ impl CrashedProcesses {
         self.opens.lock().insert(id);
     }
 
-    /// Notes that the opens of a process are being disconnected, until the result is dropped.
+    /// Returns a guard that marks a crashed process's opens as being disconnected.
     pub(crate) fn begin(&self) -> watch::Receiver<()> {
         self.disconnecting.subscribe()
     }

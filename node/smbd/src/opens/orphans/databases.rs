@@ -11,8 +11,8 @@ use support::error_chain::chain;
 use support::os;
 use tracing::debug;
 
-use crate::setup::installation::SmbdSetup;
-use crate::setup::key_filter::KeyFilter;
+use crate::installation::SmbdSetup;
+use crate::key_filter::KeyFilter;
 
 /// An orphan that cannot be placed for this long is closed, so that a client can enter its share here. The
 /// timeout outlasts transient failures, such as a locked record or a database that `smbd` is still creating.
@@ -20,11 +20,11 @@ use crate::setup::key_filter::KeyFilter;
 pub(super) const PLACE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long to wait for a record that `smbd` has locked. `smbd` holds such a lock while it waits for the
-/// cluster, so this is longer than an election. The wait is on a separate thread, and the work is retried.
+/// cluster, so this is longer than an election. The wait blocks only a worker thread.
 pub(super) const RECORD_LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Does `work` on the databases, on a thread that may block. `None` if they cannot be opened yet, or if
-/// their layout is unknown.
+/// Runs `work` on Samba's databases, on a blocking thread. Returns `None` if the databases cannot be opened
+/// or their layout is unknown.
 pub(crate) async fn with_databases<R: Send + 'static>(
     smbd: &Arc<SmbdSetup>,
     replica: &Replica,
@@ -32,12 +32,14 @@ pub(crate) async fn with_databases<R: Send + 'static>(
     work: impl FnOnce(&mut LocalDatabases) -> R + Send + 'static,
 ) -> Option<R> {
     let layout = smbd.layout().ok()?;
-    let (smbd, replica, key_filter) = (Arc::clone(smbd), replica.clone(), Arc::clone(key_filter));
+    let smbd = Arc::clone(smbd);
+    let replica = replica.clone();
+    let key_filter = Arc::clone(key_filter);
     let work = move || {
         let _one_at_a_time = smbd.databases.lock();
-        // The databases are closed after each use: while one is open, a new smbd cannot clear the databases
-        // of its predecessor.
-        let databases = smbd.host.databases(&smbd.topology.0, layout, RECORD_LOCK_TIMEOUT)?;
+        // Close the databases after each use. While the sidecar has a database open, a new smbd cannot clear
+        // the records that its predecessor left there.
+        let databases = smbd.host.databases(&smbd.topology.location(), layout, RECORD_LOCK_TIMEOUT)?;
         let is_known = move |id| replica.read(|state| state.open(id).is_some());
         let shares = Arc::clone(&smbd.shares);
         // A follower's state may still lack a newly granted open. So this uses the key filter, which has the
@@ -48,6 +50,14 @@ pub(crate) async fn with_databases<R: Send + 'static>(
     };
     let result = os::run_blocking(work).await;
     result.inspect_err(|error| debug!(error = %chain(error), "cannot open the databases of smbd yet")).ok()
+}
+
+/// An attempt to place one orphan.
+#[derive(Debug)]
+pub(super) struct Placement {
+    pub id: DurableFileId,
+    pub file: FileKey,
+    pub result: Placed,
 }
 
 /// The result of placing an orphan.
@@ -61,32 +71,29 @@ pub(super) enum Placed {
         /// How long to retry before the orphan is closed.
         closed_after: Duration,
     },
-    /// Skipped after a database error for an earlier orphan. That orphan's result has the error.
+    /// The orphan was skipped because an earlier orphan in the batch ran into a database error.
     NotTried,
 }
 
 /// Places the orphans with these descriptions.
-pub(super) fn place_all(
-    databases: &mut LocalDatabases,
-    opens: &[OpenDescription],
-) -> Vec<(DurableFileId, FileKey, Placed)> {
+pub(super) fn place_all(databases: &mut LocalDatabases, opens: &[OpenDescription]) -> Vec<Placement> {
     let mut placed = Vec::with_capacity(opens.len());
     let mut images = Vec::with_capacity(opens.len());
     for open in opens {
-        // The dead node may have run another version of Samba.
+        // Convert the image to the local layout, because the dead node may have run another version of Samba.
         match OpenImage::of(open, databases.layout()) {
             Ok(image) => images.push(image),
             Err(error) => {
                 let why = chain(&error).to_string();
                 let failed = Placed::Failed { why, closed_after: Duration::ZERO };
-                placed.push((open.durable_file_id, open.file, failed));
+                placed.push(Placement { id: open.durable_file_id, file: open.file, result: failed });
             }
         }
     }
     let disconnected_at = SystemTime::now();
     let orphans: Vec<_> = images.iter().map(|image| Orphan { image, disconnected_at }).collect();
     for (image, result) in images.iter().zip(databases.place(&orphans)) {
-        let what = match result {
+        let result = match result {
             Ok(()) => Placed::Here,
             Err(PlaceError::Ended { .. }) => Placed::Ended,
             Err(PlaceError::NotTried) => Placed::NotTried,
@@ -95,13 +102,14 @@ pub(super) fn place_all(
                 closed_after: match error {
                     PlaceError::Contradicted { .. } | PlaceError::NotPreserved { .. } => Duration::ZERO,
                     PlaceError::Store(StoreError::Ctdb(samba::CtdbError::OnDisk { .. })) => PLACE_TIMEOUT,
-                    // Never closes the orphan: until CTDB has recovered, no client can open any file anyway.
+                    // Keep retrying. Closing the orphan would not help, because no client can open any file
+                    // until CTDB has recovered.
                     PlaceError::Store(StoreError::Ctdb(_)) => Duration::MAX,
                     _ => PLACE_TIMEOUT,
                 },
             },
         };
-        placed.push((image.durable_file_id(), image.file(), what));
+        placed.push(Placement { id: image.durable_file_id(), file: image.file(), result });
     }
     placed
 }

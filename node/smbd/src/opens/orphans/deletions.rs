@@ -1,9 +1,9 @@
-//! Has `smbd` delete the files that a dead `smbd` should have deleted.
+//! Completes the deletions that a dead `smbd` left pending.
 //!
 //! Samba does not keep a delete-on-close open for a disconnected client: Samba closes the open and deletes
 //! the file, unless the file has other opens. An `smbd` that dies does neither. The cluster closes the open
 //! and remembers the file ([`statedb::DeletePending`]). When the deletion is due at this node, the main
-//! process of `smbd` forks a *deleter*, which asks here for one file after the other.
+//! process of `smbd` forks a *deleter*, which asks this module for one file after the other.
 //!
 //! # What must stay true
 //!
@@ -15,7 +15,7 @@
 //! - A deletion that hangs blocks neither other files nor clients.
 //!
 //! Limit: a file remains if its user is unknown here or may not delete it, or if the storage is not mounted.
-//! A writer cancels the deletion even if Samba then refuses its open.
+//! An attempt to open the file for writing cancels the deletion, even if Samba then refuses the open.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,6 +38,7 @@ use tracing::{debug, error, info, warn};
 
 use super::databases::with_databases;
 use crate::CLIENT_POLL_INTERVAL;
+use crate::installation::topology::IfUnmounted;
 use crate::opens::local_opens::LocalOpens;
 use crate::process::file_state;
 use crate::process::processes::is_ending_or_killed;
@@ -46,11 +47,11 @@ use crate::process::processes::is_ending_or_killed;
 /// and the remaining files get another deleter.
 const DELETER_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How many deleters may hang. Each is a process of `smbd`.
+/// The maximum number of hung deleters. It is limited because each deleter is an `smbd` process.
 const HANGING_MAX: usize = 32;
 
-/// How long the first open waits for the deletions of its share. After that, the files cannot be opened until
-/// they are gone.
+/// How long a client's first open waits for the pending deletions in its share. After the timeout, the client
+/// proceeds, but cannot open the files that are still to be deleted.
 const FIRST_OPEN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The pause before a deleter is requested again, and before a file that is in use is retried.
@@ -68,11 +69,11 @@ pub(crate) struct Deletions {
 
 #[derive(Debug, Default)]
 struct Work {
-    /// The deletions that are due here.
+    /// The deletions that this node has to complete.
     jobs: BTreeMap<FileKey, Job>,
     /// When a deleter was requested. `None` once it has asked for a file.
     requested_at: Option<Instant>,
-    /// When a deleter has last asked for a file and got one.
+    /// When a deleter was last given a file.
     progress_at: Option<Instant>,
 }
 
@@ -80,8 +81,7 @@ struct Work {
 struct Job {
     share: ShareName,
     step: Step,
-    /// Whether a client has entered the share. After that, unmounted storage makes the deletion fail.
-    is_last_attempt: bool,
+    if_unmounted: IfUnmounted,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -109,7 +109,8 @@ impl Deletions {
     /// Starts the task that follows the replicated state until the incarnation is over.
     pub(crate) fn start(opens: Arc<LocalOpens>) -> Arc<Self> {
         let deletions = Arc::new(Self { opens, work: Mutex::default() });
-        let (this, ended) = (Arc::clone(&deletions), deletions.opens.proposer.ended().clone());
+        let this = Arc::clone(&deletions);
+        let ended = deletions.opens.proposer.ended().clone();
         tasks::spawn("deletions", async move { ended.run_until_cancelled(this.run()).await });
         deletions
     }
@@ -161,7 +162,8 @@ impl Deletions {
     }
 
     fn follow_state(&self) {
-        let (due_here, mut work) = (DeleteState::Due(Some(self.opens.proposer.owner())), self.work.lock());
+        let due_here = DeleteState::Due(Some(self.opens.proposer.owner()));
+        let mut work = self.work.lock();
         let pending: BTreeMap<_, _> = self.opens.replica.read(|state| {
             state
                 .deletes_pending()
@@ -171,17 +173,18 @@ impl Deletions {
         let any = file_of_key(&frame::ANY_FILE).filter(|_| !pending.is_empty());
         self.opens.key_filter.set_deleted_files(pending.keys().copied().chain(any).collect());
         work.jobs.retain(|file, _| pending.get(file).is_some_and(Option::is_some));
-        let is_last_attempt = !self.opens.smbd.topology.has_serving_nodes();
+        let if_unmounted = self.opens.smbd.topology.if_unmounted();
         for (file, share) in pending.into_iter().filter_map(|(file, share)| Some((file, share?))) {
-            work.jobs.entry(file).or_insert(Job { share, step: Step::Queued, is_last_attempt });
+            work.jobs.entry(file).or_insert(Job { share, step: Step::Queued, if_unmounted });
         }
     }
 
-    /// Notes that a client has entered a share, so that its storage is mounted.
+    /// Records that a client has entered a share. The storage should now be mounted, so the share's deletions
+    /// get a final attempt.
     pub(crate) fn note_entry(&self, share: &ShareName) {
         self.follow_state();
         for job in self.work.lock().jobs.values_mut().filter(|job| job.share == *share) {
-            job.is_last_attempt = true;
+            job.if_unmounted = IfUnmounted::GiveUp;
             if job.step == Step::NotMounted {
                 job.step = Step::Queued;
             }
@@ -215,7 +218,8 @@ impl Deletions {
                         job.step = Step::Running { deleter, since: Instant::now() };
                         *file
                     });
-                (work.requested_at, work.progress_at) = (None, next.map(|_| Instant::now()));
+                work.requested_at = None;
+                work.progress_at = next.map(|_| Instant::now());
                 next
             };
             let Some(file) = next else { return Reply::Proceed };
@@ -251,11 +255,12 @@ impl Deletions {
         }
     }
 
-    /// Ends a deletion that may be forged. The log must not ask the administrator to delete its file.
+    /// Drops a deletion that may be forged. Unlike other failures, this one must not be logged with the
+    /// advice to delete the file by hand.
     async fn discard(&self, file: FileKey) {
         warn!(%file, "skipping a pending deletion that is not authenticated");
         self.work.lock().jobs.entry(file).and_modify(|job| job.step = Step::Ended);
-        // After an error, the incarnation is over.
+        // Errors are ignored, because they mean that the incarnation has ended.
         let _ = self.opens.proposer.propose(Request::FileDeleted(file)).await;
     }
 
@@ -270,7 +275,7 @@ impl Deletions {
         let step = self.work.lock().jobs.get_mut(&file).map(|job| {
             job.step = match result {
                 Deleted::InUse => Step::InUse { since: Instant::now() },
-                Deleted::NotMounted if !job.is_last_attempt => Step::NotMounted,
+                Deleted::NotMounted if job.if_unmounted == IfUnmounted::WaitForClient => Step::NotMounted,
                 _ => Step::Ended,
             };
             job.step
@@ -304,8 +309,8 @@ impl Deletions {
         Ok(())
     }
 
-    /// Whether a client may open, by this path, a file with a pending deletion. If the client is admitted
-    /// with write access, the deletion is cancelled.
+    /// Decides whether a client may use this path to open a file that has a pending deletion. If the client
+    /// is admitted with write access, the deletion is cancelled.
     pub(crate) async fn may_open(
         &self,
         file: FileKey,
@@ -332,7 +337,8 @@ impl Deletions {
     }
 }
 
-/// Describes a deletion for the deleter. The error is the final result if no deleter is needed.
+/// Builds the instructions for the deleter. If the deletion cannot be attempted, returns its final result as
+/// the error.
 fn describe(file: FileKey, pending: &DeletePending) -> Result<Deletion, Deleted> {
     if pending.file_state.is_some_and(|known| known.is_stale) {
         return Err(Deleted::Changed);

@@ -1,4 +1,5 @@
-//! Decides which records the reconciler stores and removes. Synchronous, without a clock and without I/O.
+//! Decides which records the reconciler stores and removes. This module is synchronous, and uses neither a
+//! clock nor I/O.
 //!
 //! [`Records::compare`] finds the work for an open, and a [`Queue`] orders it. The state may change while
 //! work is queued, so [`Records::plan`] decides again for each batch.
@@ -18,29 +19,30 @@ use std::sync::Arc;
 use statedb::{DurableFileId, FileKey, Open, OpenDescription, Owner, ShareName, State, TransitionKind};
 
 use super::crashed_processes::CrashedProcesses;
-use crate::setup::topology::{Placer, Topology};
+use crate::installation::topology::{Leftovers, Placer, Topology};
 
 /// How many opens have their records stored or removed in one batch. A batch delays the handling of state
 /// changes, by a few hundred milliseconds at most. A file with more orphans is still placed in one batch.
 const BATCH_MAX: usize = 500;
 
-/// A batch also ends when its orphans have this many bytes.
+/// The maximum total size of the orphans in one batch.
 const BATCH_BYTES_MAX: u64 = 2 * 1024 * 1024;
 
 /// The records that this node's databases should have for an open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Target {
-    /// An orphan.
+    /// The open should be placed here as an orphan.
     Orphan {
-        /// Whether only this node can place the orphan: a local process has crashed, or this node is the
-        /// keeper of orphans. Then the orphan overwrites the old records.
+        /// Whether no other node can place the orphan, because a local process has crashed or because this
+        /// node is the keeper of orphans. If so, the old records are overwritten instead of being removed
+        /// first.
         only_here: bool,
     },
-    /// An open of `smbd`, connected or kept for its client.
+    /// The local `smbd` manages the records. The open is connected, or is being kept for its client.
     Smbd(HeldKind),
-    /// No records: another node has the open, or places it.
+    /// This node needs no records, because another node holds the open or places it.
     Elsewhere,
-    /// No records: the open is closed.
+    /// This node needs no records, because the open is closed.
     Gone,
 }
 
@@ -55,7 +57,7 @@ struct Held {
 enum HeldKind {
     /// An orphan that the reconciler has placed, and that has not changed since.
     Orphan,
-    /// An open of a process of `smbd`, which will delete the records.
+    /// A connected open. Its `smbd` process deletes the records when the open is closed.
     Connected,
     /// An open that `smbd` keeps for its client, or an outdated orphan. The reconciler removes the records
     /// when the open is closed, and replaces them when it becomes an orphan.
@@ -65,7 +67,7 @@ enum HeldKind {
 /// The work that the records of an open need.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Work {
-    /// The open is an orphan of this share, and is not placed.
+    /// The open is an orphan in this share, and has yet to be placed.
     Place(ShareName),
     /// The records do not belong here any more.
     Remove,
@@ -83,9 +85,9 @@ pub(super) struct Plan {
 /// The opens in the databases of one incarnation.
 #[derive(Debug)]
 pub(super) struct Records {
-    /// `None` while no `smbd` is registered. Then there is no work.
+    /// The owner of the databases. While no `smbd` is registered, this is `None` and there is no work to do.
     pub(super) incarnation: Option<Owner>,
-    topology: Topology,
+    topology: Arc<dyn Topology>,
     crashed: Arc<CrashedProcesses>,
     held: BTreeMap<DurableFileId, Held>,
 }
@@ -94,7 +96,7 @@ impl Records {
     /// Starts with empty databases.
     pub(super) fn new(
         incarnation: Option<Owner>,
-        topology: Topology,
+        topology: Arc<dyn Topology>,
         crashed: Arc<CrashedProcesses>,
     ) -> Self {
         Self { incarnation, topology, crashed, held: BTreeMap::new() }
@@ -109,7 +111,8 @@ impl Records {
     /// `smbd` itself has made to the records.
     pub(super) fn compare(&mut self, state: &State, id: DurableFileId) -> Option<Work> {
         self.incarnation?;
-        let (open, held) = (state.open(id), self.held.get(&id).map(|held| held.kind));
+        let open = state.open(id);
+        let held = self.held.get(&id).map(|held| held.kind);
         match (self.target_of(state, open), open) {
             (Target::Orphan { .. }, Some(open)) if held != Some(HeldKind::Orphan) => {
                 return Some(Work::Place(open.description.share.clone()));
@@ -121,7 +124,7 @@ impl Records {
             // smbd deletes the records of its connected opens.
             (Target::Gone, _) if held == Some(HeldKind::Connected) => self.note_removed(id),
             // Another node is responsible for the same records now.
-            (Target::Elsewhere, _) if !self.topology.copies_orphans() => self.note_removed(id),
+            (Target::Elsewhere, _) if self.topology.leftovers() == Leftovers::Leave => self.note_removed(id),
             _ => {
                 // If the open becomes an orphan again before its records are removed, it is placed anew.
                 self.held.get_mut(&id)?.kind = HeldKind::Disconnected;
@@ -131,11 +134,13 @@ impl Records {
         None
     }
 
-    /// The changes to the databases that a batch of opens needs now. Clients wait for the `awaited` shares.
+    /// Plans the database changes for a batch of opens. `awaited` lists the shares that clients are waiting
+    /// for.
     pub(super) fn plan(&self, state: &State, batch: &[DurableFileId], awaited: &[ShareName]) -> Plan {
         let mut plan = Plan::default();
         for id in batch {
-            let (open, held) = (state.open(*id), self.held.get(id));
+            let open = state.open(*id);
+            let held = self.held.get(id);
             match (self.target_of(state, open), open, held) {
                 (Target::Orphan { .. }, _, Some(Held { kind: HeldKind::Orphan, .. })) => {}
                 (Target::Orphan { only_here }, Some(open), held) => {
@@ -154,8 +159,8 @@ impl Records {
                 _ => {}
             }
         }
-        // Of two orphans that conflict, only the first is placed. That must be the newer one: smbd has purged
-        // the other, whose process was killed before its grant was committed.
+        // Place newer orphans first, because only the first of two conflicting orphans is placed. The older
+        // orphan is obsolete: its process was killed before its grant was committed, and smbd has purged it.
         let opened_at = |id| state.open(id).map(|open| open.opened_at);
         plan.place.sort_by_cached_key(|open| Reverse(opened_at(open.durable_file_id)));
         plan
@@ -196,15 +201,15 @@ impl Records {
 
     /// Notes a disconnected open that an earlier run of the sidecar has left. It may be closed by now.
     pub(super) fn note_leftover(&mut self, state: &State, id: DurableFileId, file: FileKey) {
-        if self.topology.copies_orphans() {
+        if self.topology.leftovers() == Leftovers::CleanUp {
             let is_current = is_unchanged_orphan(state, id, self.incarnation);
             let kind = if is_current { HeldKind::Orphan } else { HeldKind::Disconnected };
             self.held.insert(id, Held { file, kind });
         }
     }
 
-    /// Notes a transition of an open, which may outdate its placed records. The next comparison alone cannot
-    /// tell, because the open may be an orphan again by then.
+    /// Marks an open's placed records as outdated if the transition has changed them. A later comparison
+    /// could not detect this, because the open may have become an orphan again by then.
     pub(super) fn note_transition(&mut self, id: DurableFileId, transition: TransitionKind) {
         let is_outdated = match transition {
             TransitionKind::Claimed | TransitionKind::Reclaimed { .. } => true,
@@ -220,13 +225,14 @@ impl Records {
         }
     }
 
-    /// Notes that transitions were missed.
+    /// Handles missed transitions by marking every placed orphan that may have changed as outdated.
     pub(super) fn note_missed_transitions(&mut self, state: &State) {
         let here = self.incarnation;
         self.outdate_orphans(|id| !is_unchanged_orphan(state, id, here));
     }
 
-    /// Notes that any record may be lost. All orphans are placed again, and still removed when they expire.
+    /// Handles a possible loss of records by marking every orphan for placing again. The orphans stay
+    /// tracked, so that their records are still removed when they expire.
     pub(super) fn note_lost_records(&mut self) {
         self.outdate_orphans(|_| true);
     }
@@ -240,7 +246,7 @@ impl Records {
     }
 }
 
-/// Whether the records of a placed orphan are certainly current, which is so if this node serves its share.
+/// Whether a placed orphan's records are certain to be up to date. They are if this node serves the share.
 /// Such records are left alone, because the client may be about to reclaim the open.
 fn is_unchanged_orphan(state: &State, id: DurableFileId, here: Option<Owner>) -> bool {
     let orphan = state.open(id).filter(|open| open.holder().is_none());
@@ -287,7 +293,8 @@ impl Queue {
         awaited_shares: &[ShareName],
     ) -> Vec<DurableFileId> {
         let mut batch = Vec::new();
-        let (mut counted, mut bytes) = (0, 0);
+        let mut counted = 0;
+        let mut bytes = 0;
         let mut has_room = |batch: &[DurableFileId]| {
             let added = batch[counted..].iter().filter_map(|id| state.open(*id));
             bytes += added.map(|open| open.description.held_bytes()).sum::<u64>();

@@ -96,7 +96,7 @@ impl Drop for WaitGuard<'_> {
     }
 }
 
-/// Waits for the reconciler. Cheap to clone.
+/// A handle through which other tasks wait for the reconciler. It is cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Reconciled {
     pub(super) progress: watch::Sender<Progress>,
@@ -136,7 +136,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_share_is_waited_for_until_its_last_orphan_is_in_place() {
-        let (data, home) = (ShareName::new("data"), ShareName::new("home"));
+        let data = ShareName::new("data");
+        let home = ShareName::new("home");
         let reconciled = Reconciled::default();
         let Reconciled { progress, awaited } = &reconciled;
         progress.send_modify(|progress| {
@@ -162,9 +163,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_waited_for_is_known() {
+    async fn shares_and_orphans_are_listed_while_a_task_waits_for_them() {
         let reconciled = Reconciled::default();
-        let (awaited, share) = (&reconciled.awaited, ShareName::new("data"));
+        let awaited = &reconciled.awaited;
+        let share = ShareName::new("data");
         let mut first = Box::pin(reconciled.through(&share, 1));
         let mut second = Box::pin(reconciled.through(&share, 1));
         let mut third = Box::pin(reconciled.placed(DurableFileId(7), 1));

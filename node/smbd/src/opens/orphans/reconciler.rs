@@ -29,12 +29,12 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info, warn};
 
 use super::crashed_processes::CrashedProcesses;
-use super::databases::{PLACE_TIMEOUT, Placed, RECORD_LOCK_TIMEOUT, place_all, with_databases};
+use super::databases::{PLACE_TIMEOUT, Placed, Placement, RECORD_LOCK_TIMEOUT, place_all, with_databases};
 use super::plan::{Plan, Queue, Records, Work};
 use super::progress::{Awaited, Progress, Reconciled};
-use crate::setup::context::Context;
-use crate::setup::installation::{self, SmbdSetup, UnknownLayout};
-use crate::setup::key_filter::KeyFilter;
+use crate::context::Context;
+use crate::installation::{self, SmbdSetup, UnknownLayout};
+use crate::key_filter::KeyFilter;
 
 /// How many opens are compared in one step. A step blocks the applying of log entries for less than 1 ms.
 const COMPARED_MAX: usize = 1000;
@@ -42,22 +42,22 @@ const COMPARED_MAX: usize = 1000;
 /// If a share has more opens than this, they are listed without the state lock, so that commands do not wait.
 const SHARE_LISTED_MAX: usize = 10_000;
 
-/// Pause before a failed store is retried: the file system may still be mounting, or `smbd` may be creating
-/// the database.
+/// The pause before a failed store is retried: the file system may still be mounting, or `smbd` may be
+/// creating the database.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The retry interval while no client waits and all failures are older than [`PLACE_TIMEOUT`].
 const SLOW_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The opens that the databases of a new incarnation already contain. There are some only if this sidecar was
-/// restarted and `smbd` was not.
+/// The opens that the databases of a new incarnation already contain. Such opens exist only if this sidecar
+/// was restarted while `smbd` kept running.
 #[derive(Clone, Debug)]
 pub(crate) struct FoundOpens {
-    /// The incarnation.
+    /// The incarnation whose databases were read.
     pub incarnation: Owner,
-    /// The records of its connected opens.
+    /// The records of the incarnation's connected opens.
     pub opens: Vec<OpenGlobal>,
-    /// Its connected opens without a record.
+    /// The opens that the cluster considers connected, but that have no record.
     pub missing: Vec<DurableFileId>,
 }
 
@@ -76,7 +76,8 @@ pub(crate) struct Reconciler {
     /// The log index up to which changes have been added to [`ToCompare`]. The replicated state may be ahead,
     /// if notifications are still in flight.
     notified_index: Option<u64>,
-    /// [`Topology::record_holders`](crate::setup::topology::Topology::record_holders) at the last comparison.
+    /// [`Topology::record_holders`](crate::installation::topology::Topology::record_holders) at the last
+    /// comparison.
     record_holders: BTreeSet<statedb::Instance>,
     current: PerIncarnation,
 }
@@ -92,7 +93,8 @@ struct PerIncarnation {
     /// When storing or removing the records of an open first failed. Only the first failure is logged.
     failing_since: BTreeMap<DurableFileId, Instant>,
     stale_locks: StaleLocks,
-    /// The files of this node's opens whose share modes may have entries of a dead node.
+    /// The files that are open on this node, and whose share modes may still contain entries from a dead
+    /// node.
     to_clean: BTreeSet<FileKey>,
 }
 
@@ -101,7 +103,7 @@ struct PerIncarnation {
 enum StaleLocks {
     None,
     Possible,
-    /// Their removal has failed, and this was logged.
+    /// Removing the locks has failed, and the failure has already been logged.
     Failed,
 }
 
@@ -137,7 +139,7 @@ impl ToCompare {
 impl PerIncarnation {
     fn new(incarnation: Option<Owner>, smbd: &SmbdSetup, crashed_processes: &Arc<CrashedProcesses>) -> Self {
         Self {
-            records: Records::new(incarnation, smbd.topology.clone(), Arc::clone(crashed_processes)),
+            records: Records::new(incarnation, Arc::clone(&smbd.topology), Arc::clone(crashed_processes)),
             has_read_databases: false,
             to_compare: ToCompare { all: true, ..ToCompare::default() },
             queue: Queue::default(),
@@ -167,11 +169,19 @@ impl PerIncarnation {
         })
     }
 
-    /// Notes a failure for an open. Returns the time of its first failure, and whether this is the first.
+    /// Records a failure for an open. Returns when the open first failed, and whether this is its first
+    /// failure.
     fn note_failure(&mut self, id: DurableFileId) -> (Instant, bool) {
         let is_first = !self.failing_since.contains_key(&id);
         (*self.failing_since.entry(id).or_insert_with(Instant::now), is_first)
     }
+}
+
+/// An open that the cluster attributes to this node, together with its record in Samba's databases.
+struct OwnOpen {
+    id: DurableFileId,
+    record: Option<OpenGlobal>,
+    is_disconnected: bool,
 }
 
 /// The parts of a plan that could not be executed.
@@ -185,7 +195,7 @@ struct Unfinished {
 
 /// The methods that follow the replicated state.
 impl Reconciler {
-    /// A reconciler for the databases of the `smbd` on this node. It is subscribed to all later changes.
+    /// Creates a reconciler for this node's databases, and subscribes it to all later state changes.
     pub(crate) fn new(
         context: Context,
         smbd: Arc<SmbdSetup>,
@@ -221,7 +231,7 @@ impl Reconciler {
             let running = *incarnation.borrow_and_update();
             if running != self.current.records.incarnation {
                 self.current = PerIncarnation::new(running, &self.smbd, &self.crashed_processes);
-                // No tree connect passes the gate before the new databases are compared.
+                // Reset the progress, so that tree connects wait until the new databases have been compared.
                 self.reconciled.progress.send_replace(Progress::default());
             }
             if !self.current.has_read_databases && !self.read_databases().await {
@@ -262,12 +272,13 @@ impl Reconciler {
         }
     }
 
-    /// Does a bounded amount of work. True if nothing is left.
+    /// Does a bounded amount of work. Returns true if no work is left.
     async fn step(&mut self) -> bool {
         self.list_opens().await;
         self.compare_some();
         if !self.current.to_compare.is_empty() {
-            // Yield between steps. Waiting tasks learn which orphans are missing before any batch is placed.
+            // Finish comparing before placing anything, so that waiting tasks know which orphans are missing.
+            // Let other tasks run in between.
             tokio::task::yield_now().await;
             return false;
         }
@@ -326,11 +337,13 @@ impl Reconciler {
 
     /// Lists the opens of changed shares, or all opens.
     async fn list_opens(&mut self) {
-        let (replica, to_compare) = (&self.context.replica, &mut self.current.to_compare);
+        let replica = &self.context.replica;
+        let to_compare = &mut self.current.to_compare;
         if !to_compare.has_to_list() {
             return;
         }
-        let (shares, all) = (std::mem::take(&mut to_compare.shares), std::mem::take(&mut to_compare.all));
+        let shares = std::mem::take(&mut to_compare.shares);
+        let all = std::mem::take(&mut to_compare.all);
         if !all {
             let has_large = replica.read(|state| {
                 let (large, small): (Vec<_>, Vec<_>) =
@@ -344,7 +357,7 @@ impl Reconciler {
         }
         let opens = replica.read(|state| {
             if all {
-                // The list of all opens covers every change up to here.
+                // Listing all opens covers every change that has been applied so far.
                 self.notified_index = state.applied().map(|log_id| log_id.index);
             }
             state.copy_opens()
@@ -364,7 +377,8 @@ impl Reconciler {
 
     /// Compares the next opens with the databases, and queues their work.
     fn compare_some(&mut self) {
-        let (replica, progress) = (self.context.replica.clone(), self.reconciled.progress.clone());
+        let replica = self.context.replica.clone();
+        let progress = self.reconciled.progress.clone();
         progress.send_modify(|progress| {
             replica.read(|state| {
                 self.note_lost_nodes(state);
@@ -453,7 +467,7 @@ impl Reconciler {
         let has_own = !own.is_empty();
         let read = self.with_databases(move |databases| {
             let records = own.into_iter().map(|(id, is_disconnected)| {
-                Ok::<_, PlaceError>((id, databases.open_global(id)?, is_disconnected))
+                Ok::<_, PlaceError>(OwnOpen { id, record: databases.open_global(id)?, is_disconnected })
             });
             let records = records.collect::<Result<Vec<_>, _>>()?;
             Ok::<_, PlaceError>((records, databases.disconnected_opens()?))
@@ -468,8 +482,16 @@ impl Reconciler {
             None if !has_own => (Vec::new(), Vec::new()),
             None => return false,
         };
-        let (mut opens, mut missing) = (Vec::new(), Vec::new());
-        for (id, record, is_disconnected) in records {
+        self.adopt_records(incarnation, records, disconnected);
+        true
+    }
+
+    /// Takes over the records that an earlier run of this sidecar left behind, and publishes the connected
+    /// opens among them.
+    fn adopt_records(&mut self, incarnation: Owner, records: Vec<OwnOpen>, disconnected: Vec<OpenGlobal>) {
+        let mut opens = Vec::new();
+        let mut missing = Vec::new();
+        for OwnOpen { id, record, is_disconnected } in records {
             match record {
                 None if !is_disconnected => missing.push(id),
                 Some(record) if !is_disconnected => opens.push(record),
@@ -488,11 +510,11 @@ impl Reconciler {
             }
         }
         self.found.send_replace(Some(FoundOpens { incarnation, opens, missing }));
-        true
     }
 
-    /// Removes the entries of a dead node from some files, because `smbd` refuses a reclaim beside them.
-    /// `clusterd` has mirrored them. A file with orphans is cleaned when they are placed.
+    /// Removes a dead node's share-mode entries from the next batch of files. `clusterd` has preserved these
+    /// entries by mirroring them, and `smbd` refuses a reclaim while they exist. Files with orphans are
+    /// skipped, because placing an orphan cleans its file anyway.
     async fn clean_some(&mut self) {
         const FILES_MAX: usize = 100;
         if self.current.to_clean.is_empty() {
@@ -512,8 +534,10 @@ impl Reconciler {
 
     /// Plans and executes the next batch.
     async fn run_batch(&mut self) {
-        let (replica, current) = (&self.context.replica, &mut self.current);
-        let (orphans, shares) = (self.reconciled.awaited.orphans(), self.reconciled.awaited.shares());
+        let replica = &self.context.replica;
+        let current = &mut self.current;
+        let orphans = self.reconciled.awaited.orphans();
+        let shares = self.reconciled.awaited.shares();
         let batch = replica.read(|state| current.queue.next_batch(state, &orphans, &shares));
         let plan = replica.read(|state| current.records.plan(state, &batch, &shares));
         let Unfinished { unplaced, unremoved, to_close } = self.execute(plan).await;
@@ -532,11 +556,11 @@ impl Reconciler {
             unremoved: remove.iter().map(|(id, _)| *id).collect(),
             to_close: Vec::new(),
         };
-        let may_start = if place.is_empty() { !remove.is_empty() } else { self.knows_all_opens().await };
+        let may_start = if place.is_empty() { !remove.is_empty() } else { self.prepare_edit().await };
         if !may_start {
             return all;
         }
-        // Taken first, because a client may reclaim its open as soon as the open is placed.
+        // Copy the history before placing, because an open leaves its failover as soon as it is reclaimed.
         let history = self.context.replica.history();
         let done = if self.smbd.layout().is_ok() {
             let replica = self.context.replica.clone();
@@ -548,9 +572,14 @@ impl Reconciler {
             };
             self.with_databases(edit).await
         } else {
-            // The orphans have to be closed before a client enters, because its changes are not announced.
+            // Orphans cannot be placed in an unknown Samba. They have to be closed before a client enters,
+            // because this Samba does not announce changes to files.
             let failed = || Placed::Failed { why: UnknownLayout.to_string(), closed_after: Duration::ZERO };
-            let placed = place.iter().map(|open| (open.durable_file_id, open.file, failed()));
+            let placed = place.iter().map(|open| Placement {
+                id: open.durable_file_id,
+                file: open.file,
+                result: failed(),
+            });
             Some((remove.into_iter().map(|(id, _)| (id, Ok(()))).collect(), placed.collect()))
         };
         let Some((removed, placed)) = done else { return all };
@@ -559,14 +588,15 @@ impl Reconciler {
             self.note_removal(id, result, &mut unfinished);
         }
         // Catch up before handling a failure: the client may have reclaimed its open through another node.
-        if placed.iter().any(|(_, _, placed)| matches!(placed, Placed::Failed { .. })) {
+        if placed.iter().any(|placement| matches!(placement.result, Placed::Failed { .. })) {
             self.catch_up().await;
         }
-        let here = placed.iter().filter(|(_, _, placed)| matches!(placed, Placed::Here)).map(|(id, ..)| *id);
-        // Orphans whose share has moved belong to no failover.
-        self.context.history.failovers.placed(here.filter_map(|id| history.failover_of(id)));
-        for (id, file, placed) in placed {
-            self.note_placement(id, file, placed, close_on_failure.contains(&id), &mut unfinished);
+        let here = placed.iter().filter(|placement| matches!(placement.result, Placed::Here));
+        // An open that became an orphan only because its share moved is not part of a failover.
+        self.context.history.failovers.placed(here.filter_map(|placement| history.failover_of(placement.id)));
+        for placement in placed {
+            let may_close = close_on_failure.contains(&placement.id);
+            self.note_placement(placement, may_close, &mut unfinished);
         }
         unfinished
     }
@@ -595,15 +625,9 @@ impl Reconciler {
         }
     }
 
-    fn note_placement(
-        &mut self,
-        id: DurableFileId,
-        file: FileKey,
-        placed: Placed,
-        may_close: bool,
-        unfinished: &mut Unfinished,
-    ) {
-        match placed {
+    fn note_placement(&mut self, placement: Placement, may_close: bool, unfinished: &mut Unfinished) {
+        let Placement { id, file, result } = placement;
+        match result {
             Placed::Here => {
                 self.current.failing_since.remove(&id);
                 info!(durable_file_id = %id, "placed an orphan; its client can reclaim it here");
@@ -637,7 +661,7 @@ impl Reconciler {
         if self.smbd.layout().is_err() {
             return StaleLocks::None;
         }
-        if !self.knows_all_opens().await {
+        if !self.prepare_edit().await {
             return before;
         }
         match self.with_databases(LocalDatabases::remove_stale_locks).await {
@@ -679,13 +703,14 @@ impl Reconciler {
         with_databases(&self.smbd, &self.context.replica, &self.key_filter, work).await
     }
 
-    /// Waits until this node has applied all entries that are committed by now. False after a timeout.
+    /// Waits until this node has applied all entries that are committed by now. Returns false after a
+    /// timeout.
     async fn catch_up(&self) -> bool {
         timeout(RECORD_LOCK_TIMEOUT, self.context.replica.caught_up()).await.is_ok()
     }
 
-    /// Under CTDB, catches up with the log, because entries of unknown opens are dropped. False on a timeout.
-    async fn knows_all_opens(&self) -> bool {
-        !self.smbd.topology.drops_unknown_entries() || self.catch_up().await
+    /// Waits until this node knows enough of the log to edit the records. Returns false after a timeout.
+    async fn prepare_edit(&self) -> bool {
+        timeout(RECORD_LOCK_TIMEOUT, self.smbd.topology.prepare_edit(&self.context.replica)).await.is_ok()
     }
 }

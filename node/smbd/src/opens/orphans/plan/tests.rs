@@ -1,6 +1,6 @@
-//! Tables: the fate of one open and what the databases hold of it, against the work and the plan.
+//! Table tests for the planner. Each row gives the state of an open and of its records, and the expected
+//! work.
 
-use samba::databases::Location;
 use statedb::{
     CloseReason, Command, Instance, Limits, LogId, Loss, Millis, NodeId, Oplock, Origin, Outcome, Request,
     Timestamp, fixtures,
@@ -9,6 +9,8 @@ use statedb::{
 use self::Fate::*;
 use self::Mode::*;
 use super::*;
+use crate::installation::topology::samba_cluster::SambaCluster;
+use crate::installation::topology::separate_servers::SeparateServers;
 
 const ID: DurableFileId = DurableFileId(1);
 
@@ -54,11 +56,11 @@ impl Cluster {
         Self { mode, state: State::new(Limits::DEFAULT), sequences: BTreeMap::new() }
     }
 
-    fn topology(&self) -> Topology {
-        Topology(match self.mode {
-            Separate => Location::Plain { lock_directory: "/lock".into() },
-            Ctdb => Location::Clustered { socket: "/ctdbd.socket".into() },
-        })
+    fn topology(&self) -> Arc<dyn Topology> {
+        match self.mode {
+            Separate => Arc::new(SeparateServers { lock_directory: "/lock".into() }),
+            Ctdb => Arc::new(SambaCluster { socket: "/ctdbd.socket".into() }),
+        }
     }
 
     fn apply(&mut self, command: &Command) -> Outcome {
@@ -69,7 +71,8 @@ impl Cluster {
     }
 
     fn register(&mut self, number: u8) -> Owner {
-        let (node, instance) = (NodeId(number.into()), Instance([number; 16]));
+        let node = NodeId(number.into());
+        let instance = Instance([number; 16]);
         let outcome =
             self.apply(&Command::RegisterNode { node, instance, arbiter: self.topology().arbiter() });
         let Outcome::Registered { incarnation, first_sequence } = outcome else { panic!("{outcome}") };
@@ -100,7 +103,8 @@ impl Cluster {
     }
 }
 
-/// The state after open [`ID`] has met its fate, and databases that hold it like this.
+/// Builds a replicated state in which open [`ID`] has the given fate, and databases that hold its records as
+/// `held`.
 fn scenario(mode: Mode, fate: Fate, held: Option<HeldKind>) -> (State, Records) {
     let mut cluster = Cluster::new(mode);
     // The first node is the keeper of orphans.
@@ -136,7 +140,7 @@ fn place() -> Option<Work> {
     Some(Work::Place(fixtures::description(ID.0).share))
 }
 
-/// The plan for [`ID`] in words.
+/// Describes the plan for [`ID`] as text.
 fn planned(state: &State, records: &Records, awaited: &[ShareName]) -> String {
     let Plan { remove, place, close_on_failure } = records.plan(state, &[ID], awaited);
     let steps = [("remove", remove.len()), ("place", place.len()), ("or close", close_on_failure.len())];
@@ -188,7 +192,7 @@ fn a_comparison_finds_the_work_and_notes_what_is_held() {
 fn a_plan_follows_the_state_at_the_time_of_the_batch() {
     let elsewhere = &[ConnectedThere, KeptThere, OrphanForThere][..];
     let orphans = &[OrphanUnserved, OrphanForHere][..];
-    // The plan while no client waits for the share, and while one does.
+    // The last two columns are the expected plans without and with a client waiting for the share.
     let table: &[(&[Mode], &[Fate], &[_], _, _)] = &[
         (BOTH, &[ConnectedHere, KeptHere], ANY, "", ""),
         (BOTH, &[Closed], &[ABSENT, CONNECTED], "", ""),
@@ -247,7 +251,7 @@ fn the_records_of_a_refused_reclaim_are_removed() {
 
 #[test]
 fn only_an_orphan_of_a_served_share_stays_placed_after_missed_changes() {
-    // Held after missed transitions, and after a restart of the sidecar.
+    // The last two columns say how the open is held after missed transitions, and after a sidecar restart.
     let table = [
         (Separate, OrphanForHere, PLACED, PLACED),
         (Separate, OrphanUnserved, KEPT, KEPT),
@@ -276,10 +280,12 @@ fn after_lost_records_orphans_are_placed_again() {
 
 /// Queues orphans, each given as its id, its share, and the id of the first open of its file.
 fn queued(orphans: impl IntoIterator<Item = (u64, &'static str, u64)>) -> (State, Queue) {
-    let (mut cluster, mut queue) = (Cluster::new(Ctdb), Queue::default());
+    let mut cluster = Cluster::new(Ctdb);
+    let mut queue = Queue::default();
     let dead = cluster.register(1);
     for (id, share, file) in orphans {
-        let (share, file) = (ShareName::new(share), fixtures::description(file).file);
+        let share = ShareName::new(share);
+        let file = fixtures::description(file).file;
         queue.push(DurableFileId(id), Work::Place(share.clone()));
         cluster
             .grant(dead, OpenDescription { share, file, oplock: Oplock::None, ..fixtures::description(id) });

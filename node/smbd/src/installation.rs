@@ -1,4 +1,9 @@
-//! Version and configuration of the `smbd` on this node.
+//! The Samba installation on this node: its version, its shares, its topology and the machine it runs on.
+
+pub(crate) mod host;
+mod saved_options;
+pub(crate) mod shares;
+pub(crate) mod topology;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -8,17 +13,17 @@ use samba::Layout;
 use samba::tdb::Tdb;
 use tracing::info;
 
-use super::context::Context;
-use super::host::Host;
-use super::saved_options::SavedOptions;
-use super::shares::Shares;
-use super::topology::Topology;
-use crate::setup::config::SambaConfig;
+use self::host::Host;
+use self::saved_options::SavedOptions;
+use self::shares::Shares;
+use self::topology::Topology;
+use crate::config::SambaConfig;
+use crate::context::Context;
 
-/// Where the library that smbd preloads is installed.
+/// The path of the installed shim, the library that `smbd` preloads.
 pub const SHIM: &str = "/usr/lib/holdfast/libholdfast_tdb.so";
 
-/// The remedy for a Samba whose records are unknown.
+/// The advice to the operator if Holdfast does not know the record layout of the installed Samba.
 pub const VERSION_ADVICE: &str = "upgrade Holdfast, or install a Samba that it knows";
 
 /// Why the sidecar cannot serve the `smbd` beside it.
@@ -38,14 +43,15 @@ pub enum SmbServiceError {
     Clustering(String),
 }
 
-/// What this sidecar knows about the records of the running `smbd`. Only that `smbd` can tell: the installed
-/// version may be a newer one.
+/// Whether the sidecar knows the record layout of the running `smbd`. The running `smbd` has to report its
+/// own version, because a newer version may have been installed since it started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Records {
     /// No `smbd` has connected since this sidecar started.
     NotSeen,
     Known(Layout),
-    /// The `smbd` is fenced and its clients pass the gate, but the sidecar never touches its databases.
+    /// The layout is unknown. The self-fence and the gate still work, but the sidecar never touches the
+    /// databases.
     Unknown,
 }
 
@@ -60,13 +66,14 @@ pub(crate) struct SmbdSetup {
     records: Mutex<Records>,
     /// The run directory of the sidecar.
     pub run_dir: PathBuf,
-    /// Whether this `smbd` is separate from those of other nodes, or in a CTDB cluster with them.
-    pub topology: Topology,
+    /// The rules that depend on whether this `smbd` shares its opens with other nodes.
+    pub topology: Arc<dyn Topology>,
     /// The current share options of smb.conf.
     pub shares: Arc<Shares>,
-    /// The machine on which it runs.
+    /// The machine on which `smbd` runs.
     pub host: &'static dyn Host,
-    /// Held while the databases are open: libtdb refuses to open one twice in a process.
+    /// This lock is held while the databases are open, because libtdb cannot open a database twice in one
+    /// process.
     pub databases: Mutex<()>,
 }
 
@@ -96,17 +103,23 @@ impl SmbdSetup {
     }
 
     pub(crate) fn new(config: &SambaConfig, shares: Arc<Shares>, host: &'static dyn Host) -> Self {
-        let topology = Topology::of(&shares.config());
-        info!(databases = ?topology.0, "read the configuration of Samba");
-        let (records, run_dir) = (Mutex::new(Records::NotSeen), config.run_dir.clone());
-        Self { records, run_dir, topology, shares, host, databases: Mutex::default() }
+        let topology = topology::of(&shares.config());
+        info!(databases = ?topology.location(), "read the configuration of Samba");
+        Self {
+            records: Mutex::new(Records::NotSeen),
+            run_dir: config.run_dir.clone(),
+            topology,
+            shares,
+            host,
+            databases: Mutex::default(),
+        }
     }
 
     pub(crate) fn records(&self) -> Records {
         *self.records.lock()
     }
 
-    /// Returns whether this is a change.
+    /// Records what is known about the layout. Returns true if the value has changed.
     pub(crate) fn set_records(&self, records: Records) -> bool {
         std::mem::replace(&mut *self.records.lock(), records) != records
     }

@@ -1,8 +1,8 @@
-//! The options in `smb.conf` of all shares, which can be added and removed while `smbd` runs.
+//! Tracks the shares in `smb.conf`, which can be added, changed and removed while `smbd` runs.
 //!
-//! They are read in the background, and may be some seconds old: `testparm` takes seconds for thousands of
-//! registry shares. `smbd` itself reports what a tree connect depends on: its share, the share's directory,
-//! and its options for this client.
+//! The options are read in the background and may be several seconds old, because `testparm` is slow if the
+//! registry has thousands of shares. For each tree connect, `smbd` therefore reports the share's name,
+//! directory and options itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -18,8 +18,8 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
-use super::problems::Problems;
 use super::saved_options::SavedOptions;
+use crate::reporting::problems::Problems;
 
 /// How often `smb.conf` is read if no client enters a new share.
 const READ_INTERVAL: Duration = Duration::from_secs(5);
@@ -27,10 +27,10 @@ const READ_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause after each run of `testparm`, as a multiple of its run time. A run usually takes 30 ms.
 const PAUSE_FACTOR: u32 = 10;
 
-/// See [`Shares::write_back_timeout`]. It leaves the clients most of their 60 s.
+/// The value of [`Shares::write_back_timeout`]. It leaves clients most of their 60 s for reclaiming handles.
 const WRITE_BACK_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// For how long a share counts as in demand after a tree connect, even one that has failed.
+/// How long a share counts as requested after a tree connect, even if the tree connect failed.
 const REQUESTED_FOR: Duration = Duration::from_secs(60);
 
 /// The share for named pipes. It has no files.
@@ -47,24 +47,26 @@ pub(crate) struct Shares {
     problems: Arc<Problems>,
     saved: SavedOptions,
     known: Mutex<Known>,
-    /// Brings the next reading forward.
+    /// Wakes the task that reads `smb.conf`.
     read_soon: Notify,
 }
 
 #[derive(Debug)]
 struct Known {
     config: Arc<SambaConfig>,
-    /// Why the last reading has failed. Then `config` is older.
+    /// The error from the last attempt to read `smb.conf`. If it is set, `config` comes from an earlier
+    /// attempt.
     error: Option<Arc<ConfigError>>,
-    /// Whether the file was missing then.
+    /// Whether `smb.conf` was missing at the last attempt to read it.
     is_missing: bool,
-    /// When the last reading with the shares of the registry began. `None` before the first has ended.
+    /// When the last complete reading began, or `None` if no such reading has finished. A complete reading
+    /// includes the shares in the registry.
     read_at: Option<Instant>,
     /// The shares that clients have used.
     used: BTreeSet<ShareName>,
-    /// When a client has last tried to enter each share.
+    /// When a client last tried to enter each share.
     requested_at: BTreeMap<ShareName, Instant>,
-    /// The sections of `used` shares that have had problems, each with the name of one of its shares.
+    /// Maps each `smb.conf` section that has had problems to one of the `used` shares that it defines.
     troubled: BTreeMap<ShareName, ShareName>,
 }
 
@@ -90,7 +92,7 @@ impl Shares {
     ///
     /// If `testparm` fails, or no share of this Samba can have durable handles.
     pub(crate) fn read(
-        config: &crate::setup::config::SambaConfig,
+        config: &crate::config::SambaConfig,
         problems: Arc<Problems>,
     ) -> Result<Self, ConfigError> {
         let first = SambaConfig::read_quickly(&config.testparm, &config.smb_conf)?;
@@ -98,7 +100,7 @@ impl Shares {
     }
 
     pub(crate) fn new(
-        config: &crate::setup::config::SambaConfig,
+        config: &crate::config::SambaConfig,
         first: SambaConfig,
         problems: Arc<Problems>,
     ) -> Self {
@@ -119,13 +121,14 @@ impl Shares {
         Arc::clone(&self.known.lock().config)
     }
 
-    /// Saves the first configuration for the next sidecar. Each later reading is saved when it ends. Blocks.
+    /// Saves the initial options for the next sidecar. Later readings are saved automatically. This call
+    /// blocks.
     pub(crate) fn save(&self) {
         self.saved.save(&self.config());
     }
 
-    /// Why `smb.conf` is unusable now. A missing file is no error on a node that may be a standby without the
-    /// storage. If the nodes share their opens, there are no standbys.
+    /// Returns the reason why `smb.conf` is currently unusable, if it is. With separate servers, a missing
+    /// file is not an error: the file may be on storage that a standby node has not mounted.
     pub(crate) fn error(&self) -> Option<Arc<ConfigError>> {
         let known = self.known.lock();
         known.error.clone().filter(|_| !known.is_missing || known.config.shares_opens())
@@ -142,10 +145,13 @@ impl Shares {
     }
 
     /// How long an exiting process may need to write back its buffers. libcephfs keeps acknowledged writes in
-    /// the process, even after the CLOSE. Zero if a SIGKILL loses nothing.
+    /// the process, even after the CLOSE. The result is zero if no share uses libcephfs.
     pub(crate) fn write_back_timeout(&self) -> Duration {
-        let buffers =
-            self.config().shares.iter().any(|it| it.has_module("ceph") || it.has_module("ceph_new"));
+        let buffers = self
+            .config()
+            .shares
+            .iter()
+            .any(|section| section.has_module("ceph") || section.has_module("ceph_new"));
         if buffers { WRITE_BACK_TIMEOUT } else { Duration::ZERO }
     }
 
@@ -173,35 +179,37 @@ impl Shares {
             || self.config().shares.iter().any(|share| !self.unprotected.contains(&share.name))
     }
 
-    /// Whether [`Self::config`] has all shares.
+    /// Whether [`Self::config`] includes the shares in the registry yet.
     pub(crate) fn is_complete(&self) -> bool {
         self.known.lock().read_at.is_some()
     }
 
-    /// [`Self::config`] has all edits up to this time. `None` before the first complete reading.
+    /// Returns the time up to which [`Self::config`] includes all edits, or `None` before the first complete
+    /// reading.
     pub(crate) fn read_at(&self) -> Option<std::time::Instant> {
         self.known.lock().read_at.map(Instant::into_std)
     }
 
-    /// Brings the next reading forward.
+    /// Asks the background task to read `smb.conf` again soon.
     pub(crate) fn read_soon(&self) {
         self.read_soon.notify_one();
     }
 
-    /// The shares that clients have lately tried to enter.
+    /// The shares that clients have recently tried to enter.
     pub(crate) fn requested(&self) -> Vec<ShareName> {
         let requested_at = &mut self.known.lock().requested_at;
         requested_at.retain(|_, at| at.elapsed() < REQUESTED_FOR);
         requested_at.keys().cloned().collect()
     }
 
-    /// Whether clients may enter a share, and it is protected.
+    /// Whether a share is both available to clients and protected.
     pub(crate) fn is_offered(&self, share: &ShareSection) -> bool {
         share.is_available && !self.is_named_unprotected(&share.name)
     }
 
-    /// Whether the cluster knows all durable opens of the share with this path. False if an unprotected share
-    /// may have the same path. A `[homes]` without a path does not count where a protected share is.
+    /// Whether every share with this path is protected, so that the cluster should know all durable opens
+    /// there. An unprotected `[homes]` without a fixed path could be anywhere, but it is assumed not to be at
+    /// the path of a protected share.
     pub(crate) fn protect_path(&self, service_path: &str) -> bool {
         let config = self.config();
         let mut unprotected = self.unprotected.iter().filter(|name| name.as_str() != IPC);
@@ -218,7 +226,7 @@ impl Shares {
         !unprotected.any(|name| config.section_of(name).map_or(!self.is_complete(), may_be_there))
     }
 
-    /// Notes that a client enters a share. Problems of the share are in the node's status until they are
+    /// Records that a client is entering a share. The status then shows the share's problems until they are
     /// fixed.
     pub(crate) fn note_use(&self, share: &ShareName) {
         let mut known = self.known.lock();
@@ -234,16 +242,19 @@ impl Shares {
         }
     }
 
-    /// The protected shares that acknowledge changes before they are on stable storage. `in_use` are those
-    /// for which `smbd` has said so: it may follow an earlier `smb.conf`, or an `include` for one client.
+    /// Lists the protected shares that acknowledge changes before they are on stable storage. `in_use`
+    /// contains the shares that `smbd` has reported as `relaxed`. They can differ from the configured shares,
+    /// because `smbd` may be using an older `smb.conf` or a per-client `include`.
     pub(crate) fn relaxed(&self, in_use: &BTreeSet<ShareName>) -> Vec<String> {
-        /// Each user may have a share, and one name is enough for the verdict.
+        /// Limits the length of the list, because there may be one share per user. The verdict needs only one
+        /// name.
         const IN_USE_MAX: usize = 16;
         let config = self.config();
         let is_wanted =
             |section: &&ShareSection| section.is_relaxed && !self.is_named_unprotected(&section.name);
         let configured = config.shares.iter().filter(is_wanted).map(|section| &section.name);
-        let is_configured = |share: &ShareName| config.section_of(share).is_some_and(|it| is_wanted(&it));
+        let is_configured =
+            |share: &ShareName| config.section_of(share).is_some_and(|section| is_wanted(&section));
         let others = in_use.iter().filter(|share| !is_configured(share)).take(IN_USE_MAX);
         configured.chain(others).map(ToString::to_string).collect()
     }
@@ -256,13 +267,14 @@ impl Shares {
             let _ = timeout(READ_INTERVAL, self.read_soon.notified()).await;
             let began_at = Instant::now();
             self.refresh().await;
-            // A failed run has waited for something, such as `clusterd`, and has used little processor time.
+            // Limit the pause after a failure. A failed run was slow because it was waiting (for `clusterd`,
+            // for example), not because it used much processor time.
             let pause_max = if self.known.lock().error.is_some() { READ_INTERVAL } else { Duration::MAX };
             sleep((began_at.elapsed() * PAUSE_FACTOR).min(pause_max)).await;
         }
     }
 
-    /// Reads the clustering options now. That is quick, however many shares the registry has.
+    /// Reads only the clustering options again. This is fast even if the registry contains many shares.
     pub(crate) async fn refresh_clustering(self: &Arc<Self>) {
         let read = |shares: &Self| {
             SambaConfig::read_quickly(&shares.testparm, &shares.smb_conf)?.with_defaults_of(&shares.smbd)
@@ -272,10 +284,11 @@ impl Shares {
         match result {
             Ok(quick) => {
                 Arc::make_mut(&mut known.config).clustering = quick.clustering;
-                // The shares of the registry may still be unreadable.
+                // Keep an earlier `testparm` error, because the shares in the registry may still be
+                // unreadable.
                 known.error.take_if(|error| !matches!(**error, ConfigError::Testparm(_)));
             }
-            // The complete reading reports it.
+            // The next complete reading reports this error.
             Err(ConfigError::Testparm(_)) => {}
             Err(error) => known.error = Some(Arc::new(error)),
         }
@@ -292,7 +305,8 @@ impl Shares {
         {
             warn!(error = %chain(error), "cannot reload smb.conf; keeping the previous options");
         }
-        (known.error, known.is_missing) = (result.err().map(Arc::new), is_missing);
+        known.error = result.err().map(Arc::new);
+        known.is_missing = is_missing;
     }
 
     /// Runs `read` outside the runtime, because a restart of the sidecar must not wait for `testparm`.
@@ -301,7 +315,7 @@ impl Shares {
         os::run_detached(move || read(&shares)).await
     }
 
-    /// Runs `testparm`, and reports the problems of the shares that clients have used. Blocks.
+    /// Runs `testparm`, and reports the problems of the shares that clients have used. This call blocks.
     fn read_again(&self) -> Result<(), ConfigError> {
         let began_at = Instant::now();
         let config =
@@ -311,7 +325,8 @@ impl Shares {
         let used = self.known.lock().used.clone();
         let troubled: Vec<_> = used.iter().filter_map(|share| with_problems(&config, share)).collect();
         let mut known = self.known.lock();
-        (known.config, known.read_at) = (config, Some(began_at));
+        known.config = config;
+        known.read_at = Some(began_at);
         known.troubled.extend(troubled);
         self.report(&known);
         Ok(())
@@ -338,7 +353,7 @@ impl Shares {
     }
 }
 
-/// The section of a share, and the share, if the section has problems.
+/// Returns the names of a share's section and of the share itself, but only if the section has problems.
 fn with_problems(config: &SambaConfig, share: &ShareName) -> Option<(ShareName, ShareName)> {
     let section = config.section_of(share).filter(|section| !section.problems.is_empty())?;
     Some((section.name.clone(), share.clone()))

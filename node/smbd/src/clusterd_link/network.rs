@@ -1,4 +1,5 @@
-//! The connections of a `clusterd` to the others. It gets those that arrive from its sidecar.
+//! The connections between the `clusterd` processes of different nodes. Incoming connections arrive at the
+//! sidecar, which passes them on to `clusterd` through a Unix socket.
 
 use std::io::{self, IoSliceMut};
 use std::os::fd::{AsRawFd, FromRawFd};
@@ -21,24 +22,28 @@ use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-/// The timeout of a handshake, and of unacknowledged data. A new connection is faster than TCP's backoff.
+/// How long a handshake may take, and how long sent data may remain unacknowledged. The timeout is short
+/// because reconnecting is faster than waiting for TCP's retransmissions.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The network of a `clusterd` to which the sidecar passes connections at `socket`.
+/// Creates the network for `clusterd`, and listens at `socket` for the connections that the sidecar passes
+/// on.
 ///
 /// # Errors
 ///
 /// If the socket cannot be bound.
 pub fn network(transport: Transport, socket: &Path) -> io::Result<Network> {
-    let (socket, (accepted, incoming)) = (tokio::net::UnixDatagram::bind(socket)?, mpsc::channel(1));
-    let (acceptor, limits) = (transport.clone(), ConnectionLimits::default());
+    let socket = tokio::net::UnixDatagram::bind(socket)?;
+    let (accepted, incoming) = mpsc::channel(1);
+    let acceptor = transport.clone();
+    let limits = ConnectionLimits::default();
     tasks::spawn_lasting("accept-members", async move {
         while !accepted.is_closed() {
-            // The caller retries if its connection is lost here.
+            // Errors can be ignored, because the remote member reconnects if its connection is lost.
             let Ok(stream) = socket.async_io(Interest::READABLE, || receive(&socket)).await else { continue };
             let Ok(remote) = stream.peer_addr().map(|remote| remote.ip()) else { continue };
-            let (accept, accepted) =
-                (accept(acceptor.clone(), stream, limits.admit(remote)), accepted.clone());
+            let accept = accept(acceptor.clone(), stream, limits.admit(remote));
+            let accepted = accepted.clone();
             tasks::spawn_reader(async move {
                 match timeout(TIMEOUT, accept).await {
                     Ok(Ok(peer)) => drop(accepted.send(peer).await),
@@ -61,7 +66,8 @@ pub fn network(transport: Transport, socket: &Path) -> io::Result<Network> {
 }
 
 fn receive(socket: &impl AsRawFd) -> io::Result<TcpStream> {
-    let (mut mark, mut space) = ([0], nix::cmsg_space!(i32));
+    let mut mark = [0];
+    let mut space = nix::cmsg_space!(i32);
     let mut buffers = [IoSliceMut::new(&mut mark)];
     let message =
         recvmsg::<()>(socket.as_raw_fd(), &mut buffers, Some(&mut space), MsgFlags::MSG_CMSG_CLOEXEC)?;

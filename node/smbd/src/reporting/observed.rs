@@ -1,4 +1,4 @@
-//! Counts the pauses for which this node would have fenced in protect mode, and recommends a timeout.
+//! In observe mode, counts the pauses that would have made this node self-fence, and recommends a timeout.
 //!
 //! The counts are saved in the data directory, because an observation lasts for days and spans restarts.
 
@@ -35,7 +35,8 @@ const MARGIN: u64 = 2;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default)]
 struct Counts {
-    /// How often the service lease has ended.
+    /// How many times the service lease has expired. In protect mode, each expiry would have been a
+    /// self-fence.
     fences: u64,
     /// The longest time from the start of a lease to its renewal.
     longest_pause_ms: u64,
@@ -54,12 +55,13 @@ impl Counts {
         self.longest_covered_ms = self.longest_covered_ms.max(covered.unwrap_or_default());
     }
 
-    /// The command that sets a timeout that covers this node's pauses. `None` if the current one does.
+    /// Returns a command that makes the timeout long enough for this node's pauses, or `None` if it is
+    /// already long enough.
     fn recommendation(&self, timing: &Timing) -> Option<String> {
-        let fence = MARGIN * self.longest_covered_ms;
-        let covers = |timeout: &u64| TimingConfig::following(*timeout).self_fence_after_ms >= fence;
-        let timeout = (fence.next_multiple_of(100)..).step_by(100).find(covers)?;
-        (fence > timing.self_fence_after.0)
+        let lease_ms = MARGIN * self.longest_covered_ms;
+        let covers = |timeout: &u64| TimingConfig::following(*timeout).self_fence_after_ms >= lease_ms;
+        let timeout = (lease_ms.next_multiple_of(100)..).step_by(100).find(covers)?;
+        (lease_ms > timing.self_fence_after.0)
             .then(|| format!("holdfast settings set node_down_after_ms={timeout}"))
     }
 
@@ -107,7 +109,8 @@ impl Observed {
     }
 
     async fn save(&self, saved: &mut Counts) {
-        let (file, counts) = (self.file.clone(), *self.counts.lock());
+        let file = self.file.clone();
+        let counts = *self.counts.lock();
         if std::mem::replace(saved, counts) == counts {
             return;
         }
@@ -121,8 +124,7 @@ impl Observed {
         }
     }
 
-    /// The status message that says why no handle is protected. `None` in protect mode. `nodes` has the ids
-    /// of all nodes.
+    /// Returns the status message that explains why no handle is protected, or `None` in protect mode.
     pub fn finding(&self, settings: &Settings, members: &Members, has_samba: bool) -> Option<String> {
         match settings.mode {
             Mode::Protect => None,
@@ -169,7 +171,8 @@ mod tests {
             (670, "1.2 s", Some("node_down_after_ms=2700")),
             (59_470, "60.0 s", None),
         ] {
-            let (mut counts, latest_renewal) = (Counts::default(), Some(late_ms * 1_000_000));
+            let mut counts = Counts::default();
+            let latest_renewal = Some(late_ms * 1_000_000);
             counts.add(Found { latest_renewal, ..Found::default() }, Duration::from_millis(530));
             assert!(
                 counts.sentence(&timing).contains(&format!("the longest pause was {pause}")),
@@ -177,7 +180,7 @@ mod tests {
             );
             assert_eq!(
                 counts.recommendation(&timing),
-                recommended.map(|it| format!("holdfast settings set {it}"))
+                recommended.map(|setting| format!("holdfast settings set {setting}"))
             );
         }
     }

@@ -1,13 +1,16 @@
-//! Commits the proposals of `clusterd`. Each may come again after a restart of this sidecar.
+//! Commits the changes that `clusterd` proposes. After a restart of this sidecar, `clusterd` may repeat a
+//! proposal that is already committed.
 
 use cluster::raft::ProposeError;
 use cluster::replica::Replica;
-use statedb::{ClusterVersion, Command, DatabaseChange, Instance, SealedRow, Transaction, first_part};
+use statedb::{
+    ClusterVersion, Command, DatabaseChange, Instance, NodeId, SealedRow, State, Transaction, first_part,
+};
 use tokio::time::sleep;
 
 use super::INTERVAL;
 
-/// Returns when this node has applied the change. The error says why a process does not get what it wants.
+/// Commits a change, and waits until this node has applied it. An error explains why the change was refused.
 pub(super) async fn decide(replica: &Replica, change: DatabaseChange) -> Result<(), String> {
     let is_upgraded = replica.timeouts().version() >= ClusterVersion::STORAGE_FENCE;
     match &change {
@@ -53,45 +56,64 @@ async fn apply(replica: &Replica, change: DatabaseChange) -> Result<(), String> 
     Ok(())
 }
 
-/// Returns when the transaction is committed, or cannot be.
+/// Commits a transaction that is too large for one log entry. Also returns `Ok` if the transaction can no
+/// longer be committed, so the caller has to look up the result in the replicated state.
 async fn commit_in_parts(replica: &Replica, member: Instance, own: &Transaction) -> Result<(), String> {
-    /// The state has one place for a staged transaction. A refusal of the first part looks like the loss of a
-    /// race for that place, so the part is tried this often.
+    /// How many times the first part is proposed. Only one transaction can be staged at a time, and losing
+    /// the race against another transaction looks the same as a permanent refusal.
     const BEGINNINGS_MAX: usize = 8;
     let stage = |rows: &[SealedRow], missing: usize, sequence| {
         let part = Transaction { database: own.database.clone(), sequence, id: own.id, rows: rows.to_vec() };
-        let (is_first, missing) = (missing == own.rows.len(), missing as u64);
+        let is_first = missing == own.rows.len();
+        let missing = missing as u64;
         apply(replica, DatabaseChange::Stage { member, part, missing, is_first })
     };
     let mut beginnings = 0..BEGINNINGS_MAX;
     loop {
-        let (staged, is_open) = replica.read(|state| {
-            let (cluster, newest) =
-                (state.databases().cluster(), state.databases().newest().get(&own.database));
-            let is_member = cluster.member(replica.id()).is_some_and(|it| it.instance == member);
-            (cluster.staged.clone(), is_member.then(|| newest.is_none_or(|it| it.sequence < own.sequence)))
-        });
-        let missing = match (staged, is_open) {
-            (_, None) => return Ok(()),
-            // After a conflict, the next part frees the place.
-            (Some(staged), _) if staged.id == own.id => match staged.writer.map_or(0, |_| staged.missing) {
-                0 => return Ok(()),
-                missing => own.rows.len().min(missing as usize),
-            },
-            (_, Some(false)) => return Ok(()),
-            // Each log entry clears some rows of the other one.
-            (Some(_), _) => {
+        let missing = match replica.read(|state| next_step(state, replica.id(), member, own)) {
+            Step::Stop => return Ok(()),
+            Step::Continue { missing } => missing,
+            Step::ClearOther => {
                 stage(&[], 0, 0).await?;
                 continue;
             }
-            (None, _) if beginnings.next().is_some() => own.rows.len(),
-            (None, _) => return Ok(()),
+            Step::Begin if beginnings.next().is_some() => own.rows.len(),
+            Step::Begin => return Ok(()),
         };
-        if let Err(error) =
-            stage(first_part(&own.rows[own.rows.len() - missing..]), missing, own.sequence).await
-        {
-            // A wrong sequence number frees the place.
+        let part = first_part(&own.rows[own.rows.len() - missing..]);
+        if let Err(error) = stage(part, missing, own.sequence).await {
+            // Free the staging area by sending a part with an invalid sequence number.
             return stage(&[], missing, 0).await.and(Err(error));
         }
+    }
+}
+
+/// The next step in committing a transaction in parts.
+enum Step {
+    /// The staging area is free for the first part.
+    Begin,
+    /// The transaction is partly staged, and this many rows are still missing.
+    Continue { missing: usize },
+    /// Another transaction occupies the staging area. Each further log entry clears some of its rows.
+    ClearOther,
+    /// The transaction is committed, or can no longer be committed.
+    Stop,
+}
+
+fn next_step(state: &State, node: NodeId, member: Instance, own: &Transaction) -> Step {
+    let cluster = state.databases().cluster();
+    if cluster.member(node).is_none_or(|current| current.instance != member) {
+        return Step::Stop;
+    }
+    let newest = state.databases().newest().get(&own.database);
+    match &cluster.staged {
+        // Continue even after a conflict, because the next part then frees the staging area.
+        Some(staged) if staged.id == own.id => match staged.writer.map_or(0, |_| staged.missing) {
+            0 => Step::Stop,
+            missing => Step::Continue { missing: own.rows.len().min(missing as usize) },
+        },
+        _ if newest.is_some_and(|newest| newest.sequence >= own.sequence) => Step::Stop,
+        Some(_) => Step::ClearOther,
+        None => Step::Begin,
     }
 }

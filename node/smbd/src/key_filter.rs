@@ -14,7 +14,7 @@ use statedb::{DurableFileId, FileKey, OpenDescription};
 
 use crate::drop_one;
 
-/// The shared page, and the opens to which its bits belong.
+/// Owns the shared page, and remembers which opens each of its keys belongs to.
 #[derive(Debug)]
 pub(crate) struct KeyFilter {
     inner: Mutex<Inner>,
@@ -69,7 +69,7 @@ impl KeyFilter {
         self.inner.lock().page.clear_stale_bits();
     }
 
-    /// Tells the shim the lengths of the records in this layout.
+    /// Tells the shim the record lengths that the running version of Samba uses.
     pub(crate) fn set_layout(&self, layout: Layout) {
         let page = &mut self.inner.lock().page;
         page.set_open_global_durable_min_len(samba::allocator::open_global_durable_min_len(layout));
@@ -87,7 +87,8 @@ impl KeyFilter {
         self.inner.lock().files.contains_key(&file)
     }
 
-    /// Sets the files that are to be deleted. `smbd` asks before it opens or changes one.
+    /// Sets the files that have a pending deletion. `smbd` asks the sidecar before it opens or changes such a
+    /// file.
     pub(crate) fn set_deleted_files(&self, files: BTreeSet<FileKey>) {
         let mut inner = self.inner.lock();
         let before = std::mem::take(&mut inner.deleted);
@@ -102,7 +103,7 @@ impl KeyFilter {
         inner.deleted = files;
     }
 
-    /// Locks the page, to set something other than its keys.
+    /// Locks the shared page, so that the caller can set fields other than the keys.
     pub(crate) fn page(&self) -> MappedMutexGuard<'_, PageWriter> {
         MutexGuard::map(self.inner.lock(), |inner| &mut inner.page)
     }
@@ -115,11 +116,13 @@ impl KeyFilter {
     /// Tracks an open, or updates its keys.
     pub(crate) fn track(&self, description: &OpenDescription) {
         let mut inner = self.inner.lock();
-        let (id, keys) = (description.durable_file_id, Keys::of(description));
+        let id = description.durable_file_id;
+        let keys = Keys::of(description);
         if inner.opens.get(&id) == Some(&keys) {
             return;
         }
-        // The new keys are added before the old ones are removed: they may be the same.
+        // Add the new keys before removing the old keys, so that a key that is in both sets never disappears
+        // from the page.
         let before = inner.opens.insert(id, keys);
         if let Some(id) = samba_id(id) {
             inner.page.insert(FilterKey::Open(id));
@@ -130,8 +133,8 @@ impl KeyFilter {
         }
     }
 
-    /// Sets whether a tracked open is outside this node's SMB service. Under CTDB, `smbd` asks before it
-    /// reads the record of such an open.
+    /// Marks a tracked open as remote, which means that this node's `smbd` does not hold it. Under CTDB,
+    /// `smbd` asks the sidecar before it reads the record of a remote open.
     pub(crate) fn mark_remote_open(&self, id: DurableFileId, is_elsewhere: bool) {
         let Some(key) = samba_id(id).map(FilterKey::RemoteOpen) else { return };
         let page = &mut self.inner.lock().page;

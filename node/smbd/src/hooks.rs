@@ -1,5 +1,5 @@
-//! Hooks: programs of the administrator that run when something happens to a node, for example to move its
-//! storage. `docs/operating/hooks.md` describes them for administrators.
+//! Hooks are programs that the administrator provides. They run when something happens to a node, for example
+//! to move its storage. `docs/operating/hooks.md` describes them for administrators.
 //!
 //! All programs in the directory `[node] hooks_dir` run for each event, one after the other, ordered by name.
 //! The arguments are the event and its subject. The first failure ends the run. Steps that depend on an event
@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::replica::Replica;
-use proto::pb::ops::v1::Cost;
+use proto::pb::ops::v1::{Cost, Finding};
 use rustix::process::geteuid;
 use statedb::{Command, EventKind, HookReport, Incarnation, NodeId, ShareName};
 use support::checks::{CheckResult, Checks, Probe};
@@ -28,28 +28,32 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-/// The timeout for all hooks of one event together, while no disconnected client waits for them.
+/// The total time allowed for the hooks of an event that no disconnected client is waiting for.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The timeout for all hooks of one event together, while disconnected clients wait. Most clients have 60 s
-/// to reclaim their opens. That must cover the exit of their old processes (about 1 s), the hooks for
-/// [`HookEvent::Released`], and two attempts of the hooks for [`HookEvent::TakeOver`].
+/// The total time allowed for the hooks of an event that disconnected clients are waiting for. Most clients
+/// have 60 s to reclaim their opens. Within that time, their old processes must exit (about 1 s), the
+/// [`HookEvent::Released`] hooks must run, and the [`HookEvent::TakeOver`] hooks must be able to run twice.
 const FAILOVER_HOOK_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// The pause between two runs of the `monitor` hooks, and their timeout together, which is that of CTDB.
+/// The pause between two runs of the `monitor` hooks.
 const MONITOR_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The total time allowed for one run of the `monitor` hooks. CTDB uses the same timeout.
 const MONITOR_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long the `released` hooks wait for a rehearsal to leave the storage.
+/// How long the `released` hooks wait for a running rehearsal to stop using the storage.
 const IN_USE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Pause before a failed hook is retried while no client waits. Each attempt is an event of the cluster.
+/// The pause before a failed hook is retried if no client is waiting. It is long because each attempt adds an
+/// event to the cluster's history.
 pub(crate) const HOOK_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How often an idempotent command is tried. `ctdb disable` hangs if another node dies meanwhile.
+/// How many times an idempotent command is attempted. Retries are needed because `ctdb disable` hangs if
+/// another node dies while it runs.
 const ATTEMPTS: u32 = 3;
 
-/// For how long a failed hook is a warning, unless the hooks of its event succeed meanwhile.
+/// How long the status warns about a failed hook. A successful run for the same event clears the warning.
 const WARNS_FOR: Duration = Duration::from_secs(600);
 
 /// Events are read at most this often, so that a busy node reads them in batches.
@@ -61,13 +65,13 @@ const OTHERS_MAY_WRITE: u32 = 0o022;
 /// How long the results of hooks may take to reach the cluster.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// An event with hooks.
+/// An event for which the hooks are run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum HookEvent {
-    /// This node is drained. Its clients are disconnected after this.
+    /// A drain of this node has begun. Its clients are disconnected after the hooks have run.
     Draining,
-    /// The storage must leave this node. Either the node is drained and has no clients left, or its SMB
-    /// service has ended. In a drain, other nodes get the shares after these hooks.
+    /// This node must release the storage, either because a drain has removed its last client or because its
+    /// SMB service has ended. In a drain, the shares move to other nodes only after the hooks have run.
     Released,
     /// This node is not drained any more.
     Undrained,
@@ -81,7 +85,7 @@ pub(crate) enum HookEvent {
 }
 
 impl HookEvent {
-    /// The arguments of the programs.
+    /// The command-line arguments that the hooks get for this event.
     fn arguments(&self) -> Vec<String> {
         match self {
             Self::Draining => vec!["draining".to_owned()],
@@ -113,11 +117,27 @@ pub struct Hooks {
     in_use: Mutex<()>,
     /// The file that persists the incarnation in `storage`.
     has_storage: PathBuf,
-    /// This file names the drain from [`HookEvent::Draining`] until [`HookEvent::Undrained`].
+    /// The file that records the current drain. It exists from [`HookEvent::Draining`] until
+    /// [`HookEvent::Undrained`].
     drained: PathBuf,
     /// The last failure of each kind of event.
-    failures: watch::Sender<BTreeMap<String, (Instant, String)>>,
+    failures: watch::Sender<BTreeMap<String, Warning>>,
     ignored: HealthWarning,
+}
+
+/// The status message for a failed hook.
+#[derive(Debug)]
+struct Warning {
+    failed_at: Instant,
+    text: String,
+}
+
+/// Describes how a program has failed.
+#[derive(Debug, PartialEq, Eq)]
+struct Failure {
+    reason: String,
+    /// The end of the program's output. It is empty if the program did not start or did not finish.
+    output: String,
 }
 
 impl Hooks {
@@ -139,41 +159,30 @@ impl Hooks {
         }
     }
 
-    /// A sentence for each hook that has failed lately, or is ignored.
+    /// Returns status messages about hooks that have failed recently or are being ignored.
     pub fn warnings(&self) -> Vec<String> {
         let failures = self.failures.borrow();
         failures
             .values()
-            .filter(|(at, _)| at.elapsed() < WARNS_FOR)
-            .map(|(_, text)| text.clone())
+            .filter(|warning| warning.failed_at.elapsed() < WARNS_FOR)
+            .map(|warning| warning.text.clone())
             .chain(self.ignored.get())
             .collect()
     }
 
-    /// Delays the `released` hooks, which unmount the storage. `None` while they run.
+    /// Returns a guard that delays the `released` hooks, which may unmount the storage. Returns `None` if
+    /// these hooks are already running.
     pub(crate) fn use_storage(&self) -> Option<MutexGuard<'_, ()>> {
         self.in_use.try_lock().ok()
     }
 
-    /// Runs the `monitor` hooks again and again. Their results are no events, because there are so many.
+    /// Runs the `monitor` hooks periodically. They run too often for their results to be published as events.
     pub async fn monitor(self: Arc<Self>, survey: Arc<Survey>, checks: Arc<Checks>) {
         loop {
-            let (began_at, dir, mut failure) = (Instant::now(), self.dir.clone(), None);
-            let mut result = CheckResult::Works;
+            let began_at = Instant::now();
+            let dir = self.dir.clone();
             let (programs, others) = os::run_blocking(move || executables(&dir)).await;
-            for program in programs.iter().filter(|_| self.replica.read(statedb::State::protects)) {
-                if let Err((found, why)) =
-                    run_monitor(program, began_at + MONITOR_TIMEOUT, self.replica.id()).await
-                {
-                    let name = program.file_name().unwrap_or_default().display();
-                    failure = Some(finding(
-                        Cost::Protection,
-                        format!("the hook `{name} monitor` has failed {why}"),
-                    ));
-                    result = found;
-                    break;
-                }
-            }
+            let (result, failure) = self.run_monitors(&programs, began_at + MONITOR_TIMEOUT).await;
             self.ignored.set(others.first().map(|path| {
                 format!(
                     "{} never runs: name a hook only with letters, digits, - and _, or remove it",
@@ -194,18 +203,30 @@ impl Hooks {
         }
     }
 
+    /// Runs the `monitor` hooks once, and stops at the first failure. No hook runs in observe mode.
+    async fn run_monitors(&self, programs: &[PathBuf], deadline: Instant) -> (CheckResult, Option<Finding>) {
+        for program in programs.iter().filter(|_| self.replica.read(statedb::State::protects)) {
+            if let Err((result, why)) = run_monitor(program, deadline, self.replica.id()).await {
+                let name = program.file_name().unwrap_or_default().display();
+                let text = format!("the hook `{name} monitor` has failed {why}");
+                return (result, Some(finding(Cost::Protection, text)));
+            }
+        }
+        (CheckResult::Works, None)
+    }
+
     /// Whether any hook is installed.
     pub(crate) fn exist(&self) -> bool {
         !programs(&self.dir).is_empty()
     }
 
-    /// The [`drained_at`](statedb::Node::drained_at) of the drain whose [`HookEvent::Draining`] hooks have
-    /// run and whose [`HookEvent::Undrained`] hooks have not.
+    /// Identifies the drain for which the [`HookEvent::Undrained`] hooks still have to run, by its
+    /// [`drained_at`](statedb::Node::drained_at).
     pub(crate) fn known_drain(&self) -> Option<u64> {
         noted(&self.drained)
     }
 
-    /// Persists the drain that the hooks have seen, so that [`HookEvent::Undrained`] survives a restart.
+    /// Saves the current drain, so that the [`HookEvent::Undrained`] hooks still run after a restart.
     pub(crate) fn note_drain(&self, known: Option<u64>) {
         note(&self.drained, known);
     }
@@ -221,7 +242,8 @@ impl Hooks {
     }
 
     /// Runs the hooks for [`HookEvent::Released`] after the end of the incarnation that took over the
-    /// storage. Does nothing if a later incarnation already has the storage. False if a hook has failed.
+    /// storage. Does nothing if a later incarnation already has the storage. Returns false if a hook has
+    /// failed.
     pub(crate) async fn release_after(&self, ended: Incarnation) -> bool {
         let mut storage = self.storage.lock().await;
         *storage != Some(ended) || self.release(&mut storage).await
@@ -246,19 +268,20 @@ impl Hooks {
         is_released
     }
 
-    /// Runs all hooks for an event. False if one has failed.
+    /// Runs all hooks for an event. Returns false if a hook fails.
     pub(crate) async fn run(&self, event: &HookEvent) -> bool {
         match event {
             HookEvent::Released => self.release(&mut *self.storage.lock().await).await,
             HookEvent::TakeOver(_, incarnation) => {
                 let mut storage = self.storage.lock().await;
                 if *storage != Some(*incarnation) {
-                    // Releases the storage of an earlier incarnation, which may belong to another node by
-                    // now. The release may fail if the storage is in use here.
+                    // First release the storage that an earlier incarnation took over, because it may belong
+                    // to another node by now. A failure is ignored, since the storage may be in use here.
                     if storage.is_some() {
                         self.release(&mut storage).await;
                     }
-                    // Recorded before the hooks run: a failing hook may have taken over some of the storage.
+                    // Record the takeover before the hooks run, because even a failing hook may take over
+                    // part of the storage.
                     *storage = Some(*incarnation);
                     self.taken_over.notify_one();
                     note(&self.has_storage, Some(incarnation.0));
@@ -275,11 +298,12 @@ impl Hooks {
             return true;
         }
         let deadline = Instant::now() + event.timeout();
-        let (arguments, mut results) = (event.arguments(), Vec::new());
+        let arguments = event.arguments();
+        let mut results = Vec::new();
         for program in programs(&self.dir) {
             let result = match check_mode(&program) {
                 Ok(()) => run(&program, &arguments, deadline, self.replica.id()).await,
-                Err(why) => Err((why, String::new())),
+                Err(reason) => Err(Failure { reason, output: String::new() }),
             };
             let has_failed = result.is_err();
             results.push((program, result));
@@ -289,10 +313,10 @@ impl Hooks {
         }
         let have_succeeded = results.iter().all(|(_, result)| result.is_ok());
         self.failures.send_modify(|failures| match results.last() {
-            Some((program, Err((why, _)))) => {
+            Some((program, Err(Failure { reason: why, .. }))) => {
                 let call = format!("{} {}", program.display(), arguments.join(" "));
                 let text = format!("the hook `{call}` has failed ({why}): `holdfast events` has its output");
-                failures.insert(arguments[0].clone(), (Instant::now(), text));
+                failures.insert(arguments[0].clone(), Warning { failed_at: Instant::now(), text });
             }
             _ => drop(failures.remove(&arguments[0])),
         });
@@ -307,24 +331,20 @@ impl Hooks {
         have_succeeded
     }
 
-    /// Runs an idempotent program with the timeout and the reporting of a hook. False if the program has
-    /// failed.
+    /// Runs an idempotent program with the timeout and the reporting of a hook. Returns false if the program
+    /// has failed.
     pub(crate) async fn run_like_hook(&self, program: &str, argument: &str) -> bool {
-        let (program, arguments) = (Path::new(program), [argument.to_owned()]);
+        let program = Path::new(program);
+        let arguments = [argument.to_owned()];
         let result = run_with_retries(program, &arguments, HOOK_TIMEOUT / ATTEMPTS, self.replica.id()).await;
         self.report(program, &arguments, result).await
     }
 
     /// Reports the result of a program, and returns whether it has succeeded.
-    async fn report(
-        &self,
-        program: &Path,
-        arguments: &[String],
-        result: Result<String, (String, String)>,
-    ) -> bool {
+    async fn report(&self, program: &Path, arguments: &[String], result: Result<String, Failure>) -> bool {
         let (failure, output) = match result {
             Ok(output) => (None, output),
-            Err((failure, output)) => (Some(failure), output),
+            Err(Failure { reason, output }) => (Some(reason), output),
         };
         let report = HookReport {
             node: self.replica.id(),
@@ -370,7 +390,7 @@ impl Hooks {
     }
 }
 
-/// The number in a file that [`note`] has written.
+/// Reads the number from a file that [`note`] has written.
 fn noted(path: &Path) -> Option<u64> {
     let noted = fs::read_to_string(path).ok()?;
     // A power failure may leave the file empty. That is read as 0, which means an old drain or incarnation.
@@ -393,8 +413,8 @@ fn programs(dir: &Path) -> Vec<PathBuf> {
     executables(dir).0
 }
 
-/// The hooks, and the other executable files. As with `run-parts`, a backup such as `drbd.dpkg-old` is no
-/// hook.
+/// Lists the executable files in a directory: first the hooks, then the files that are ignored because of
+/// their names. As with `run-parts`, a backup such as `drbd.dpkg-old` does not count as a hook.
 fn executables(dir: &Path) -> (Vec<PathBuf>, Vec<PathBuf>) {
     let mut paths =
         Vec::from_iter(fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()));
@@ -420,22 +440,24 @@ fn check_mode(program: &Path) -> Result<(), String> {
     Ok(())
 }
 
-/// Runs a program and returns the tail of its output. The error has the reason and that tail.
+/// Runs a program, and returns the end of its output.
 async fn run(
     program: &Path,
     arguments: &[String],
     deadline: Instant,
     node: NodeId,
-) -> Result<String, (String, String)> {
+) -> Result<String, Failure> {
     let mut command = process::Command::new(program);
     command.args(arguments).env("HOLDFAST_NODE", node.to_string());
     let ended = program::run(&mut command, "", deadline.duration_since(Instant::now())).await;
-    let Output { status, stdout, stderr } = ended.map_err(|why| (why, String::new()))?;
+    let Output { status, stdout, stderr } =
+        ended.map_err(|reason| Failure { reason, output: String::new() })?;
     let output = end_of(&[stdout, stderr].concat());
-    if status.success() { Ok(output) } else { Err((status.to_string(), output)) }
+    if status.success() { Ok(output) } else { Err(Failure { reason: status.to_string(), output }) }
 }
 
-/// Runs a hook for `monitor`. A hook that cannot be started has said nothing about the node.
+/// Runs one `monitor` hook. If the hook cannot be started, the result is `Unspecified`, because such a
+/// failure says nothing about the node's health.
 async fn run_monitor(program: &Path, deadline: Instant, node: NodeId) -> Result<(), (CheckResult, String)> {
     check_mode(program).map_err(|why| (CheckResult::Unspecified, format!("({why})")))?;
     let mut command = process::Command::new(program);
@@ -450,13 +472,13 @@ async fn run_monitor(program: &Path, deadline: Instant, node: NodeId) -> Result<
     }
 }
 
-/// Like [`run`], with up to [`ATTEMPTS`] attempts. The timeout applies to each.
+/// Like [`run`], but makes up to [`ATTEMPTS`] attempts. Each attempt gets the full timeout.
 async fn run_with_retries(
     program: &Path,
     arguments: &[String],
     timeout: Duration,
     node: NodeId,
-) -> Result<String, (String, String)> {
+) -> Result<String, Failure> {
     for _ in 1..ATTEMPTS {
         if let Ok(output) = run(program, arguments, Instant::now() + timeout, node).await {
             return Ok(output);
@@ -471,7 +493,7 @@ mod tests {
 
     use super::*;
 
-    /// A directory with a hook.
+    /// Creates a temporary directory that contains one hook.
     fn hook(script: &str, mode: u32) -> (tempfile::TempDir, PathBuf) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("50-test");
@@ -488,22 +510,22 @@ mod tests {
         let output = run(&path, &take_over.arguments(), deadline, NodeId(2)).await;
         assert_eq!(output, Ok("takeover my data at 2\nno".to_owned()));
         let node_down = HookEvent::NodeDown(NodeId(3)).arguments();
-        let (failure, output) = run(&path, &node_down, deadline, NodeId(2)).await.unwrap_err();
-        assert_eq!((failure.as_str(), output.as_str()), ("exit status: 1", "node-down 3 at 2\nno"));
+        let Failure { reason, output } = run(&path, &node_down, deadline, NodeId(2)).await.unwrap_err();
+        assert_eq!((reason.as_str(), output.as_str()), ("exit status: 1", "node-down 3 at 2\nno"));
     }
 
     #[tokio::test]
     async fn a_hook_that_hangs_is_killed_with_all_that_it_has_started() {
         let (_dir, path) = hook("sleep 60 & echo $! >$0.pid; wait", 0o755);
         let deadline = Instant::now() + Duration::from_secs(3);
-        let (failure, _) = run(&path, &[], deadline, NodeId(1)).await.unwrap_err();
+        let failure = run(&path, &[], deadline, NodeId(1)).await.unwrap_err().reason;
         assert!(failure.contains("not ended"), "{failure}");
         let started = fs::read_to_string(path.with_file_name("50-test.pid")).unwrap();
         let started: u32 = started.trim().parse().unwrap();
         wait::until!(crate::process::processes::is_ending(started), "the end of its child");
     }
 
-    /// As `ctdb disable` does if another node dies meanwhile.
+    /// `ctdb disable` hangs like this if another node dies while it runs.
     #[tokio::test]
     async fn an_idempotent_program_that_hangs_is_retried_a_few_times() {
         let (_dir, path) = hook("test -e $0.ran || { touch $0.ran; sleep 60; }; echo done", 0o755);
@@ -511,7 +533,7 @@ mod tests {
         assert_eq!(run_with_retries(&path, &[], timeout, NodeId(1)).await, Ok("done".to_owned()));
 
         let (_dir, path) = hook("echo >>$0.runs; wc -l <$0.runs; false", 0o755);
-        let (_, runs) = run_with_retries(&path, &[], HOOK_TIMEOUT, NodeId(1)).await.unwrap_err();
+        let runs = run_with_retries(&path, &[], HOOK_TIMEOUT, NodeId(1)).await.unwrap_err().output;
         assert_eq!(runs, ATTEMPTS.to_string());
     }
 

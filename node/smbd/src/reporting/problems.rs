@@ -12,24 +12,36 @@ use tracing::{error, warn};
 /// How long a problem is shown after its last report. Problems that persist are reported every second.
 const SHOWN_FOR: Duration = Duration::from_secs(60);
 
-/// How many problems are shown. A text can contain data from a process, so the number of different texts is
-/// unbounded.
+/// The maximum number of problems shown. A limit is needed because messages can contain data from `smbd`, so
+/// there can be any number of different messages.
 const SHOWN_MAX: usize = 8;
 
-/// The problems of each share that has any: a sentence for each.
+/// The problem messages of each misconfigured share.
 pub(crate) type ShareProblems = BTreeMap<ShareName, Vec<String>>;
 
 /// The current problems.
 #[derive(Debug, Default)]
 pub struct Problems {
-    /// Each problem with the time of its last report, the newest last.
-    seen: Mutex<Vec<(String, Instant)>>,
-    /// The current problems of single shares.
+    /// The problems of `smbd` as a whole, ordered from the least to the most recently reported.
+    seen: Mutex<Vec<Seen>>,
+    /// The current problems of individual shares.
     in_shares: Mutex<ShareProblems>,
-    /// The newest refused tree connect of each cost.
+    /// The most recently refused tree connect for each severity ([`Cost`]).
     refusals: Mutex<BTreeMap<Cost, Refusal>>,
-    /// The share in which Samba has last refused durability, and when.
-    not_granted: Mutex<Option<(ShareName, Instant)>>,
+    /// The last time that Samba declined to grant a durable handle.
+    not_granted: Mutex<Option<NotGranted>>,
+}
+
+#[derive(Debug)]
+struct Seen {
+    problem: String,
+    at: Instant,
+}
+
+#[derive(Debug)]
+struct NotGranted {
+    share: ShareName,
+    at: Instant,
 }
 
 #[derive(Debug)]
@@ -43,14 +55,14 @@ impl Problems {
     /// Adds a problem, and logs it if it is new. `problem` is a sentence for operators that names the remedy.
     pub(crate) fn report(&self, problem: String) {
         let mut seen = self.seen();
-        match seen.iter().position(|(known, _)| *known == problem) {
+        match seen.iter().position(|known| known.problem == problem) {
             Some(known) => drop(seen.remove(known)),
             None => error!("{problem}"),
         }
         if seen.len() >= SHOWN_MAX {
             seen.remove(0);
         }
-        seen.push((problem, Instant::now()));
+        seen.push(Seen { problem, at: Instant::now() });
     }
 
     /// Clears the problems of `smbd` as a whole. Called once `smbd` is protected.
@@ -58,7 +70,7 @@ impl Problems {
         self.seen().clear();
     }
 
-    /// Replaces the problems of single shares, and logs the new ones.
+    /// Replaces the problems of individual shares, and logs the new ones.
     pub(crate) fn set_share_problems(&self, problems: ShareProblems) {
         let mut before = self.in_shares.lock();
         let changed = problems.iter().filter(|(share, problems)| before.get(*share) != Some(*problems));
@@ -66,12 +78,12 @@ impl Problems {
         *before = problems;
     }
 
-    /// The problems of the `smbd` of this node as a whole, a sentence for each.
+    /// Returns a message for each problem that affects this node's `smbd` as a whole.
     pub fn of_smbd(&self) -> Vec<String> {
-        self.seen().iter().map(|(problem, _)| problem.clone()).collect()
+        self.seen().iter().map(|seen| seen.problem.clone()).collect()
     }
 
-    /// The problems of single shares.
+    /// Returns a message for each problem that affects an individual share.
     pub fn of_shares(&self) -> Vec<String> {
         self.in_shares.lock().values().flatten().cloned().collect()
     }
@@ -82,12 +94,12 @@ impl Problems {
         self.refusals.lock().insert(cost, Refusal { shares, why, at: Instant::now() });
     }
 
-    /// Notes that a client has entered a share, so that the reasons for earlier refusals are gone.
+    /// Clears the earlier refusals for a share, because a client has now entered it successfully.
     pub(crate) fn note_entry(&self, share: &ShareName) {
         self.refusals.lock().retain(|_, refusal| !refusal.shares.contains(share));
     }
 
-    /// The refusals of the last minute whose reason may still exist.
+    /// Returns the refusals from the last minute that no successful tree connect has cleared.
     pub fn recent_refusals(&self) -> Vec<Finding> {
         let refusals = self.refusals.lock();
         let recent = refusals.iter().filter(|(_, refusal)| refusal.at.elapsed() < SHOWN_FOR);
@@ -96,22 +108,23 @@ impl Problems {
     }
 
     pub(crate) fn note_not_granted(&self, share: ShareName) {
-        *self.not_granted.lock() = Some((share, Instant::now()));
+        *self.not_granted.lock() = Some(NotGranted { share, at: Instant::now() });
     }
 
-    /// A sentence if a client has lately got no durable handle, unless `has_any` is true of its share now.
+    /// Returns a message if a client recently asked for a durable handle and did not get one. The message is
+    /// dropped once `has_any` says that the share has durable handles.
     pub fn not_granted(&self, has_any: impl Fn(&ShareName) -> bool) -> Option<String> {
         let mut last = self.not_granted.lock();
-        last.take_if(|(share, at)| at.elapsed() >= SHOWN_FOR || has_any(share));
-        last.as_ref().map(|(share, _)| format!(
+        last.take_if(|NotGranted { share, at }| at.elapsed() >= SHOWN_FOR || has_any(share));
+        last.as_ref().map(|NotGranted { share, .. }| format!(
             "a client of share {share} has asked for a durable handle, and got none: check the options for oplocks and leases, and each \"include\", with `testparm -sv`"
         ))
     }
 
     /// The problems that are still shown.
-    fn seen(&self) -> MutexGuard<'_, Vec<(String, Instant)>> {
+    fn seen(&self) -> MutexGuard<'_, Vec<Seen>> {
         let mut seen = self.seen.lock();
-        seen.retain(|(_, at)| at.elapsed() < SHOWN_FOR);
+        seen.retain(|seen| seen.at.elapsed() < SHOWN_FOR);
         seen
     }
 }
@@ -144,7 +157,8 @@ mod tests {
 
     #[test]
     fn a_refusal_is_listed_until_a_client_enters_its_share() {
-        let (problems, share) = (Problems::default(), ShareName::new("data"));
+        let problems = Problems::default();
+        let share = ShareName::new("data");
         problems.note_refusal(Cost::Protection, [share.clone()].into(), "why".to_owned());
         problems.note_entry(&ShareName::new("other"));
         assert_eq!(problems.recent_refusals().len(), 1);
@@ -153,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_newest_are_listed() {
+    fn only_the_newest_problems_are_listed() {
         let problems = Problems::default();
         (0..100).for_each(|number| problems.report(number.to_string()));
         assert_eq!(problems.of_smbd().len(), SHOWN_MAX);

@@ -9,7 +9,7 @@ use steering::dfs::DfsSource;
 use steering::dfs::config::DfsConfig;
 use support::config::too_long_for_a_socket;
 
-/// The Samba beside this node.
+/// Describes the Samba installation that this sidecar serves.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct SambaConfig {
@@ -18,11 +18,11 @@ pub struct SambaConfig {
     pub run_dir: PathBuf,
     /// The `smb.conf` of this node's `smbd`.
     pub smb_conf: PathBuf,
-    /// The `smbd` program. It is run to learn its version.
+    /// The path of the `smbd` program, which the sidecar runs to determine the installed version.
     #[serde(default = "default_smbd")]
     pub smbd: PathBuf,
-    /// Samba's `testparm`, of the same version. It reads `smb_conf`. A name without a directory is looked up
-    /// in PATH.
+    /// The `testparm` program that reads `smb_conf`. It must have the same version as `smbd`. A name without
+    /// a directory is looked up in PATH.
     #[serde(default = "default_testparm")]
     pub testparm: PathBuf,
     /// Shares that Holdfast does not protect, in addition to `IPC$`.
@@ -34,7 +34,7 @@ pub struct SambaConfig {
     pub end_unprotected_smbd: bool,
     /// The links of a DFS namespace that lead clients to the node that serves their share.
     pub dfs: Option<DfsConfig>,
-    /// Present if `holdfast clusterd` serves Samba's clustering socket.
+    /// The settings for `holdfast clusterd`, if it serves Samba's clustering socket.
     pub clusterd: Option<ClusterdConfig>,
 }
 
@@ -76,11 +76,12 @@ impl SambaConfig {
 
     /// Where the DFS namespace of node `node` is defined. `None` if there is none.
     pub fn dfs_source(&self, node: u64) -> Option<DfsSource> {
-        let (testparm, smb_conf) = (self.testparm.clone(), self.smb_conf.clone());
+        let testparm = self.testparm.clone();
+        let smb_conf = self.smb_conf.clone();
         Some(DfsSource { config: self.dfs.clone()?, testparm, smb_conf, node })
     }
 
-    /// The files of `clusterd`. `None` if this node has none.
+    /// The directories that `clusterd` uses, or `None` if this node does not run `clusterd`.
     pub fn clusterd_paths(&self) -> Option<clusterd::Paths> {
         Some(clusterd::Paths {
             run_dir: self.run_dir.clone(),
@@ -88,14 +89,16 @@ impl SambaConfig {
         })
     }
 
-    /// What to change if `smb.conf` does not fit the presence or absence of `[samba.clusterd]`.
+    /// Checks that `smb.conf` and this section agree on whether `clusterd` is used. If they disagree, returns
+    /// a message that says what to change.
     pub fn clustering_problem(&self, conf: &samba::config::SambaConfig) -> Option<String> {
         let socket =
             clusterd::Paths { run_dir: self.run_dir.clone(), data_dir: PathBuf::new() }.samba_socket();
-        let (smb_conf, clustering) = (self.smb_conf.display(), conf.clustering.as_ref());
-        // The unit of `clusterd` puts a link in the place of ctdbd's socket.
-        let used =
-            clustering.map(|it| it.ctdbd_socket.read_link().unwrap_or_else(|_| it.ctdbd_socket.clone()));
+        let smb_conf = self.smb_conf.display();
+        let clustering = conf.clustering.as_ref();
+        // The systemd unit of `clusterd` replaces ctdbd's default socket with a symbolic link.
+        let used = clustering
+            .map(|options| options.ctdbd_socket.read_link().unwrap_or_else(|_| options.ctdbd_socket.clone()));
         let uses_clusterd = used.as_ref() == Some(&socket);
         Some(match (self.clusterd.is_some(), uses_clusterd) {
             (true, false) if used.is_some_and(|other| other.exists()) => {
@@ -124,8 +127,11 @@ impl SambaConfig {
         for (name, _) in paths.iter().filter(|(_, path)| path.as_os_str().is_empty()) {
             problems.push(format!("[samba] {name}: must not be empty"));
         }
-        // Samba gets these paths, and has another working directory.
-        if self.clusterd_paths().is_some_and(|it| it.run_dir.is_relative() || it.data_dir.is_relative()) {
+        // These paths are passed to Samba, which runs in a different working directory.
+        if self
+            .clusterd_paths()
+            .is_some_and(|paths| paths.run_dir.is_relative() || paths.data_dir.is_relative())
+        {
             problems.push("[samba.clusterd]: its data_dir and [samba] run_dir must be absolute".to_owned());
         }
         let socket = self.run_dir.join(frame::SOCKET_FILE);

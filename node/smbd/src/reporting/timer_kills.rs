@@ -1,5 +1,6 @@
-//! The processes of `smbd` that their timer has killed although this node has kept its service lease. The end
-//! of the lease kills all processes, and `cluster::service_lease` reports that.
+//! Reports individual `smbd` processes that their self-fence timer has killed while the node's service lease
+//! was still valid. If the lease itself expires, all processes are killed, and `cluster::service_lease`
+//! reports the expiry instead.
 
 use std::time::{Duration, Instant};
 
@@ -25,7 +26,7 @@ impl TimerKills {
         self.count.inc();
     }
 
-    /// A sentence for the operator if there was a kill lately.
+    /// Returns a message for the operator if a process was killed recently.
     pub fn warning(&self) -> Option<String> {
         self.last_at.lock().is_some_and(|at| at.elapsed() < SHOWN_FOR).then(|| {
             format!(

@@ -19,10 +19,11 @@ use tracing::warn;
 use crate::history::History;
 use crate::history::opens::Closed;
 
-/// How long the node's status shows a reason after it last affected an open.
+/// How long the status keeps showing a reason after the last open lost its protection for that reason.
 const SHOWN_FOR: Duration = Duration::from_secs(60);
 
-/// The shortest time between two log lines for one reason. A client can cause thousands in a second.
+/// The minimum time between two log lines with the same reason. A client can create thousands of unprotected
+/// opens per second.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The opens that this node has not protected.
@@ -34,7 +35,7 @@ pub struct Degraded {
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// In the order of [`CloseReason::UNPROTECTED`].
+    /// One tally for each reason, in the order of [`CloseReason::UNPROTECTED`].
     by_reason: [Tally; CloseReason::UNPROTECTED.len()],
     /// The opens that have lost their protection, although their clients still consider them durable.
     in_use: BTreeSet<DurableFileId>,
@@ -53,12 +54,12 @@ pub(crate) struct Unprotected {
     pub open: DurableFileId,
     /// One of [`CloseReason::UNPROTECTED`].
     pub reason: CloseReason,
-    /// `None` if its records cannot be read.
+    /// The open's share, path and user, or `None` if its records cannot be read.
     pub subject: Option<Subject>,
 }
 
 impl Degraded {
-    /// Begins with no unprotected open.
+    /// Creates an empty tracker.
     pub fn new(history: Arc<History>) -> Self {
         Self { history, inner: Mutex::default() }
     }
@@ -66,7 +67,7 @@ impl Degraded {
     /// Notes a new open that is granted without durability.
     pub(crate) fn not_durable(&self, unprotected: Unprotected, cause: &str) {
         self.count(&unprotected, cause, "granting an open without durability");
-        // The cluster never learns of this open, so only this node can explain it.
+        // The cluster never learns of this open, so `holdfast handles explain` depends on the local history.
         let Unprotected { open, reason, subject } = unprotected;
         let closed = |subject| Closed { open, reason: Some(reason), subject, unix_ms: unix_ms() };
         self.history.opens.closed(subject.map(closed).into_iter());
@@ -78,13 +79,14 @@ impl Degraded {
         self.inner.lock().in_use.insert(unprotected.open);
     }
 
-    /// Notes durable opens in use that the cluster does not know.
+    /// Records durable opens that clients are using, but that the cluster does not know about.
     pub(crate) fn found(&self, opens: Vec<DurableFileId>) {
         self.inner.lock().in_use.extend(opens);
     }
 
     fn count(&self, Unprotected { open, reason, subject }: &Unprotected, cause: &str, what: &str) {
-        let (mut inner, now) = (self.inner.lock(), Instant::now());
+        let mut inner = self.inner.lock();
+        let now = Instant::now();
         let mut tallies = CloseReason::UNPROTECTED.iter().zip(&mut inner.by_reason);
         let Some((_, tally)) = tallies.find(|(of, _)| *of == reason) else { return };
         tally.opens += 1;
@@ -115,7 +117,8 @@ impl Degraded {
         opens.iter().for_each(|open| _ = inner.in_use.remove(open));
     }
 
-    /// One message for each recent reason that affects all users, and one if unprotected opens are in use.
+    /// Returns a status message for each recent cause of lost protection that affects all users. Adds a
+    /// further message if any unprotected opens are still in use.
     pub fn problems(&self) -> Vec<String> {
         let opens = self.in_use_len();
         let in_use = (opens > 0).then(|| {
@@ -124,8 +127,8 @@ impl Degraded {
         self.recent(false).into_iter().chain(in_use).collect()
     }
 
-    /// One message for each recent reason that affects only the user who caused it. These are only warnings,
-    /// so that one user cannot block a drain.
+    /// Returns a status message for each recent cause of lost protection that affects only one user. These
+    /// are only warnings, so that a single user cannot block a drain.
     pub fn warnings(&self) -> Vec<String> {
         self.recent(true)
     }
@@ -144,7 +147,8 @@ impl Degraded {
     }
 
     pub(crate) fn register_metrics(&self, registry: &mut Registry) {
-        let (inner, counts) = (self.inner.lock(), Series::<Counter>::default());
+        let inner = self.inner.lock();
+        let counts = Series::<Counter>::default();
         for (reason, tally) in CloseReason::UNPROTECTED.into_iter().zip(&inner.by_reason) {
             counts.get_or_create(&[("reason", reason.to_string())]).inc_by(tally.opens);
         }

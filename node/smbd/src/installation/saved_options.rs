@@ -1,7 +1,8 @@
-//! The last reading of `smb.conf`, saved in the run directory for the next sidecar.
+//! Saves the options from `smb.conf` in the run directory, for the next start of the sidecar.
 //!
-//! The clients of a running `smbd` wait while its sidecar restarts. Samba's programs may take many seconds on
-//! a busy machine, or hang. So the next sidecar starts from this reading, and runs them in the background.
+//! The clients of a running `smbd` have to wait while its sidecar restarts, and `testparm` can take many
+//! seconds on a busy machine, or even hang. A restarted sidecar therefore begins with the saved options, and
+//! runs `testparm` in the background.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -12,16 +13,16 @@ use samba::config::{Clustering, SambaConfig};
 use serde::{Deserialize, Serialize};
 use tracing::debug;
 
-use super::config;
+use crate::config;
 
-/// Writes the file.
+/// Writes the file with the saved options.
 #[derive(Debug, Default)]
 pub(super) struct SavedOptions {
     path: PathBuf,
     smb_conf: PathBuf,
-    /// The clustering with which this sidecar has started.
+    /// The clustering options that were in effect when this sidecar started.
     clustering: Option<Clustering>,
-    /// The lock directory with which this sidecar has started.
+    /// The lock directory that was in effect when this sidecar started.
     lock_directory: PathBuf,
 }
 
@@ -29,14 +30,14 @@ pub(super) struct SavedOptions {
 #[derive(Deserialize, Serialize)]
 struct Reading {
     smb_conf: PathBuf,
-    /// The output of `testparm`, which another release can parse too.
+    /// The raw output of `testparm`. It is saved unparsed so that other releases of Holdfast can read it.
     printed: String,
-    /// Its default comes from `smbd -b`.
+    /// The path of the clustering socket. It is saved separately because its default comes from `smbd -b`.
     ctdbd_socket: Option<PathBuf>,
 }
 
 impl SavedOptions {
-    /// For a sidecar that starts with the options `first`.
+    /// Creates the writer. `first` contains the options with which this sidecar starts.
     pub(super) fn new(config: &config::SambaConfig, first: &SambaConfig) -> Self {
         Self {
             path: path_of(config),
@@ -46,7 +47,8 @@ impl SavedOptions {
         }
     }
 
-    /// What the previous sidecar has saved. `None` if there is nothing that fits `config`.
+    /// Loads the options that the previous sidecar saved. Returns `None` if they are missing or do not match
+    /// `config`.
     pub(super) fn load(config: &config::SambaConfig) -> Option<SambaConfig> {
         let reading: Reading = serde_json::from_slice(&fs::read(path_of(config)).ok()?).ok()?;
         let mut options = SambaConfig::parse(reading.printed, &reading.smb_conf).ok()?;
@@ -57,7 +59,8 @@ impl SavedOptions {
         fits.then_some(options)
     }
 
-    /// Saves a reading, unless it names other databases: a running `smbd` keeps those that it has opened.
+    /// Saves the options, unless they move Samba's databases. Such options would not describe the running
+    /// `smbd`, which keeps using the databases that it has already opened.
     pub(super) fn save(&self, options: &SambaConfig) {
         if options.clustering != self.clustering || options.lock_directory != self.lock_directory {
             return;

@@ -1,0 +1,85 @@
+//! Describes the condition of `clusterd` in this node's status and metrics.
+
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::registry::Registry;
+use proto::pb::clusterd::v1 as pb;
+use proto::pb::ops::v1::{Cost, Finding};
+use statedb::{DATABASE_BYTES_MAX, State};
+use support::health_warning::{Topic, finding};
+use support::metrics::gauge;
+
+use super::{Clusterd, Condition, REPORTED_AFTER_MS, why_kept_out};
+
+impl Clusterd {
+    /// Returns the most important problem that this node's `clusterd` has, if any.
+    pub(super) fn finding(&self, state: &State) -> Option<Finding> {
+        if self.is_drained(state) {
+            return Some(finding(Cost::Nothing, "its Samba cannot start while it is drained"));
+        }
+        let condition = self.condition.borrow();
+        let status = match &*condition {
+            Condition::Running(status) => status,
+            Condition::Unknown => return Some(finding(Cost::Service, "it is connecting to its clusterd")),
+            Condition::Dead => {
+                let text = "its clusterd is not running, so Samba cannot start: see `systemctl status holdfast-clusterd`";
+                return Some(finding(Cost::Service, text));
+            }
+        };
+        let is_serving = status.is_serving && state.databases().cluster().member(self.replica.id()).is_some();
+        let slow = status.peers.iter().find(|peer| peer.silent_ms.max(peer.behind_ms) >= REPORTED_AFTER_MS);
+        Some(if let Some(why) = why_kept_out(state, status) {
+            finding(Cost::Service, why)
+        } else if let Some(reason) = &status.import_due {
+            finding(Cost::Service, format!("its Samba cannot start: {reason}"))
+        } else if let Some(pb::PeerStatus { node_id, .. }) = slow {
+            let text = format!(
+                "its clusterd waits for that of node {node_id}: check that node, and the network between the two"
+            );
+            finding(if is_serving { Cost::Protection } else { Cost::Service }, text)
+        } else if !is_serving {
+            finding(Cost::Service, "its clusterd has not joined the others yet")
+        } else if let Some(path) = &status.modified_file {
+            let text = format!(
+                "another program has changed or removed {path}: drain the node, and restart holdfast-clusterd, which rebuilds the file"
+            );
+            finding(Cost::Protection, text)
+        } else if self.late_ticks.borrow().count_ones() > u64::BITS / 3 {
+            let text =
+                "its clusterd is slow, which delays the opens of all nodes: check its load, or drain it";
+            Topic::Slow.finding(Cost::Attention, text)
+        } else if let Some(path) = &status.newer_copy {
+            let text = format!(
+                "users, passwords or shares may have gone back: {path} has changes that the cluster lacks. To restore them, run `holdfast databases import --replace {path}` there, which discards the later changes of these databases. Then, or instead, remove that directory"
+            );
+            finding(Cost::Attention, text)
+        } else if let Some(warning) = &status.warning {
+            finding(Cost::Attention, warning)
+        } else if state.databases().bytes() > DATABASE_BYTES_MAX / 5 * 4 {
+            finding(Cost::Attention, "the persistent databases are 80 % full: delete users or id mappings")
+        } else if status.version != self.version {
+            let text = format!(
+                "its clusterd is still version {}: drain the node, and restart holdfast-clusterd",
+                status.version
+            );
+            finding(Cost::Attention, text)
+        } else {
+            return None;
+        })
+    }
+
+    pub(crate) fn register_metrics(&self, registry: &mut Registry) {
+        let (members, bytes) =
+            self.replica.read(|state| (state.databases().cluster().members.len(), state.databases().bytes()));
+        registry.register("clusterd_members", "The nodes that share Samba's databases", gauge(members));
+        registry.register("clusterd_persistent_bytes", "The size of the persistent databases", gauge(bytes));
+        if let Condition::Running(status) = &*self.condition.borrow() {
+            let help = "Volatile records on this node, including empty ones and copies";
+            registry.register("clusterd_records", help, gauge(status.records));
+            registry.register(
+                "clusterd_pulls",
+                "Records that have moved to this node",
+                ConstCounter::new(status.pulls),
+            );
+        }
+    }
+}

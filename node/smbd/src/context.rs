@@ -1,0 +1,206 @@
+//! What the SMB service gets from the rest of the sidecar.
+
+mod rehearsals;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use cluster::replica::Replica;
+use cluster::service_lease::ServiceLease;
+use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::metrics::histogram::Histogram;
+use prometheus_client::registry::Registry;
+use statedb::{ClusterVersion, Command, DurableFileId, Owner, ShareName};
+use support::checks::Checks;
+use support::pending::Pending;
+use support::survey::Survey;
+use tokio::sync::watch;
+
+pub use self::rehearsals::ClusterResults;
+use self::rehearsals::Rehearsals;
+pub(crate) use self::rehearsals::{OwnResults, RehearsalRequest, Untried};
+use crate::HELD_MAX;
+use crate::clusterd_link::Clusterd;
+use crate::history::History;
+use crate::hooks::Hooks;
+use crate::reporting::degraded::Degraded;
+use crate::reporting::observed::Observed;
+use crate::reporting::problems::Problems;
+use crate::reporting::timer_kills::TimerKills;
+
+/// A request from `smbd` counts as hung after this time. It is also the upper limit for holding a client.
+const REQUEST_HANGS_AFTER: Duration = Duration::from_secs(30);
+
+/// Once a client has waited for this long, the timeouts of disconnected opens are paused.
+const CLIENT_WAITS_AFTER: Duration = Duration::from_secs(1);
+
+/// During a failover, the timeouts of disconnected opens are paused for this long after each reclaim, because
+/// the client may have more handles to reclaim. Refused reclaims and reclaims outside a failover cause no
+/// pause, because a client could repeat them indefinitely.
+const NEXT_RECLAIM_WITHIN: Duration = Duration::from_secs(1);
+
+/// Gives the SMB service access to the other parts of the sidecar. It is cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Context {
+    /// The replicated state.
+    pub replica: Replica,
+    /// The service lease, which determines how long `smbd` may go on serving clients.
+    pub lease: Arc<ServiceLease>,
+    /// Records the reclaim attempts at this node, and this node's steps in a failover.
+    pub history: Arc<History>,
+    /// The administrator's hook programs.
+    pub hooks: Arc<Hooks>,
+    /// Collects the problems that leave `smbd` unprotected.
+    pub problems: Arc<Problems>,
+    /// The results of the probes.
+    pub survey: Arc<Survey>,
+    /// The probe results on which automatic remediation may act.
+    pub checks: Arc<Checks>,
+    /// Connects the rehearsal with the `smbd` processes that perform it.
+    pub rehearsals: Arc<Rehearsals>,
+    /// Counts how often this node would have self-fenced, while the cluster is in observe mode.
+    pub observed: Arc<Observed>,
+    /// Counts the opens that are not protected.
+    pub degraded: Arc<Degraded>,
+    /// Counts the processes that the self-fence timer has killed while the service lease was still valid.
+    pub timer_kills: Arc<TimerKills>,
+    /// Records how long each request of `smbd` waits, in seconds.
+    pub waits: Histogram,
+    /// The requests of `smbd` that have no response yet.
+    pub requests: Pending,
+    /// The tree connects and reclaims that wait for the storage, for CTDB or for their orphans. Clients that
+    /// have merely connected to the wrong node are not included.
+    pub waiting_clients: Pending,
+    /// When a client last reclaimed an open on this node during a failover.
+    pub reclaimed_at: Arc<Mutex<Option<Instant>>>,
+    /// Counts the commits that `smbd` processes had to wait for.
+    pub awaited_commits: Counter,
+    /// Whether the storage needs a fence. If so, clients wait until this node is attached to the storage.
+    pub fences_storage: bool,
+    /// Whether the storage is CephFS: see [`statedb::FenceTerms::orders_writes`].
+    pub orders_writes: bool,
+    /// The CephFS fsid that `smbd` last reported for each share and mount point. The fsid is `None` if `smbd`
+    /// could not identify its session. The mount point is empty if Samba uses a VFS module instead of a
+    /// mount.
+    pub storage_ids: watch::Sender<BTreeMap<(ShareName, String), Option<String>>>,
+    /// The mount points that are listed in `[storage] mounts`.
+    pub storage_mounts: Arc<[String]>,
+    /// The processes of `smbd` that have ended without leaving their shares.
+    pub crashes: watch::Sender<Crashes>,
+    /// The link to `clusterd`, or `None` if `[samba.clusterd]` is not configured.
+    pub clusterd: Option<Arc<Clusterd>>,
+}
+
+impl Context {
+    /// The context of a node without `[storage]` and without `clusterd`.
+    pub fn new(
+        replica: Replica,
+        lease: Arc<ServiceLease>,
+        history: Arc<History>,
+        hooks_dir: PathBuf,
+        data_dir: &Path,
+    ) -> Self {
+        Self {
+            hooks: Arc::new(Hooks::new(hooks_dir, data_dir, replica.clone())),
+            observed: Arc::new(Observed::load(data_dir)),
+            degraded: Arc::new(Degraded::new(Arc::clone(&history))),
+            replica,
+            lease,
+            history,
+            problems: Arc::default(),
+            survey: Arc::default(),
+            checks: Arc::default(),
+            rehearsals: Arc::default(),
+            timer_kills: Arc::default(),
+            waits: support::metrics::latencies(),
+            requests: Pending::default(),
+            waiting_clients: Pending::default(),
+            reclaimed_at: Arc::default(),
+            awaited_commits: Counter::default(),
+            fences_storage: false,
+            orders_writes: false,
+            storage_ids: watch::Sender::default(),
+            storage_mounts: Arc::default(),
+            crashes: watch::Sender::default(),
+            clusterd: None,
+        }
+    }
+
+    /// How long a client may be held during the failover of a dead node: [`HELD_MAX`], plus the grace period
+    /// that precedes the fence.
+    pub(crate) fn held_max(&self) -> Duration {
+        let grace =
+            self.replica.read(|state| state.nodes().map(|(node, _)| state.fence_terms(node).grace).max());
+        (HELD_MAX + Duration::from_millis(grace.unwrap_or_default().0)).min(REQUEST_HANGS_AFTER)
+    }
+
+    /// A message for the operator if a request of `smbd` hangs.
+    pub fn hanging_request(&self) -> Option<String> {
+        let age = self.requests.age().max(self.waiting_clients.age());
+        if age < REQUEST_HANGS_AFTER {
+            return None;
+        }
+        let age = age.as_secs();
+        Some(format!(
+            "a client has waited for this sidecar or for the storage for {age} s: see its log, and drain the node if that lasts"
+        ))
+    }
+
+    /// Records that a client has reclaimed this open. Call this before the grant is committed, while the open
+    /// still belongs to its failover.
+    pub(crate) fn note_reclaim(&self, open: DurableFileId) {
+        if self.replica.history().failover_of(open).is_some() {
+            *self.reclaimed_at.lock() = Some(Instant::now());
+        }
+    }
+
+    /// Tells the cluster whether clients are waiting or reclaiming on this node, so that it can pause the
+    /// timeouts of disconnected opens. Never returns.
+    pub(crate) async fn report_waiting_clients(self) {
+        let node = self.replica.id();
+        loop {
+            tokio::time::sleep(CLIENT_WAITS_AFTER / 4).await;
+            let is_reclaiming = self.reclaimed_at.lock().is_some_and(|at| at.elapsed() < NEXT_RECLAIM_WITHIN);
+            let is_waiting = is_reclaiming || self.waiting_clients.age() >= CLIENT_WAITS_AFTER;
+            let command = self.replica.read(|state| {
+                let wait = is_waiting && state.disconnected_len() > 0;
+                let known = state
+                    .node(node)
+                    .filter(|known| known.clients_wait != wait && state.is_service_up(node))?;
+                Some(Command::ClientsWait { owner: Owner { node, incarnation: known.incarnation }, wait })
+            });
+            if let Some(command) =
+                command.filter(|_| self.replica.timeouts().version() >= ClusterVersion::STORAGE_FENCE)
+            {
+                // If the proposal fails, the next iteration repeats it.
+                let _ = self.replica.propose(command).await;
+            }
+        }
+    }
+
+    /// Adds the metrics of the SMB service and its parts.
+    pub fn register_metrics(&self, registry: &mut Registry) {
+        self.observed.register_metrics(registry, self.replica.read(statedb::State::protects));
+        let help = "How long smbd waits for a response of this sidecar. Tree connects and reclaims may be held for seconds";
+        registry.register("smbd_wait_seconds", help, self.waits.clone());
+        let help = "Commits for which a process of smbd has waited";
+        registry.register("smbd_awaited_commits", help, self.awaited_commits.clone());
+        self.clusterd.iter().for_each(|clusterd| clusterd.register_metrics(registry));
+        self.degraded.register_metrics(registry);
+        self.timer_kills.register_metrics(registry);
+        let help = "The age of the oldest request of smbd that this sidecar has not answered";
+        registry.register("smbd_pending_seconds", help, ConstGauge::new(self.requests.age().as_secs_f64()));
+    }
+}
+
+/// Counts crashed processes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Crashes {
+    pub reported: u64,
+    /// How many of the crashed processes no longer have writes in flight to the storage.
+    pub released: u64,
+}

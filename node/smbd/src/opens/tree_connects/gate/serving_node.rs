@@ -1,0 +1,438 @@
+//! The gate of separate servers: a client enters a share only through the share's serving node.
+//!
+//! Separate `smbd`s know nothing of each other's share modes and oplocks. A tree connect therefore waits
+//! until this node serves the share and has placed the share's orphans in its own databases. Otherwise a
+//! client could change a file that an orphan's client has cached, and the change would go unnoticed.
+//!
+//! Several shares may contain the same files: one share is inside the other, a link leads there, or a file
+//! system is mounted twice. `smbd` reports where the files of a share are ([`Root`]). The cluster records
+//! these directories, and never lets two nodes serve shares with common files.
+//!
+//! The storage of a dead node may be mounted here only after the first clients have arrived. `smbd` reports
+//! the device of a share's root, and each open records the device that it saw. A tree connect waits a moment
+//! while the two differ.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use cluster::proposer::RequestError;
+use cluster::replica::Replica;
+use futures::future::{BoxFuture, join_all};
+use parking_lot::Mutex as SyncMutex;
+use proto::pb::ops::v1::Cost;
+use statedb::{Directory, Outcome, Owner, Rejection, Request, ShareName, State};
+use support::pending::Operation;
+use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+use tracing::{debug, info, warn};
+
+use super::{Gate, GateDecision, GatePolicy, Root};
+use crate::HELD_MAX;
+use crate::context::Context;
+use crate::hooks::HookEvent;
+
+/// How long a client waits if another node has taken the share during the wait. That is long enough for a
+/// short-lived client of that node, such as a monitoring probe, to leave.
+const PASSING_CLIENT_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The minimum time for which a drained node holds a tree connect.
+const DRAINED_PAUSE: Duration = Duration::from_millis(200);
+
+/// How often a waiting tree connect checks whether it still has to wait for the serving node.
+const OWNER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How long clients wait for a dead node's storage to be mounted, counted from the first client's attempt.
+const MOUNT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The maximum number of orphans whose recorded device is compared with the share's device. It is limited
+/// because the check blocks the state machine.
+const ORPHANS_CHECKED_MAX: usize = 1000;
+
+/// The pause before the hooks that take over the storage of a share are retried.
+const TAKE_OVER_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Requests a share from the cluster for its first client, and releases the share after its last client.
+#[derive(Debug, Default)]
+pub(crate) struct ServingNode {
+    share_gates: SyncMutex<BTreeMap<ShareName, Arc<Mutex<ShareGate>>>>,
+}
+
+/// The state of one share. It is locked while the share is being requested or released, so that these two
+/// operations never overlap.
+#[derive(Debug, Default)]
+struct ShareGate {
+    /// The directories of the share that this node is known to serve. Later tree connects to them need no
+    /// commit.
+    served_at: BTreeSet<Directory>,
+    /// Whether the `takeover` hooks have succeeded since this node began to serve the share.
+    has_storage: bool,
+    /// When the first client began to wait for the storage to be mounted.
+    not_mounted_since: Option<Instant>,
+    /// The earliest time at which failed hooks are retried, no matter how many clients are waiting.
+    retry_at: Option<Instant>,
+}
+
+impl GatePolicy for ServingNode {
+    /// A dead node keeps its shares until its fence has ended, so the client waits for its share instead.
+    fn waits_for_fence(&self, _: &State, _: &str) -> bool {
+        false
+    }
+
+    /// The address that the client used may be about to move to another node, which ends this connection. The
+    /// wait also ends when another node serves the share, because clients can then reach that node.
+    fn wait_while_drained<'a>(&'a self, gate: &'a Gate, share: &'a ShareName) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            if gate.keeps_clients_out() {
+                let within = gate.replica.timeouts().now().declaration_within().min(HELD_MAX);
+                let here = gate.proposer.owner();
+                let is_over = |state: &State| {
+                    !state.is_drained(here.node) || state.used_elsewhere(here, share).is_some()
+                };
+                let _ = timeout(within, async {
+                    // Clients reconnect at once. Until the node's address has moved, they reach this node
+                    // again.
+                    sleep(DRAINED_PAUSE).await;
+                    gate.replica.until(is_over).await;
+                })
+                .await;
+            }
+        })
+    }
+
+    /// Makes this node the serving node first, so that no other node uses the storage, and then runs the
+    /// `takeover` hooks. Does nothing if no hooks are installed.
+    fn take_over<'a>(
+        &'a self,
+        gate: &'a Gate,
+        share: &'a ShareName,
+    ) -> BoxFuture<'a, Result<GateDecision, RequestError>> {
+        Box::pin(async move {
+            if !gate.context.hooks.exist() {
+                return Ok(GateDecision::Enter);
+            }
+            let share_gate = self.share_gate(share);
+            let mut held = Held::new(gate);
+            loop {
+                let mut share_gate = share_gate.lock().await;
+                if share_gate.has_storage {
+                    return Ok(GateDecision::Enter);
+                }
+                // A failed hook is retried: the storage may still be leaving another machine.
+                let retry_at = share_gate.retry_at.filter(|retry_at| *retry_at > Instant::now());
+                if retry_at.unwrap_or_else(Instant::now) >= held.since + gate.context.held_max() {
+                    warn!(%share, "refusing a tree connect: the takeover hooks did not make the storage available in time");
+                    return Ok(GateDecision::Undecided);
+                }
+                if let Some(retry_at) = retry_at {
+                    drop(share_gate);
+                    sleep_until(retry_at).await;
+                    continue;
+                }
+                let (log_id, outcome) = gate.proposer.propose(Request::ServeShare(share.clone())).await?;
+                match outcome {
+                    Outcome::ShareServed => {
+                        let event = HookEvent::TakeOver(share.clone(), gate.proposer.owner().incarnation);
+                        if gate.context.hooks.run(&event).await {
+                            share_gate.has_storage = true;
+                            return Ok(GateDecision::Enter);
+                        }
+                        share_gate.retry_at = Some(Instant::now() + TAKE_OVER_RETRY_INTERVAL);
+                        drop(share_gate);
+                        // Release the share, so that a node whose hooks work can serve it meanwhile.
+                        gate.replica.applied_through(log_id.index).await;
+                        gate.release([share.clone()].into()).await?;
+                    }
+                    other => {
+                        drop(share_gate);
+                        if let Some(refusal) =
+                            self.not_served(gate, share, other, log_id.index, &mut held).await
+                        {
+                            return Ok(refusal);
+                        }
+                    }
+                }
+            }
+        })
+    }
+
+    fn lose_storage(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let share_gates: Vec<_> = self.share_gates.lock().values().cloned().collect();
+            for share_gate in share_gates {
+                share_gate.lock().await.has_storage = false;
+            }
+        })
+    }
+
+    /// Waits until this node serves the share. Even a share without durable handles needs a serving node,
+    /// because the configuration does not show whether another share leads to the same files.
+    fn enter<'a>(
+        &'a self,
+        gate: &'a Gate,
+        share: &'a ShareName,
+        root: &'a Root,
+    ) -> BoxFuture<'a, Result<GateDecision, RequestError>> {
+        Box::pin(async move {
+            let top = if root.follows_wide_links { Directory::new("/") } else { root.directory.clone() };
+            if self.share_gate(share).try_lock().is_ok_and(|share_gate| share_gate.served_at.contains(&top)) {
+                return Ok(GateDecision::Enter);
+            }
+            let (directories, are_current) = gate.mounts.ways_to(&top).await;
+            self.enter_served(gate, share, root, &directories, are_current.then_some(top)).await
+        })
+    }
+
+    fn release<'a>(
+        &'a self,
+        gate: &'a Gate,
+        shares: BTreeSet<ShareName>,
+    ) -> BoxFuture<'a, Result<(), RequestError>> {
+        Box::pin(async move {
+            let owner = gate.proposer.owner();
+            for share in shares {
+                if gate.tree_connects().has(&share) {
+                    continue;
+                }
+                gate.opens.return_claims_in(&share).await;
+                // The cluster refuses the release while the share has an open whose CLOSE is not committed.
+                // Changes in progress may need the lock of the share, so they are awaited before it is taken.
+                gate.opens.settled().await;
+                let share_gate = self.share_gate(&share);
+                let mut share_gate = share_gate.lock().await;
+                // Check the replicated state too, because an earlier run of this sidecar may have requested
+                // the share.
+                let is_served = |state: &State| state.serving_node(&share) == Some(owner);
+                if (!share_gate.served_at.is_empty() || gate.replica.read(is_served))
+                    && !gate.tree_connects().has(&share)
+                {
+                    let (_, outcome) = gate.proposer.propose(Request::ReleaseShare(share.clone())).await?;
+                    // The next tree connect requests the share again.
+                    *share_gate = ShareGate { retry_at: share_gate.retry_at, ..ShareGate::default() };
+                    // The cluster refuses the release while the share has opens. This node then keeps the
+                    // share.
+                    if outcome == Outcome::ShareReleased {
+                        info!(%share, "released a share after its last tree connect");
+                    }
+                }
+            }
+            Ok(())
+        })
+    }
+}
+
+impl ServingNode {
+    /// Makes this node the serving node of the share, and waits for its orphans. `directories` are all paths
+    /// to the files at `root`. On success, the directory `top` is remembered, so that later tree connects to
+    /// it can skip this step. The caller passes `None` if `directories` may be incomplete.
+    async fn enter_served(
+        &self,
+        gate: &Gate,
+        share: &ShareName,
+        root: &Root,
+        directories: &BTreeSet<Directory>,
+        top: Option<Directory>,
+    ) -> Result<GateDecision, RequestError> {
+        let share_gate = self.share_gate(share);
+        let mut held = Held::new(gate);
+        // The lock is taken again for each attempt, so that other tree connects can pass while this one
+        // waits.
+        loop {
+            let mut share_gate = share_gate.lock().await;
+            if top.as_ref().is_some_and(|top| share_gate.served_at.contains(top)) {
+                return Ok(GateDecision::Enter);
+            }
+            let serve = Request::ServeShareAt { share: share.clone(), directories: directories.clone() };
+            let (log_id, outcome) = gate.proposer.propose(serve).await?;
+            match outcome {
+                Outcome::ShareServed => {
+                    gate.replica.applied_through(log_id.index).await;
+                    let together = gate.replica.read(|state| state.shares_at(directories));
+                    // Another node may have had these shares meanwhile, and changed their opens.
+                    let disconnected = gate.opens.index().disconnected_in(&together);
+                    gate.opens.forget_moved(disconnected.into_iter());
+                    if root.was_on_other_device(share, &gate.replica)
+                        && share_gate.not_mounted_since.get_or_insert_with(Instant::now).elapsed()
+                            < MOUNT_TIMEOUT
+                    {
+                        return Ok(GateDecision::NotMounted);
+                    }
+                    // Keep the lock, so that the next client and any release of the share also wait for the
+                    // orphans.
+                    let placed =
+                        join_all(together.iter().map(|share| gate.reconciled.through(share, log_id.index)));
+                    if timeout_at(held.since + gate.context.held_max(), placed).await.is_err() {
+                        gate.note_unplaced(&together);
+                        return Ok(GateDecision::Undecided);
+                    }
+                    share_gate.served_at.extend(top);
+                    return Ok(GateDecision::Enter);
+                }
+                other => {
+                    drop(share_gate);
+                    if let Some(refusal) = self.not_served(gate, share, other, log_id.index, &mut held).await
+                    {
+                        return Ok(refusal);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Waits after the log entry at `index` has refused to let this node serve a share. Returns `None` if the
+    /// other node has released the share, so that the caller can retry. Otherwise returns the refusal for the
+    /// client.
+    ///
+    /// A live node releases a share after its last tree connect. A dead node releases it once all its opens
+    /// have become orphans, which takes some time if there are many.
+    async fn not_served(
+        &self,
+        gate: &Gate,
+        share: &ShareName,
+        outcome: Outcome,
+        index: u64,
+        held: &mut Held,
+    ) -> Option<GateDecision> {
+        let (used, owner) = match outcome {
+            Outcome::Rejected(Rejection::NodeDrained(_)) => return Some(GateDecision::Drained),
+            // Another node serves this share, or another share with the same files.
+            Outcome::Rejected(Rejection::ShareServedElsewhere { share: used, owner }) => (used, owner),
+            other => {
+                warn!(%share, outcome = %other, "refusing a tree connect");
+                return Some(GateDecision::Undecided);
+            }
+        };
+        debug!(%share, %used, served_by = %owner, "a tree connect waits: another node serves the share");
+        let here = gate.proposer.owner();
+        let is_released = |state: &State| {
+            state.applied().is_some_and(|applied| applied.index >= index)
+                && state.used_elsewhere(here, &used) != Some(owner)
+        };
+        held.note_owner(owner);
+        tokio::select! {
+            () = gate.replica.until(is_released) => {
+                held.waiting.get_or_insert_with(|| gate.context.waiting_clients.begin());
+                None
+            }
+            refusal = held.wait_for_refusal(owner, &gate.context) => {
+                warn!(%share, %used, node_id = %owner.node, "refusing a tree connect: another node serves the share, or another share with the same files");
+                // Tell the operator, because one idle client that uses another node's fixed address can lock
+                // out all other clients.
+                let why = format!(
+                    "node {} serves the share {used}: lead all clients of a share to one address, or drain that node; shares of virtual servers need different names",
+                    owner.node
+                );
+                if refusal == GateDecision::ServedBy(owner) {
+                    gate.context.problems.note_refusal(Cost::Attention, [share.clone()].into(), why);
+                }
+                Some(refusal)
+            }
+        }
+    }
+
+    fn share_gate(&self, share: &ShareName) -> Arc<Mutex<ShareGate>> {
+        let mut share_gates = self.share_gates.lock();
+        Arc::clone(share_gates.entry(share.clone()).or_default())
+    }
+}
+
+/// A client that waits for its share.
+struct Held {
+    since: Instant,
+    /// While this is set, the client counts as waiting, which pauses the timeouts of disconnected opens. It
+    /// is `None` while another live node could serve the client.
+    waiting: Option<Operation>,
+    /// The node that currently serves the share.
+    owner: Option<Owner>,
+    /// When the client began to wait for `owner`.
+    waits_for_owner_since: Instant,
+    /// Whether the share has moved to another node while the client was waiting. The client was not connected
+    /// to the new node, so there is no reason to wait for that node to be declared down.
+    has_moved: bool,
+}
+
+/// The state of the serving node for which a client is waiting.
+struct OwnerState {
+    is_up: bool,
+    is_drained: bool,
+    /// The number of connected opens on that node.
+    opens: usize,
+}
+
+impl Held {
+    fn new(gate: &Gate) -> Self {
+        let since = Instant::now();
+        Self {
+            since,
+            waits_for_owner_since: since,
+            waiting: Some(gate.context.waiting_clients.begin()),
+            owner: None,
+            has_moved: false,
+        }
+    }
+
+    /// Resolves with a refusal when the client has waited long enough for `owner`.
+    async fn wait_for_refusal(&mut self, owner: Owner, context: &Context) -> GateDecision {
+        let Context { replica, waiting_clients, .. } = context;
+        let mut waits_since = self.waits_for_owner_since;
+        let mut fewest_opens = None;
+        loop {
+            let OwnerState { is_up, is_drained, opens } = replica.read(|state| OwnerState {
+                is_up: state.is_up(owner),
+                is_drained: state.is_drained(owner.node),
+                opens: state.open_counts(owner).connected,
+            });
+            // Check reachability too, because a busy cluster may be slow to declare a silent node down.
+            let could_serve = is_up && !is_drained && replica.is_reachable(owner.node);
+            self.waiting =
+                (!could_serve).then(|| self.waiting.take().unwrap_or_else(|| waiting_clients.begin()));
+            let loses_clients = fewest_opens.is_some_and(|fewest| opens < fewest);
+            fewest_opens = Some(opens.min(fewest_opens.unwrap_or(opens)));
+            let held_max = if is_up { HELD_MAX } else { context.held_max() };
+            if self.since.elapsed() >= held_max {
+                return if is_up { GateDecision::ServedBy(owner) } else { GateDecision::Undecided };
+            }
+            // Keep waiting if the serving node is likely to release the share soon: because it is drained
+            // (even if the drain ends meanwhile), or because it is losing clients after its address has moved
+            // here.
+            if is_drained || loses_clients {
+                waits_since = Instant::now();
+            }
+            // Wait as long as it takes to declare a silent node down. A client that arrives here has more
+            // likely lost its node than used a wrong address.
+            let declaration_within = replica.timeouts().now().declaration_within();
+            let timeout = if self.has_moved { PASSING_CLIENT_TIMEOUT } else { declaration_within };
+            if could_serve && waits_since.elapsed() >= timeout {
+                return GateDecision::ServedBy(owner);
+            }
+            sleep(OWNER_CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Notes which node serves the share now.
+    fn note_owner(&mut self, owner: Owner) {
+        if self.owner.replace(owner).is_some_and(|before| before != owner) {
+            self.has_moved = true;
+            self.waits_for_owner_since = Instant::now();
+        }
+    }
+}
+
+impl Root {
+    /// Whether the share's orphans and pending deletions were all recorded on a different device, which
+    /// suggests that the storage is not mounted yet. Returns false if there are none.
+    fn was_on_other_device(&self, share: &ShareName, replica: &Replica) -> bool {
+        let Some(device) = self.device else { return false };
+        replica.read(|state| {
+            let ids = state.has_orphans(share).then(|| state.ids_in_share(share)).into_iter().flatten();
+            let orphans = ids.filter_map(|id| state.open(id)).filter(|open| open.holder().is_none());
+            let deletes = state.deletes_pending().filter(|(_, pending)| pending.share == *share);
+            let known = orphans
+                .map(|open| open.description.file_state)
+                .chain(deletes.map(|(_, pending)| pending.file_state));
+            let devices = known.take(ORPHANS_CHECKED_MAX).flatten().map(|known| known.root_device);
+            let mut devices = devices.filter(|seen| *seen != 0).peekable();
+            devices.peek().is_some() && devices.all(|seen| seen != device)
+        })
+    }
+}
