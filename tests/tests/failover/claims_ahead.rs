@@ -58,6 +58,10 @@ async fn only_the_first_reclaim_waits_for_a_commit_and_no_stale_cache_comes_back
     let failover = cluster.wait_for_failover(1, |failover| failover.waiting == 1).await.unwrap();
     assert_eq!((failover.purged, failover.lost), (1, 0), "{failover:?}");
 
+    // Samba refuses a lease key for another file for as long as it has the record of the purged lease.
+    let same_key = CreateRequest::new("another file").with_lease(others[0].response().lease.unwrap());
+    share.create(same_key).await.unwrap();
+
     cluster.kill_smbd(1).unwrap();
     let (_session, share) = cluster.connect(&client, 2).await.unwrap();
     for open in reclaimed.iter().chain([&others[1]]) {

@@ -214,11 +214,7 @@ impl Capture {
             }
             (CatchUp { .. }, Scope::Open(open)) => shared_records::catch_up(opens, open, connection).await?,
             (Store { value, .. }, Scope::Record(record)) => {
-                let reply = match record {
-                    SharedRecord::ShareModes(file) => stale_leases::reply_to_store(opens, file, value)?,
-                    _ => Reply::Proceed,
-                };
-                shared_record_changed(opens, record, Some(value), connection).await?;
+                let reply = shared_record_changed(opens, record, Some(value), connection).await?;
                 self.coordination.record_changed(opens, record, Some(value), connection).await?;
                 return Ok(reply);
             }

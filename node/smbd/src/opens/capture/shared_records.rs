@@ -2,7 +2,7 @@
 
 use std::cell::LazyCell;
 
-use frame::{Database, Record};
+use frame::{Database, Record, Reply};
 use samba::records::{BrlockEntry, LockingRecord, ServerId, SharedRecord, lease_record_key};
 use samba::{ImageChange, ImageError, OpenImage};
 use statedb::{CloseReason, DurableFileId, FileKey, LeaseId, Open, OpenDescription, Outcome, Rejection};
@@ -38,14 +38,15 @@ impl Effects {
 }
 
 /// Reports how the new value of a shared record affects this node's opens. `value` is `None` if the record is
-/// being deleted.
+/// being deleted. Returns the reply for `smbd`.
 pub(crate) async fn shared_record_changed(
     opens: &LocalOpens,
     record: SharedRecord,
     value: Option<&[u8]>,
     connection: &mut SmbdConnection,
-) -> Result<(), Refused> {
+) -> Result<Reply, Refused> {
     let process = connection.pid();
+    let mut reply = Reply::Proceed;
     match record {
         SharedRecord::ShareModes(file) => {
             // An open's share-mode entry is identified by its process. After a restart of this sidecar, the
@@ -55,7 +56,14 @@ pub(crate) async fn shared_record_changed(
             };
             let unknown = Vec::from_iter(opens.index().sharing(record).filter_map(id_of));
             for id in unknown {
-                opens.learn_processes(Vec::from_iter(opens.stored_open(id, connection).await?));
+                let records = Vec::from_iter(opens.stored_open(id, connection).await?);
+                opens.return_earlier_claims(&records).await;
+                opens.learn_processes(records);
+            }
+            if let Some(value) = value {
+                // The lock disconnects an open that is claimed ahead, so the reply covers its lease too.
+                let _in_order = opens.lock_sharing(record, process).await;
+                reply = super::stale_leases::reply_to_store(opens, file, value)?;
             }
             report_effects(opens, record, process, || effects_of_share_modes(opens, file, value, process))
                 .await?;
@@ -65,7 +73,7 @@ pub(crate) async fn shared_record_changed(
         }
         SharedRecord::Locks(file) => super::locks::locks_stored(opens, file, value).await?,
     }
-    Ok(())
+    Ok(reply)
 }
 
 /// Handles [`frame::Request::CatchUp`] by replicating an open's deferred changes in one commit. If the
