@@ -157,7 +157,7 @@ const LAYERS: [(&str, Option<&[&str]>); 23] = [
     ("node/remediation", Some(&["statedb", "support"])),
     ("node/verdict", Some(&["proto", "support"])),
     // Of Samba, it knows only the shared page with the service lease.
-    ("node/cluster", Some(&["frame", "proto", "statedb", "support"])),
+    ("node/cluster", Some(&["proto", "statedb", "support"])),
     ("node/steering", None),
     ("node/smbd", None),
     ("node/storage", None),

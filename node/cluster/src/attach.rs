@@ -51,7 +51,7 @@ const RETURN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum total size in bytes of an SMB server's requests in flight. An open takes at most 64 KiB, and
 /// usually less than 1 KiB.
-const BYTES_UNDER_WAY_MAX: usize = 64 * 1024 * 1024;
+const BYTES_IN_FLIGHT_MAX: usize = 64 * 1024 * 1024;
 
 /// The events for an attached SMB server.
 pub type AttachStream = ReceiverStream<Result<pb::AttachEvent, Status>>;
@@ -63,18 +63,18 @@ type Events = mpsc::Sender<Result<pb::AttachEvent, Status>>;
 pub struct AttachPoint {
     raft: Arc<RaftNode>,
     lease: Arc<ServiceLease>,
-    /// False if this sidecar serves a Samba, because a node has only one SMB service.
+    /// The value is false if this sidecar serves a Samba, because a node has only one SMB service.
     accepts: bool,
     stop: CancellationToken,
-    place: Arc<Mutex<Option<AttachedInstance>>>,
+    slot: Arc<Mutex<Option<AttachedInstance>>>,
 }
 
-/// An SMB server, as the task that serves it knows it.
+/// The data that the serving task keeps about its SMB server.
 #[derive(Debug)]
 struct Server {
     instance: Instance,
     process: Option<u32>,
-    /// The streams with which it reattaches.
+    /// Delivers a new event stream each time the server reattaches.
     streams: mpsc::Receiver<Events>,
 }
 
@@ -84,7 +84,7 @@ struct AttachedInstance {
     instance: Instance,
     /// Receives the new stream when the server reattaches.
     streams: mpsc::Sender<Events>,
-    /// `None` before registration, and after the incarnation has ended.
+    /// The value is `None` before registration, and after the incarnation has ended.
     attached: Option<Arc<Attached>>,
 }
 
@@ -111,7 +111,7 @@ pub struct Room {
 impl Attached {
     /// Waits for a permit for a request of `bytes` bytes. This is the backpressure on the SMB server.
     pub async fn room(&self, bytes: usize) -> Room {
-        let bytes = u32::try_from(bytes.min(BYTES_UNDER_WAY_MAX)).unwrap_or(u32::MAX);
+        let bytes = u32::try_from(bytes.min(BYTES_IN_FLIGHT_MAX)).unwrap_or(u32::MAX);
         let request = Arc::clone(&self.requests).acquire_owned().await;
         let bytes = Arc::clone(&self.bytes).acquire_many_owned(bytes).await;
         let never_closed = "these semaphores are never closed";
@@ -132,7 +132,7 @@ enum StreamEnd {
 }
 
 impl AttachPoint {
-    /// Creates the slot of `node`. If `accepts` is false, every server is refused. `stop` ends the streams
+    /// Creates the slot of this node. If `accepts` is false, every server is refused. `stop` ends the streams
     /// but not the incarnation, so the server can reattach after a restart of this process.
     #[must_use]
     pub fn new(
@@ -141,7 +141,7 @@ impl AttachPoint {
         accepts: bool,
         stop: CancellationToken,
     ) -> Self {
-        Self { raft, lease, accepts, stop, place: Arc::default() }
+        Self { raft, lease, accepts, stop, slot: Arc::default() }
     }
 
     /// Attaches or reattaches a server. `process` is the server's pid. If the pid is known, the server keeps
@@ -149,7 +149,7 @@ impl AttachPoint {
     ///
     /// # Errors
     ///
-    /// If another server is attached, or if this sidecar accepts none.
+    /// Fails if another server is attached, or if this sidecar accepts none.
     pub fn attach(&self, instance: Instance, process: Option<u32>) -> Result<AttachStream, Status> {
         if !self.accepts {
             return Err(Status::failed_precondition(
@@ -157,11 +157,11 @@ impl AttachPoint {
             ));
         }
         let (events, stream) = mpsc::channel(EVENTS_LEN);
-        let mut place = self.place.lock();
-        match place.as_ref() {
+        let mut slot = self.slot.lock();
+        match slot.as_ref() {
             None => {
                 let (sender, streams) = mpsc::channel(STREAMS_LEN);
-                *place = Some(AttachedInstance { instance, streams: sender, attached: None });
+                *slot = Some(AttachedInstance { instance, streams: sender, attached: None });
                 let server = Server { instance, process, streams };
                 tasks::spawn("smb-server", self.clone().serve(server, events));
             }
@@ -185,10 +185,10 @@ impl AttachPoint {
     ///
     /// # Errors
     ///
-    /// If this incarnation is not attached.
+    /// Fails if this incarnation is not attached.
     pub fn attached(&self, incarnation: u64) -> Result<Arc<Attached>, Status> {
-        let place = self.place.lock();
-        let attached = place.as_ref().and_then(|occupant| occupant.attached.as_ref());
+        let slot = self.slot.lock();
+        let attached = slot.as_ref().and_then(|occupant| occupant.attached.as_ref());
         let asks = |attached: &&Arc<Attached>| attached.owner.incarnation.0 == incarnation;
         attached.filter(asks).cloned().ok_or_else(|| self.gone())
     }
@@ -216,7 +216,7 @@ impl AttachPoint {
     /// reattached by then, ends its lease.
     pub async fn expect_back(&self, owner: Owner) {
         tokio::time::sleep(RETURN_TIMEOUT).await;
-        if self.place.lock().is_none() {
+        if self.slot.lock().is_none() {
             warn!(incarnation = %owner.incarnation, "SMB server did not reattach; ending its service lease");
             self.lease.end(owner);
         }
@@ -224,8 +224,8 @@ impl AttachPoint {
 
     /// Ends an incarnation that the cluster has declared down.
     pub fn fence(&self, owner: Owner) {
-        let place = self.place.lock();
-        let attached = place.as_ref().and_then(|occupant| occupant.attached.as_ref());
+        let slot = self.slot.lock();
+        let attached = slot.as_ref().and_then(|occupant| occupant.attached.as_ref());
         if let Some(attached) = attached.filter(|attached| attached.owner == owner) {
             attached.ended.cancel();
         }
@@ -238,13 +238,14 @@ impl AttachPoint {
             Replica::of(&self.raft).declare_down(owner).await;
             warn!(incarnation = %owner.incarnation, "SMB server detached");
         }
-        *self.place.lock() = None;
+        *self.slot.lock() = None;
     }
 
     /// Serves one instance. Returns the incarnation that the caller must declare down, if any.
     async fn serve_until_over(&self, mut server: Server, mut events: Events) -> Option<Owner> {
         let proposer = self.register(&mut server, &mut events).await?;
-        let (owner, ended) = (proposer.owner(), proposer.ended().clone());
+        let owner = proposer.owner();
+        let ended = proposer.ended().clone();
         info!(incarnation = %owner.incarnation, "SMB server attached");
         let requests_max = usize::try_from(self.raft.read(|state| state.limits().outstanding_max));
         let requests_max = requests_max.unwrap_or(Semaphore::MAX_PERMITS).min(Semaphore::MAX_PERMITS);
@@ -253,7 +254,7 @@ impl AttachPoint {
             proposer,
             ended: ended.clone(),
             requests: Arc::new(Semaphore::new(requests_max)),
-            bytes: Arc::new(Semaphore::new(BYTES_UNDER_WAY_MAX)),
+            bytes: Arc::new(Semaphore::new(BYTES_IN_FLIGHT_MAX)),
         });
         self.set_attached(Some(Arc::clone(&attached)));
         // The incarnation may have been declared down during registration, before `fence` could find it.
@@ -303,7 +304,8 @@ impl AttachPoint {
     async fn serve_streams(&self, server: &mut Server, attached: &Attached, mut events: Events) -> bool {
         let owner = attached.owner;
         self.lease.begin(owner);
-        // The latest lease expiry that the server may have been told, even by the previous sidecar.
+        // `told` is the latest time until which the server may believe that it has a lease. It starts one
+        // full lease from now, because the previous sidecar may just have renewed the lease.
         let mut told = LeaseInstant::now() + self.raft.timeouts().now().self_fence_after();
         loop {
             let end = self.send_lease_events(server, attached, &events, &mut told).await;
@@ -353,12 +355,13 @@ impl AttachPoint {
         loop {
             let newest = *until.borrow_and_update();
             if let Some(until) = newest {
-                // Rounded down, so that the lease is never overstated.
+                // The length is rounded down, so that the server never assumes a longer lease than it has.
                 let lease_ms = Millis::from(until.left()).0;
                 let lease_until_monotonic_ns = until.monotonic_ns();
                 let next = if is_first {
                     self.lease.bind(owner, server.instance, server.process.unwrap_or_default());
-                    let (incarnation, node_id) = (owner.incarnation.0, owner.node.0);
+                    let incarnation = owner.incarnation.0;
+                    let node_id = owner.node.0;
                     Event::Attached(pb::Attached { incarnation, lease_ms, node_id, lease_until_monotonic_ns })
                 } else {
                     Event::LeaseExtended(pb::LeaseExtended { lease_ms, lease_until_monotonic_ns })
@@ -382,7 +385,7 @@ impl AttachPoint {
     }
 
     fn set_attached(&self, attached: Option<Arc<Attached>>) {
-        if let Some(occupant) = self.place.lock().as_mut() {
+        if let Some(occupant) = self.slot.lock().as_mut() {
             occupant.attached = attached;
         }
     }

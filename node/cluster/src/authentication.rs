@@ -2,8 +2,8 @@
 //!
 //! A node that only votes can put anything into the log, and as the leader also into a snapshot. So a file
 //! server adds a *tag* to each record: an HMAC-SHA-256 with a key that only file servers have. The tag stays
-//! with the record in the state, and is verified where a file server takes the record out. `State::apply`
-//! never looks at it, because all nodes must have the same state.
+//! with the record in the state, and is verified where a file server reads the record from the state.
+//! `State::apply` never checks a tag, because all nodes must have the same state.
 //!
 //! A tag does not prove that a record is current: see `docs/operating/security.md`.
 
@@ -19,7 +19,8 @@ use statedb::{ClusterVersion, DeletePending, FileKey, OpenDescription, Request, 
 /// How long the status reports a record that was skipped.
 const REPORTED_FOR: Duration = Duration::from_secs(15 * 60);
 
-/// An open has a tag for itself. If it deletes its file, a second one follows, for the pending deletion.
+/// The purposes of an open's tags. Every open has an `OPEN` tag. An open that deletes its file also has a
+/// `DELETION` tag, which authenticates the pending deletion.
 const OPEN: &str = "an open";
 const DELETION: &str = "a deletion";
 
@@ -27,13 +28,14 @@ const TAG_LEN: usize = 32;
 
 /// Makes and verifies tags. The default has no key, and accepts every record.
 ///
-/// Each method takes a `purpose`, such as "an open". It names the kind of record in the status, and keeps a
-/// tag from being used for another kind. It is a part of the tag, so it must never change.
+/// Each tag has a `purpose`, such as "an open". The purpose names the kind of record in the status, and
+/// prevents the tag from being reused for another kind of record. It is an input of the HMAC, so its text
+/// must never change.
 #[derive(Debug, Default)]
 pub struct Authenticator {
     key: RwLock<Option<hmac::Key>>,
     is_required: AtomicBool,
-    /// When a record was last skipped, by its purpose.
+    /// For each purpose, when this node last skipped a record because of an invalid tag.
     skipped_at: Mutex<BTreeMap<&'static str, Instant>>,
 }
 
@@ -43,7 +45,7 @@ impl Authenticator {
         *self.key.write() = Some(hmac::Key::new(hmac::HMAC_SHA256, secret));
     }
 
-    /// Identifies the key without revealing it. `None` without a key.
+    /// Identifies the key without revealing it. Returns `None` without a key.
     pub fn key_id(&self) -> Option<u64> {
         self.tag("the id of the key", &[]).first_chunk().copied().map(u64::from_le_bytes)
     }
@@ -53,7 +55,7 @@ impl Authenticator {
         self.is_required.store(true, Ordering::Relaxed);
     }
 
-    /// Whether only authentic records are accepted. Not so until an upgrade from 0.2.0 is complete.
+    /// Whether only authentic records are accepted. This is false until an upgrade from 0.2.0 is complete.
     pub fn is_required(&self) -> bool {
         self.is_required.load(Ordering::Relaxed)
     }
@@ -70,7 +72,7 @@ impl Authenticator {
         self.key.read().as_ref().is_some_and(|key| hmac::verify(key, &text, tag).is_ok())
     }
 
-    /// Whether this node may act on a record. If not, the status reports that.
+    /// Whether this node may act on a record. A rejected record is reported in the status.
     pub fn accepts(&self, purpose: &'static str, record: &[u8], tag: &[u8]) -> bool {
         let is_accepted = !self.is_required() || self.is_authentic(purpose, record, tag);
         if !is_accepted {
@@ -89,8 +91,8 @@ impl Authenticator {
 
 /// Opens and their pending deletions.
 impl Authenticator {
-    /// Sets the tags of the opens in a request. A node of release 0.2.0 would drop them, and so have another
-    /// state than its peers. Therefore they stay empty while there may be such a node.
+    /// Sets the tags of the opens in a request. The tags stay empty while any node may still run release
+    /// 0.2.0. Such a node would drop the tags, and its state would then differ from that of its peers.
     pub(crate) fn tag_opens(&self, request: &mut Request, version: ClusterVersion) {
         let opens = match request {
             Request::Grant(open) => std::slice::from_mut(&mut **open),
@@ -110,8 +112,8 @@ impl Authenticator {
         }
     }
 
-    /// An open from the replicated state, as this node may use it. One that is not accepted loses its image.
-    /// Like an open with a damaged image, it then cannot be placed, reclaimed, rehearsed or updated.
+    /// Verifies the tag of an open from the replicated state. If the tag is rejected, the open is returned
+    /// without its image, so it cannot be placed, reclaimed, rehearsed or updated.
     #[must_use]
     pub fn verified(&self, open: OpenDescription) -> OpenDescription {
         let tag = open.tag.get(..TAG_LEN).unwrap_or_default();
@@ -143,13 +145,14 @@ fn open_bytes(open: &OpenDescription) -> Vec<u8> {
     ])
 }
 
-/// What the tag of a deletion covers. The image has the user, the groups, the access and the directory.
+/// What the tag of a deletion covers. The image contains the user, the groups, the access and the directory.
 fn file_bytes(share: &ShareName, path: &str, file: FileKey, image: &[u8]) -> Vec<u8> {
     let file = [file.device, file.inode, file.extid].map(u64::to_le_bytes);
     joined(&[share.as_str().as_bytes(), path.as_bytes(), file.as_flattened(), image])
 }
 
-/// Joins the fields of a record, each after its length, so that different fields never give the same bytes.
+/// Concatenates the fields of a record. Each field is prefixed with its length, so that different records
+/// never produce the same bytes.
 #[must_use]
 pub fn joined(fields: &[&[u8]]) -> Vec<u8> {
     let mut bytes = Vec::new();

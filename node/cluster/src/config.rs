@@ -8,18 +8,31 @@ use serde::{Deserialize, Deserializer, Serialize};
 use statedb::{Limits, Millis};
 use support::config::{is_host, is_host_and_port};
 
+/// The largest valid value of a limit, and the reason that an error message gives for it.
+struct Bound {
+    max: u64,
+    why: &'static str,
+}
+
+/// A configured limit, together with its upper bound.
+struct BoundedLimit {
+    name: &'static str,
+    value: u64,
+    bound: Bound,
+}
+
 /// The upper limit of a byte budget. An open counts as at least 1 KiB, and a snapshot has at most 16 million
 /// records.
-const BYTES_MAX_MAX: (u64, &str) = (12 << 30, "no node has the memory for more");
+const BYTES_MAX_MAX: Bound = Bound { max: 12 << 30, why: "no node has the memory for more" };
 
-/// The upper limit of `locks_max`. These locks take up to 0.9 MB of a log entry, whose limit is 1 MiB.
-const LOCKS_MAX_MAX: (u64, &str) = (32_768, "more would not fit into a message between nodes");
+/// The upper limit of `locks_max`. That many locks take up to 0.9 MB of a log entry, whose limit is 1 MiB.
+const LOCKS_MAX_MAX: Bound = Bound { max: 32_768, why: "more would not fit into a message between nodes" };
 
 /// The largest `node_down_after_ms`. No service lease is longer.
 pub const NODE_DOWN_AFTER_MAX: Duration = Duration::from_secs(60);
 
-/// The most nodes of a cluster. Samba's persistent ids are divided into this many slots, so that two nodes
-/// never allocate the same id.
+/// The maximum number of nodes in a cluster. Samba's persistent ids are divided into this many slots, so that
+/// two nodes never allocate the same id.
 pub(crate) const NODES_MAX: u8 = 8;
 
 /// The longest name and the longest address of a node, in bytes.
@@ -30,12 +43,12 @@ const ADDRESS_LEN_MAX: usize = 260;
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct Peer {
-    /// Its id, 1 or more.
+    /// The id of the node, which is 1 or greater.
     pub id: u64,
-    /// The name by which operators know it. Empty if it has none.
+    /// The name that operators use for the node. It is empty if the node has no name.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub name: String,
-    /// Where its peers and operators reach it: `host:port`.
+    /// The `host:port` at which peers and operators reach the node.
     pub address: String,
 }
 
@@ -64,7 +77,8 @@ pub struct WrittenTiming {
     node_down_after_ms: Option<u64>,
 }
 
-/// All timing values, in milliseconds. Those in effect are in [`crate::settings::Timeouts`].
+/// All timing values, in milliseconds. The values that are currently in effect are in
+/// [`crate::settings::Timeouts`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct TimingConfig {
@@ -74,7 +88,7 @@ pub struct TimingConfig {
     pub leader_lease_ms: u64,
     /// How long one sync of the log may take. A slower disk is reported.
     pub disk_sync_max_ms: u64,
-    /// If a node has not reached a quorum for this long, it fences its SMB service.
+    /// If a node has not reached a quorum for this long, its SMB service self-fences.
     pub self_fence_after_ms: u64,
     /// How far the clocks of two nodes may drift apart within `node_down_after_ms`.
     pub clock_skew_max_ms: u64,
@@ -97,14 +111,14 @@ macro_rules! settable_limits {
                 vec![$((stringify!($name), &mut self.$name)),+]
             }
 
-            /// The values that differ from their defaults, and those of `others` for the rest.
+            /// Returns these limits, but takes each limit that still has its default value from `others`.
             #[must_use]
             pub fn or(self, others: Self) -> Self {
                 Self { $($name: if self.$name == Limits::DEFAULT.$name { others.$name } else { self.$name }),+ }
             }
 
-            fn with_bounds(&self) -> Vec<(&'static str, u64, (u64, &'static str))> {
-                vec![$((stringify!($name), self.$name, $max)),+]
+            fn with_bounds(&self) -> Vec<BoundedLimit> {
+                vec![$(BoundedLimit { name: stringify!($name), value: self.$name, bound: $max }),+]
             }
         }
 
@@ -140,7 +154,7 @@ impl Peer {
     ///
     /// # Errors
     ///
-    /// With the rule that the name breaks.
+    /// Fails with a message that explains which names are valid.
     pub fn check_name(name: &str) -> Result<(), String> {
         let is_name = is_host(name)
             && name.len() <= NAME_LEN_MAX
@@ -221,7 +235,7 @@ impl Default for TimingConfig {
 }
 
 impl WrittenTiming {
-    /// The value with this name. `None` if there is no such name.
+    /// The value with this name. Returns `None` if there is no such name.
     pub(crate) fn field(&mut self, name: &str) -> Option<&mut Option<u64>> {
         Some(match name {
             "heartbeat_interval_ms" => &mut self.heartbeat_interval_ms,
@@ -234,7 +248,7 @@ impl WrittenTiming {
         })
     }
 
-    /// The written values, and those of `others` for the rest.
+    /// Returns the values that the administrator wrote, and takes the missing values from `others`.
     pub fn or(self, others: TimingConfig) -> TimingConfig {
         TimingConfig {
             heartbeat_interval_ms: self.heartbeat_interval_ms.unwrap_or(others.heartbeat_interval_ms),
@@ -246,28 +260,31 @@ impl WrittenTiming {
         }
     }
 
-    /// The written values, and for the rest those that follow from the timeout. The result may be invalid.
+    /// Returns the values that the administrator wrote, and derives the missing values from the timeout. The
+    /// result may be invalid.
     fn completed(self) -> TimingConfig {
         let mut following = TimingConfig::following(self.or(TimingConfig::default()).node_down_after_ms);
-        // The service lease gets what the skew leaves, also if the skew is overridden.
+        // The service lease and the clock skew share the timeout, so a larger skew shortens the lease.
         following.self_fence_after_ms = (following.self_fence_after_ms + following.clock_skew_max_ms)
             .saturating_sub(self.or(following).clock_skew_max_ms);
         self.or(following)
     }
 
-    /// The values of a cluster that has `before` and gets this change. With the timeout, the values that are
-    /// not written follow from it. Without it, they stay. The result may be invalid.
+    /// Applies this change to the values `before`. If the change sets the timeout, the values that it omits
+    /// are derived from the new timeout. Otherwise the omitted values stay as they are. The result may be
+    /// invalid.
     pub(crate) fn change(self, before: TimingConfig) -> TimingConfig {
         self.node_down_after_ms.map_or_else(|| self.or(before), |_| self.completed())
     }
 }
 
-/// The values of a file: those that are not written follow from the timeout. The defaults of release 0.1.0
-/// were those of [`Profile::Fast`]. A file that is valid only with these keeps them. The result may be
-/// invalid.
+/// Completes the values of a configuration file by deriving the missing ones from the timeout. Release 0.1.0
+/// took missing values from [`Profile::Fast`] instead, so a file that is valid only with those defaults still
+/// gets them. The result may be invalid.
 impl From<WrittenTiming> for TimingConfig {
     fn from(written: WrittenTiming) -> Self {
-        let (completed, former) = (written.completed(), written.or(Profile::Fast.timing()));
+        let completed = written.completed();
+        let former = written.or(Profile::Fast.timing());
         if !completed.is_valid() && former.is_valid() { former } else { completed }
     }
 }
@@ -284,7 +301,7 @@ impl LimitsConfig {
     ///
     /// # Errors
     ///
-    /// If another key is unknown, or a value has the wrong type.
+    /// Fails if another key is unknown, or a value has the wrong type.
     pub fn without_retired_keys<'de, D: Deserializer<'de>>(table: D) -> Result<Self, D::Error> {
         let mut table = toml::Table::deserialize(table)?;
         for key in [
@@ -295,7 +312,7 @@ impl LimitsConfig {
             "resiliency_timeout_max_ms",
         ] {
             if table.remove(key).is_some() {
-                // The log is not set up before the configuration is read.
+                // Print directly, because logging is set up only after the configuration has been read.
                 eprintln!("holdfast: [cluster.limits] {key} has no effect any more; remove it from the file");
             }
         }
@@ -304,7 +321,7 @@ impl LimitsConfig {
 
     /// Appends one message for each invalid value.
     pub fn problems(&self, problems: &mut Vec<String>) {
-        for (name, value, (max, why)) in self.with_bounds() {
+        for BoundedLimit { name, value, bound: Bound { max, why } } in self.with_bounds() {
             if !(1..=max).contains(&value) {
                 problems.push(format!("[cluster.limits] {name} = {value}: must be 1 to {max}; {why}"));
             }
@@ -316,13 +333,13 @@ impl TimingConfig {
     /// The values that follow from a timeout in milliseconds. They are valid for timeouts of 600 to 60,000.
     #[must_use]
     pub fn following(timeout: u64) -> Self {
-        // Shorter values would fence healthy nodes, so a shorter timeout needs overrides.
+        // Shorter values would make healthy nodes self-fence, so a shorter timeout needs overrides.
         let scale = timeout.max(600);
-        // chrony slews a clock by up to a twelfth.
+        // Allow for chrony, which may speed up or slow down a clock by a twelfth while it corrects the time.
         let clock_skew_max_ms = scale / 12;
         Self {
-            // A longer timeout is for longer pauses. It need not delay elections or hide slow disks, so these
-            // three have limits.
+            // A longer timeout is meant to tolerate longer pauses. The next three values are capped, so that
+            // it does not also delay elections or hide slow disks.
             heartbeat_interval_ms: (scale / 15).min(100),
             leader_lease_ms: (scale / 5).min(1000),
             disk_sync_max_ms: (scale / 6).min(1000),

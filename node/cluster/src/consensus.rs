@@ -8,18 +8,21 @@ use futures::future::BoxFuture;
 use statedb::{Command, FileKey, LogId, NodeId, State};
 use tokio::sync::{broadcast, watch};
 
+use crate::events::Subscription;
 use crate::history::ReplicatedHistory;
+use crate::members::Members;
 pub use crate::raft::propose::Answer;
-use crate::raft::{RaftNode, StateChange, disk_space, propose, revocations};
+use crate::raft::{PeerRequests, RaftNode, StateChange};
+use crate::service_lease::LeaseInstant;
 use crate::settings::CurrentTimeouts;
 
-/// One node's access to the replicated log. Implemented by [`RaftNode`], and by the model of a log in the
-/// simulator of Samba's path.
+/// One node's access to the replicated log. [`RaftNode`] implements it in production, and the simulator of
+/// the SMB service implements it with a model of the log.
 pub trait Consensus: Debug + Send + Sync {
     /// The id of this node.
     fn id(&self) -> NodeId;
-    /// This node's range of persistent ids. It is final once this node has applied an entry. `None` after
-    /// this node was removed.
+    /// The number of the range from which this node allocates persistent ids. It no longer changes once this
+    /// node has applied an entry. Returns `None` if this node was removed.
     fn slot(&self) -> Option<u8>;
     /// Calls `read` once, with the state as far as this node has applied it.
     fn with_state(&self, read: &mut dyn FnMut(&State));
@@ -31,7 +34,7 @@ pub trait Consensus: Debug + Send + Sync {
     fn is_leader(&self) -> bool;
     /// Whether a quorum follows this node or its leader.
     fn has_quorum(&self) -> bool;
-    /// Whether this node or one of its reachable peers hears the sidecar of a node.
+    /// Whether this node or one of its reachable peers receives heartbeats from the sidecar of `node`.
     fn is_reachable(&self, node: NodeId) -> bool;
     /// Whether enough nodes have disk space for new opens.
     fn has_space_for_opens(&self) -> bool;
@@ -41,29 +44,37 @@ pub trait Consensus: Debug + Send + Sync {
     /// and must read the whole state.
     fn state_changes(&self) -> broadcast::Receiver<Arc<StateChange>>;
     /// Proposes a command through the leader, and waits some seconds for its outcome. After
-    /// `ProposeError::Unknown` the command may still be committed. After any other error it never is.
+    /// `ProposeError::Unknown` the command may still be committed. After any other error, it will never be
+    /// committed.
     fn propose(&self, command: Command) -> BoxFuture<'_, Answer>;
-    /// Retries a command until its answer `is_definite`.
+    /// Retries a command until `is_definite` accepts the answer.
     fn propose_until<'a>(
         &'a self,
         command: &'a (dyn Fn() -> Command + Sync),
         is_definite: fn(&Answer) -> bool,
     ) -> BoxFuture<'a, Answer>;
-    /// Waits until a quorum has synced the entry at `index`. False if this node is shutting down.
+    /// Waits until a quorum has synced the entry at `index`. Returns false if this node is shutting down.
     fn synced_through(&self, index: u64) -> BoxFuture<'_, bool>;
-    /// The same for the entries up to `decided` that revoke caching of `file`, or of any file.
+    /// Waits until a quorum has synced every entry up to `decided` that revokes caching of `file`. If `file`
+    /// is `None`, the revocations of all files count. Returns false if this node is shutting down.
     fn revocations_synced(&self, decided: LogId, file: Option<FileKey>) -> BoxFuture<'_, bool>;
     /// Records how long a request of the SMB service has taken.
     fn note_commit(&self, took: Duration);
-    /// The members, the peers and the events. The path of a client's request needs them only in a Samba
-    /// cluster.
-    fn node(&self) -> &RaftNode;
+    /// The newest committed membership that this node knows.
+    fn members(&self) -> Arc<Members>;
+    /// When this node last received a heartbeat from its leader.
+    fn heard_leader_at(&self) -> Option<LeaseInstant>;
+    /// Subscribes to all events of the cluster from now on.
+    fn events(&self) -> Subscription;
+    /// Sends requests that do not concern Raft to the other nodes.
+    fn peers(&self) -> &dyn PeerRequests;
 }
 
 impl dyn Consensus {
     /// Reads the state as far as this node has applied it. No entry is applied until `read` returns.
     pub fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {
-        let (mut read, mut result) = (Some(read), None);
+        let mut read = Some(read);
+        let mut result = None;
         self.with_state(&mut |state| result = read.take().map(|read| read(state)));
         result.expect("it is called once")
     }
@@ -103,7 +114,7 @@ impl Consensus for RaftNode {
     }
 
     fn has_space_for_opens(&self) -> bool {
-        disk_space::has_space_for_opens(self)
+        self.disk_space.has_space_for_opens()
     }
 
     fn applied(&self) -> watch::Receiver<Option<LogId>> {
@@ -123,22 +134,34 @@ impl Consensus for RaftNode {
         command: &'a (dyn Fn() -> Command + Sync),
         is_definite: fn(&Answer) -> bool,
     ) -> BoxFuture<'a, Answer> {
-        Box::pin(propose::propose_until(self, command, move |answer| Some(answer).filter(is_definite)))
+        Box::pin(self.proposals.propose_until(command, move |answer| Some(answer).filter(is_definite)))
     }
 
     fn synced_through(&self, index: u64) -> BoxFuture<'_, bool> {
-        Box::pin(revocations::synced_through(self, index))
+        Box::pin(self.revocations.synced_through(index))
     }
 
     fn revocations_synced(&self, decided: LogId, file: Option<FileKey>) -> BoxFuture<'_, bool> {
-        Box::pin(revocations::synced(self, decided, file))
+        Box::pin(self.revocations.synced(decided, file))
     }
 
     fn note_commit(&self, took: Duration) {
-        self.proposals.commits.observe(took.as_secs_f64());
+        self.proposals.note_commit(took);
     }
 
-    fn node(&self) -> &RaftNode {
-        self
+    fn members(&self) -> Arc<Members> {
+        self.members()
+    }
+
+    fn heard_leader_at(&self) -> Option<LeaseInstant> {
+        self.liveness().heard_leader_at()
+    }
+
+    fn events(&self) -> Subscription {
+        self.applied.events().subscribe(self.read(State::next_event))
+    }
+
+    fn peers(&self) -> &dyn PeerRequests {
+        self.peer_client()
     }
 }

@@ -28,11 +28,11 @@ const EVENTS_MAX: usize = 65_536;
 /// at most 64 KiB.
 const EVENT_BYTES_MAX: usize = 32 * 1024 * 1024;
 
-/// Events are dropped at this age, so that a burst does not take memory for ever. A listener that is so far
+/// Events are dropped at this age, so that a burst does not take memory forever. A listener that is so far
 /// behind reads the state again.
 const AGE_MAX: Millis = Millis(10 * 60 * 1000);
 
-/// So many of the newest events are kept at any age, for operators.
+/// This many of the newest events are kept regardless of their age, so that operators can inspect them.
 const EVENTS_MIN: usize = 1024;
 
 /// How many events one read returns at most.
@@ -98,7 +98,7 @@ impl EventRing {
 
     /// Adds events in order. The state that they describe must already be readable. `unix_origin_ms` is the
     /// time of day at cluster time 0. `are_new` is false for entries that are replayed after a restart.
-    /// Anomalies among these are not reported a second time.
+    /// Anomalies in replayed entries are not reported a second time.
     ///
     /// # Panics
     ///
@@ -126,7 +126,8 @@ impl EventRing {
     /// unknown here.
     pub fn restart(&self, next: u64) {
         let mut kept = self.kept.lock();
-        (kept.first, kept.bytes) = (next, 0);
+        kept.first = next;
+        kept.bytes = 0;
         kept.events.clear();
         self.next.send_replace(next);
     }
@@ -243,7 +244,7 @@ impl Subscription {
     ///
     /// # Errors
     ///
-    /// If events that this listener has not read were dropped. Its position does not change.
+    /// Fails if events that this listener has not read were dropped. Its position does not change.
     pub async fn read(&mut self) -> Result<Vec<Arc<DatedEvent>>, Missed> {
         let position = self.position;
         // This cannot fail: the sender lives in `self.ring`.
@@ -364,7 +365,8 @@ mod tests {
     async fn after_a_snapshot_only_listeners_behind_it_get_an_error() {
         let ring = ring(0);
         ring.push(events(0..5), 0, true);
-        let (mut behind, mut ahead) = (ring.subscribe(3), ring.subscribe(20));
+        let mut behind = ring.subscribe(3);
+        let mut ahead = ring.subscribe(20);
         let waiting = tokio::spawn({
             let mut subscription = ring.subscribe(5);
             async move { read(&mut subscription).await }
@@ -378,9 +380,10 @@ mod tests {
     }
 
     #[test]
-    fn troubles_are_counted() {
+    fn conflicts_and_contradictions_are_counted() {
         let ring = ring(0);
-        let (open, with) = (DurableFileId(1), DurableFileId(2));
+        let open = DurableFileId(1);
+        let with = DurableFileId(2);
         let kinds = [
             EventKind::ConflictRefused { open, with, holder: None },
             EventKind::Contradiction { open, with },

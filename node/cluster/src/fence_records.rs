@@ -1,5 +1,5 @@
-//! The tags of the records that say what a storage fence hits. Each tag covers the id of the node, so that a
-//! record of a living node cannot be moved to a dead one.
+//! Authenticates the records that identify the target of a storage fence. Each tag covers the id of the node.
+//! Otherwise an attacker could assign a live node's record to a dead node, and have the live node fenced.
 
 use statedb::{FencedMachine, NodeId, StorageSession};
 
@@ -13,16 +13,17 @@ pub trait FenceRecord: Sized {
     /// The bytes that the tag covers.
     fn covered(&self, node: NodeId) -> Vec<u8>;
 
-    /// The tag that it has.
+    /// The tag that is stored in the record.
     fn tag(&self) -> &[u8];
 
-    /// The tag that it needs.
+    /// Computes the correct tag for this record.
     fn new_tag(&self, node: NodeId, authenticator: &Authenticator) -> Vec<u8> {
         authenticator.tag(Self::PURPOSE, &self.covered(node))
     }
 
-    /// Whether this node may act on it. The caller reports one that is not, because a node replaces its
-    /// records from the time before it had the key.
+    /// Whether this node may act on the record. Reporting a rejected record is left to the caller, because a
+    /// rejection can be harmless: the record's node may have written it before it had the key, and will then
+    /// replace it.
     fn is_accepted(&self, node: NodeId, authenticator: &Authenticator) -> bool {
         !authenticator.is_required()
             || authenticator.is_authentic(Self::PURPOSE, &self.covered(node), self.tag())

@@ -3,8 +3,8 @@
 //! A node that an administrator forces to serve alone may have missed committed entries: a break, a dirty
 //! mark, a close. So it cannot trust any of its opens. It discards its state, and begins a new *generation*:
 //! a new log, with this node as the only voter. Terms and logs of different generations cannot be compared,
-//! so their nodes refuse each other's messages. A node that meets a later generation fences its SMB service,
-//! discards its state, and is rebuilt like a node with a new disk.
+//! so their nodes refuse each other's messages. A node that meets a later generation self-fences its SMB
+//! service, discards its state, and is rebuilt like a node with a new disk.
 //!
 //! In both cases the state is discarded at a start of the sidecar, so that none of it stays in memory.
 
@@ -17,17 +17,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::{LimitsConfig, TimingConfig};
 
-/// The file in the data directory that names the generation. Missing if no node was ever forced or restored.
+/// The file in the data directory that names the generation. It does not exist if no node was ever forced or
+/// restored.
 pub(crate) const FILE: &str = "generation";
 
-/// The files that are discarded with a generation. The others list the nodes, and what hooks have done.
+/// The files that are discarded with a generation. The remaining files are kept: they list the nodes, and
+/// record what hooks have done.
 const OF_A_GENERATION: [&str; 6] = ["log", "applied", "applied.next", "vote", "election", "differs"];
 
-/// One history of the cluster. If two generations meet, the greater one wins. It is the one that was forced
-/// later, unless a clock was wrong. The default value is the first generation.
+/// One history of the cluster. If two generations meet, the greater one wins. The greater generation is the
+/// one that was forced later, unless a clock was wrong. The default value is the first generation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
 pub(crate) struct Generation {
-    /// When it began, in ms since 1970.
+    /// When the generation began, in ms since 1970.
     pub(crate) forced_at_ms: u64,
     /// The node that was forced.
     pub(crate) forced_node: u64,
@@ -65,7 +67,8 @@ pub(crate) enum Entry {
 /// The generation of a data directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) struct StoredGeneration {
-    /// `Some` until the node has entered the generation. Until then each start discards the state.
+    /// The value is `Some` until the node has entered the generation. Until then each start discards the
+    /// state.
     pub(crate) pending: Option<Entry>,
     pub(crate) generation: Generation,
     /// The settings that this generation inherits from the previous one.
@@ -108,7 +111,7 @@ impl StoredGeneration {
 ///
 /// # Errors
 ///
-/// If the file cannot be written.
+/// Fails if the file cannot be written.
 pub fn replace_file(data_dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
     support::files::replace_as_only_writer(&data_dir.join(name), content)
 }

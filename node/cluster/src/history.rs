@@ -5,7 +5,7 @@
 //! affects no decision. So the state digest omits it: a difference must never stop a node.
 //!
 //! Names are shortened, so an open takes less than 1 KiB. 128 failovers with 256 opens each and 4096 lost
-//! opens take less than 36 MiB. In addition, each open that waits for its client has two numbers.
+//! opens take less than 36 MiB. In addition, two numbers are stored for each open that waits for its client.
 
 mod failover;
 mod rows;
@@ -34,8 +34,9 @@ const FAILOVERS_MAX: usize = 128;
 /// How many lost opens are retained, besides those in the failovers.
 const LOST_MAX: usize = 4096;
 
-/// The number of rows for the waiting opens. With a million opens, a change copies a few KiB. The number is
-/// prime, so that regular ids spread evenly.
+/// The opens that wait for their clients are spread over this many rows, so that a change copies only a few
+/// KiB even with a million opens. The number is prime, so that evenly spaced ids do not end up in the same
+/// rows.
 const WAITING_ROWS: u64 = 4093;
 
 /// The length of a sample.
@@ -62,7 +63,7 @@ const DIED_OF_OUTAGE_WITHIN_MS: u64 = 10_000;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ReplicatedHistory {
     position: HistoryPosition,
-    /// By id, which is also the order in which they began.
+    /// The failovers by id. Ids ascend in the order in which the failovers began.
     failovers: Rows<Failover>,
     waiting: Rows<WaitingOpens>,
     lost: Rows<FailoverOpen>,
@@ -85,9 +86,9 @@ pub(crate) struct Input<'a> {
 pub enum FailoverProgress {
     /// A failover has begun.
     Began(Cause),
-    /// The open of the command's transition with this index was reclaimed or closed.
+    /// An open was reclaimed or closed. The number is an index into the command's transitions.
     Resolved(usize, OpenResult),
-    /// A client has asked for a closed open of a failover.
+    /// A client has tried to reclaim an open that was closed during a failover.
     Lost,
     /// All opens of this failover are reclaimed or closed.
     Completed(Box<Failover>),
@@ -102,7 +103,7 @@ fn asked_for(command: &Command) -> Option<DurableFileId> {
     }
 }
 
-/// Reading.
+/// Queries.
 impl ReplicatedHistory {
     /// The failovers without their opens, newest first.
     pub fn failovers(&self) -> impl Iterator<Item = Failover> {
@@ -115,7 +116,7 @@ impl ReplicatedHistory {
         self.failovers.get(id).map(|failover| Failover { opens: failover.opens.clone(), ..summary(failover) })
     }
 
-    /// The id of the failover since which an open waits for its client.
+    /// If an open is waiting for its client, returns the id of the failover that disconnected it.
     #[must_use]
     pub fn failover_of(&self, open: DurableFileId) -> Option<u64> {
         self.waiting.get(open.0 % WAITING_ROWS)?.failovers.get(&open.0).copied()
@@ -158,7 +159,7 @@ impl ReplicatedHistory {
     }
 }
 
-/// Storing.
+/// Conversion to and from stored rows.
 impl ReplicatedHistory {
     /// All rows, with their keys on disk.
     pub(crate) fn records(&self) -> impl Iterator<Item = (Vec<u8>, HistoryRecord)> + use<> {
@@ -191,14 +192,15 @@ impl ReplicatedHistory {
     }
 }
 
-/// Recording.
+/// Updates for each applied command.
 impl ReplicatedHistory {
     /// Records a command. `state` is the state after it.
     pub(crate) fn apply(&mut self, input: &Input<'_>, state: &State) -> Vec<FailoverProgress> {
         let mut progress = Vec::new();
         self.note_time(input.unix_ms, state.now().0);
         self.position.clients_wait = state.clients_wait();
-        // The end of such an `smbd` is a part of its drain.
+        // When a node has been drained from the cluster's databases, its `smbd` is expected to exit. That
+        // exit does not begin another failover.
         let is_planned = matches!(input.command, Command::NodeDown { node, silence: None, .. } if state.is_drained_from_databases(*node));
         let lost_clients = input.lost_clients.filter(|_| !is_planned);
         if let Some(died) = lost_clients {
@@ -214,6 +216,19 @@ impl ReplicatedHistory {
         }
         self.note_service(lost_clients.map(|_| input.index), state.has_service());
         self.note_sample(input.command, state);
+        progress.extend(self.note_opens(input, state));
+        match input.command {
+            Command::Observe(observation) => self.note_observation(observation),
+            Command::ChangeStorage { node, .. } => self.note_storage(*node, input.index, state),
+            Command::RegisterNode { node, .. } => self.note_registration(*node),
+            _ => {}
+        }
+        progress
+    }
+
+    /// Records what a command has done to opens, and reports the failovers that are now complete.
+    fn note_opens(&mut self, input: &Input<'_>, state: &State) -> Vec<FailoverProgress> {
+        let mut progress = Vec::new();
         let drained = match input.command {
             Command::FromSmbServer { origin, request: Request::Disconnect(_) } => {
                 Some(origin.owner).filter(|owner| state.is_drained(owner.node))
@@ -225,7 +240,8 @@ impl ReplicatedHistory {
             let was_claimed = self.was_claimed(transition.open);
             let resolved = self.note_in_failover(transition, drained);
             self.note_close(transition, resolved.map(|(id, _)| id));
-            // Some refusals keep the open, in case that its client corrects the request.
+            // A refused reclaim may leave the open in place, so that the client can correct its request. The
+            // open counts as lost only when it is finally closed.
             if was_claimed && matches!(transition.kind, TransitionKind::Closed { reason: Some(_), .. }) {
                 progress.extend(self.note_loss(transition.open));
             }
@@ -242,19 +258,15 @@ impl ReplicatedHistory {
         let advanced = advanced.into_iter().filter_map(|id| self.failovers.get(id));
         let completed = advanced.filter(|failover| is_complete(failover, state));
         progress.extend(completed.map(|failover| FailoverProgress::Completed(Box::new(summary(failover)))));
-        match input.command {
-            Command::Observe(observation) => self.note_observation(observation),
-            Command::ChangeStorage { node, .. } => self.note_storage(*node, input.index, state),
-            Command::RegisterNode { node, .. } => self.note_registration(*node),
-            _ => {}
-        }
         progress
     }
 
     fn note_time(&mut self, unix_ms: u64, now_ms: u64) {
         let position = &mut self.position;
-        let (before_ms, counted) = (position.unix_ms, now_ms.saturating_sub(position.now_ms));
-        (position.unix_ms, position.now_ms) = (unix_ms, now_ms);
+        let before_ms = position.unix_ms;
+        let counted = now_ms.saturating_sub(position.now_ms);
+        position.unix_ms = unix_ms;
+        position.now_ms = now_ms;
         // While clients wait, cluster time stands still although canaries are committed.
         let shortest = if position.clients_wait { OUTAGE_MIN_MS } else { STANDSTILL_MIN_MS };
         if before_ms == 0 || unix_ms.saturating_sub(before_ms).saturating_sub(counted) < shortest {
@@ -277,7 +289,8 @@ impl ReplicatedHistory {
         }
     }
 
-    /// Records when the last SMB service goes and the first one returns. `began` is the command's failover.
+    /// Records when the cluster loses its last SMB service, and when a service returns. `began` is the id of
+    /// the failover that the current command has begun, if any.
     fn note_service(&mut self, began: Option<u64>, has_service: bool) {
         let since = &mut self.position.without_service_since;
         let (id, kind) = match (has_service, *since, began) {
@@ -302,7 +315,7 @@ impl ReplicatedHistory {
                 note(StepKind::NewLeader, unix_ms.saturating_sub(led_for.0), Some(leader));
             }
         }
-        // An SMB service that was fenced during an outage is only declared down afterwards.
+        // An SMB service that self-fenced during an outage is only declared down afterwards.
         if let Some(outage) = self.position.outage
             && !failover::is_drain(cause)
             && alive_at.saturating_sub(outage.end_ms) < DIED_OF_OUTAGE_WITHIN_MS
@@ -325,7 +338,8 @@ impl ReplicatedHistory {
     }
 
     /// Adds a transition to its failover, if it has one. Returns the failover's id and the result for the
-    /// open, unless the open waits now. `drained` is the drained SMB service that has disconnected the open.
+    /// open, or `None` if the open is still waiting for its client. `drained` is the drained SMB service that
+    /// has disconnected the open.
     fn note_in_failover(
         &mut self,
         transition: &Transition,
@@ -431,8 +445,10 @@ impl ReplicatedHistory {
             _ => return,
         };
         let died = Some(Owner { node, incarnation: client.incarnation }.into());
-        let id = self.failovers.values().rev().find(|failover| failover.died == died).map(|it| it.id);
-        // The way back is no part of the failover.
+        let id =
+            self.failovers.values().rev().find(|failover| failover.died == died).map(|failover| failover.id);
+        // Once the fence has ended, further changes belong to the node's return to the storage, and not to
+        // the failover.
         if let Some(failover) = id.and_then(|id| self.failovers.get_mut(id))
             && !failover.steps.iter().any(|step| matches!(step.kind(), StorageFenced | FenceFailed))
         {
@@ -451,10 +467,12 @@ impl ReplicatedHistory {
         sample.requests = sample.requests.saturating_add(is_request.into());
     }
 
-    /// The sample of the newest command. The samples form a ring, so a clock that is set cannot add rows.
+    /// Returns the sample for the time of the newest command. The samples form a ring buffer, so their number
+    /// stays bounded even if the clock jumps.
     fn sample(&mut self) -> &mut Sample {
         let number = self.position.unix_ms / SAMPLE_MS;
-        let (sample, unix_ms) = (self.samples.entry(number % SAMPLES), number * SAMPLE_MS);
+        let sample = self.samples.entry(number % SAMPLES);
+        let unix_ms = number * SAMPLE_MS;
         if sample.unix_ms != unix_ms {
             *sample = Sample { unix_ms, services: u64::MAX, ..Sample::default() };
         }

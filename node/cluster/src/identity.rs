@@ -18,7 +18,7 @@ use crate::settings::CurrentTimeouts;
 pub(crate) struct Identity {
     /// This node.
     pub(crate) id: u64,
-    /// The [`checksum`] of the cluster's name. It tells clusters apart that have no id yet.
+    /// The [`checksum`] of the cluster's name. It distinguishes clusters that do not have an id yet.
     pub(crate) cluster: u32,
     /// The generation of the cluster to which the state of this node belongs.
     pub(crate) generation: Generation,
@@ -36,10 +36,11 @@ pub(crate) enum RefusedSender {
     /// The message does not name its sender.
     #[error(transparent)]
     Unnamed(#[from] WireError),
-    /// The sender or the receiver is not the node that the other one knows, or its release is too old.
+    /// The two nodes disagree about the cluster or about each other's identity, or one of them runs a release
+    /// that is too old.
     #[error("{0}")]
     Mismatch(String),
-    /// The message names another sender than the caller's certificate does.
+    /// The sender in the message does not match the caller's certificate.
     #[error("{0}")]
     Forged(String),
     /// A node was forced to serve alone, and either the sender or this node is still in the old generation.
@@ -52,7 +53,7 @@ pub(crate) enum RefusedSender {
     },
 }
 
-/// What an envelope has in the place of a name or an address.
+/// The checksum that represents a cluster name or an address in the envelope of a message.
 #[must_use]
 pub fn checksum(text: &str) -> u32 {
     crc32fast::hash(text.as_bytes())
@@ -96,7 +97,8 @@ impl Identity {
         envelope: &pb::Envelope,
     ) -> Result<(), RefusedSender> {
         let pb::Envelope { cluster, cluster_id, from, to, .. } = *envelope;
-        let (here, own_id) = (self.id, self.members.now().cluster_id);
+        let here = self.id;
+        let own_id = self.members.now().cluster_id;
         if cluster != u64::from(self.cluster) || (cluster_id != own_id && cluster_id != 0 && own_id != 0) {
             return Err(RefusedSender::Mismatch(format!(
                 "node {from} belongs to another cluster than node {here}: compare their [cluster] sections, and the ids in `holdfast nodes`"
@@ -125,9 +127,12 @@ impl Identity {
         let envelope = required("request", "envelope", envelope)?;
         self.check_cluster(caller, &envelope)?;
         let pb::Envelope { from, address, cluster_version, newest_version, generation, .. } = envelope;
-        let (theirs, own, members) = (Generation::from(generation), self.generation, self.members.now());
-        // A node that was added while a forced node was away must learn of the new generation, too. But a
-        // removed node must not end a generation.
+        let theirs = Generation::from(generation);
+        let own = self.generation;
+        let members = self.members.now();
+        // The generation is checked before the membership, because a node that joined while the forced node
+        // was down must also learn of the new generation. A removed node is the exception: it must not make
+        // this node discard its state.
         if theirs != own && !members.is_removed(from) {
             return Err(RefusedSender::OtherGeneration { theirs, own });
         }

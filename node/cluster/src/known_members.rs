@@ -2,7 +2,7 @@
 //!
 //! The membership comes from this node's log, or from a peer: a node that was away must learn who its peers
 //! are before it can get their entries. A copy in the data directory lets a restarted sidecar renew its
-//! service lease before it has loaded its log. Quorums are counted by the log alone.
+//! service lease before it has loaded its log. Quorums are always computed from the membership in the log.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -28,7 +28,8 @@ pub(crate) const FILE: &str = "members";
 /// The membership as this node knows it. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct KnownMembers {
-    /// This node's entry in its configuration, which overrides that in every membership.
+    /// This node's name and address from its own configuration. They override what any membership says about
+    /// this node.
     own: Arc<Peer>,
     newest: watch::Sender<Arc<Members>>,
 }
@@ -52,7 +53,8 @@ impl KnownMembers {
         self.newest.subscribe()
     }
 
-    /// Adopts a committed membership, unless it is older than the known one, or than this node.
+    /// Adopts a committed membership if it is newer than the known one. A membership from before this node
+    /// was added is ignored.
     pub(crate) fn adopt(&self, mut members: Members) {
         members.update(&self.own);
         self.change(|known| {
@@ -76,11 +78,12 @@ impl KnownMembers {
     /// Runs `task` with the id and the address of each peer, until that peer is removed or has another
     /// address. Never returns.
     pub(crate) async fn for_each_peer<F: Future<Output = ()>>(&self, task: impl Fn(u64, String) -> F) {
-        let (mut newest, mut running, mut guards) =
-            (self.subscribe(), FuturesUnordered::new(), BTreeMap::new());
+        let mut newest = self.subscribe();
+        let mut running = FuturesUnordered::new();
+        let mut guards = BTreeMap::new();
         loop {
             let mut peers: Vec<_> =
-                newest.borrow_and_update().entries().map(|it| (it.id, it.address)).collect();
+                newest.borrow_and_update().entries().map(|peer| (peer.id, peer.address)).collect();
             peers.retain(|(id, _)| *id != self.own.id);
             guards.retain(|peer, _| peers.contains(peer));
             for (id, address) in peers {
@@ -91,7 +94,7 @@ impl KnownMembers {
                 });
             }
             tokio::select! {
-                // The sender lives as long as `self`.
+                // The channel cannot close, because its sender lives as long as `self`.
                 _ = newest.changed() => {}
                 Some(_) = running.next() => {}
             }
@@ -99,8 +102,9 @@ impl KnownMembers {
     }
 }
 
-/// Keeps the known name and address of each node whose new ones are invalid. The log must stay readable, so
-/// they are checked here, before they can reach a file name, a metric or a printed command.
+/// Replaces each invalid name or address in `members` with the values from `known`, before it can reach a
+/// file name, a metric or a printed command. The check is not made during decoding, because the log must stay
+/// readable.
 fn skip_invalid_entries(members: &mut Members, known: &Members) {
     for (id, member) in &mut members.nodes {
         let entry = Peer { id: *id, name: member.name.clone(), address: member.address.clone() };
@@ -113,12 +117,13 @@ fn skip_invalid_entries(members: &mut Members, known: &Members) {
     }
 }
 
-/// The message for peers, and for the copy.
+/// Builds the message that is sent to peers and stored in the data directory.
 pub(crate) fn to_pb(members: &Members, generation: Generation) -> pb::KnownMembership {
     pb::KnownMembership { membership: Some(members.into()), generation: Some(generation.into()) }
 }
 
-/// Reads the copy. A missing or damaged one is no error, because the log has the membership, too.
+/// Reads the membership from the data directory. A missing or damaged file is not an error, because the log
+/// also contains the membership.
 pub(crate) fn load(data_dir: &Path, generation: Generation) -> Option<Members> {
     let path = data_dir.join(FILE);
     let bytes = fs::read(&path).ok()?;
@@ -128,24 +133,24 @@ pub(crate) fn load(data_dir: &Path, generation: Generation) -> Option<Members> {
     })
 }
 
-/// Replaces the copy.
+/// Atomically replaces the membership file in the data directory.
 pub(crate) fn save(data_dir: &Path, members: &Members, generation: Generation) -> io::Result<()> {
     replace_file(data_dir, FILE, &encode(members, generation))
 }
 
-/// The content of the copy.
+/// Encodes the content of the membership file.
 pub(crate) fn encode(members: &Members, generation: Generation) -> Vec<u8> {
     let message = to_pb(members, generation).encode_to_vec();
     [&crc32fast::hash(&message).to_le_bytes(), &message[..]].concat()
 }
 
-/// The inverse of [`encode`]. `None` if the bytes are damaged.
+/// The inverse of [`encode`]. Returns `None` if the bytes are damaged.
 pub(crate) fn decode(bytes: &[u8], generation: Generation) -> Option<Members> {
     let (checksum, message) = bytes.split_first_chunk()?;
     let is_sound = crc32fast::hash(message) == u32::from_le_bytes(*checksum);
     let known = pb::KnownMembership::decode(message).ok().filter(|_| is_sound)?;
     let members = Members::try_from(known.membership?).ok()?;
-    // Each generation has a log of its own.
+    // Each generation has its own log, so a position from another generation means nothing here.
     let position = members.position.filter(|_| generation == known.generation.into());
     Some(Members { position, ..members })
 }

@@ -1,5 +1,5 @@
 //! The leader's tasks: it declares nodes down, orphans their opens, expires opens, and requests state
-//! digests. It transfers its leadership if it is drained, or if another node has the load.
+//! digests. It transfers its leadership if it is drained, or if another node makes most of the requests.
 //!
 //! One log entry handles a bounded number of opens, because all requests wait while it is applied. Other
 //! requests are applied between these entries. If the leader dies, the next one continues: the state shows
@@ -13,8 +13,13 @@ use statedb::{Command, NodeId, NodeState, Outcome, Owner, Silence, State};
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
 
-use crate::liveness::{Leading, PeerStatus};
-use crate::raft::{RaftNode, hand_over, propose};
+use crate::liveness::{Leading, Liveness, PeerStatus};
+use crate::raft::hand_over::HandOver;
+use crate::raft::leadership::Leadership;
+use crate::raft::logged_membership::LoggedMembership;
+use crate::raft::propose::Proposals;
+use crate::raft::{AppliedState, RaftNode};
+use crate::settings::CurrentTimeouts;
 
 /// The leader checks the state for due work at most this often, however many entries it applies.
 const READ_INTERVAL_MIN: Duration = Duration::from_millis(20);
@@ -26,132 +31,189 @@ const HAND_OVER_INTERVAL: Duration = Duration::from_millis(200);
 /// most half an interval.
 const CHECKS_PER_HEARTBEAT: u32 = 2;
 
-/// The load is measured over this time. A node must have it in two windows in a row, so that a burst moves
-/// nothing.
+/// The length of one measurement of the load. A node must be the busiest in two consecutive windows, so that
+/// a short burst does not move the leadership.
 const LOAD_WINDOW: Duration = Duration::from_secs(10);
 
-/// The fewest entries in a window that are worth a transfer. A transfer pauses commits for a leader lease,
-/// 0.6 s by default, and forwarding costs each request about 0.2 ms.
+/// The leadership moves only if a window has at least this many entries. A transfer pauses commits for a
+/// leader lease, 0.6 s by default, and forwarding costs each request about 0.2 ms.
 const LOAD_MIN: u64 = 1000;
 
-/// Orphans and expires opens, and requests digests. Never returns.
-pub async fn run(raft: Arc<RaftNode>) {
-    loop {
-        raft.until_elected().await;
-        sleep(READ_INTERVAL_MIN).await;
-        let mut applied = raft.applied();
-        if let Some(idle_for) = commit_due_work(&raft).await {
-            let _ = timeout(idle_for, applied.changed()).await;
-        }
-    }
+/// The task that commits the entries which become due without a request.
+pub struct DueWork {
+    applied: Arc<AppliedState>,
+    leadership: Arc<Leadership>,
+    proposals: Arc<Proposals>,
 }
 
-/// Commits entries until none is due. Returns the time until the next deadline, or `None` for a retry.
-async fn commit_due_work(raft: &RaftNode) -> Option<Duration> {
-    let (mut disconnected, mut closed) = (0, 0);
-    let idle_for = loop {
-        let command = match next_command(raft) {
-            Ok(command) => command,
-            Err(idle_for) => break idle_for,
+/// When the leader has to commit its next entry.
+enum Due {
+    Now(Command),
+    In(Duration),
+    /// This node does not lead, or has not yet applied the entries of earlier leaders.
+    NotLeading,
+}
+
+impl DueWork {
+    /// Creates the task for a node.
+    #[must_use]
+    pub fn new(raft: &RaftNode) -> Self {
+        Self {
+            applied: Arc::clone(&raft.base.applied),
+            leadership: Arc::clone(&raft.base.leadership),
+            proposals: Arc::clone(&raft.proposals),
+        }
+    }
+
+    /// Orphans and expires opens, and requests digests. Never returns.
+    pub async fn run(self) {
+        loop {
+            self.leadership.until_elected().await;
+            sleep(READ_INTERVAL_MIN).await;
+            let mut applied = self.applied.watch();
+            if let Some(idle_for) = self.commit_due_work().await {
+                let _ = timeout(idle_for, applied.changed()).await;
+            }
+        }
+    }
+
+    /// Commits entries until none is due. Returns the time until the next deadline, or `None` if the caller
+    /// should try again at once.
+    async fn commit_due_work(&self) -> Option<Duration> {
+        let mut disconnected = 0;
+        let mut closed = 0;
+        let idle_for = loop {
+            let command = match self.next_command() {
+                Due::Now(command) => command,
+                Due::In(idle_for) => break Some(idle_for),
+                Due::NotLeading => break None,
+            };
+            match self.proposals.as_leader(command).await {
+                Ok((_, Outcome::NodeDown { disconnected: more, closed: gone })) => {
+                    disconnected += more.len();
+                    closed += gone.len();
+                }
+                Ok((_, Outcome::Expired { closed })) => {
+                    info!(closed = closed.len(), "expired opens");
+                }
+                Ok(_) => {}
+                Err(error) => {
+                    debug!(%error, "failed to commit a leader task; retrying");
+                    break None;
+                }
+            }
         };
-        match propose::as_leader(raft, command).await {
-            Ok((_, Outcome::NodeDown { disconnected: more, closed: gone })) => {
-                disconnected += more.len();
-                closed += gone.len();
-            }
-            Ok((_, Outcome::Expired { closed })) => {
-                info!(closed = closed.len(), "expired opens");
-            }
-            Ok(_) => {}
-            Err(error) => {
-                debug!(%error, "failed to commit a leader task; retrying");
-                break None;
-            }
+        if disconnected + closed > 0 {
+            info!(disconnected, closed, "orphaned the remaining opens of a dead node");
         }
-    };
-    if disconnected + closed > 0 {
-        info!(disconnected, closed, "orphaned the remaining opens of a dead node");
+        idle_for
     }
-    idle_for
-}
 
-/// The next due command. If none is due, `Err` has the time to wait, or `None` if this node is not a leader
-/// that has caught up.
-fn next_command(raft: &RaftNode) -> Result<Command, Option<Duration>> {
-    raft.leading().filter(|leading| leading.caught_up).ok_or(None)?;
-    let (opens, deadline) = raft.read(|state| {
-        let max = usize::try_from(state.limits().opens_per_entry_max).unwrap_or(usize::MAX);
-        (state.opens_to_orphan(max), state.next_deadline())
-    });
-    let expiry_in = deadline.map_or(Duration::MAX, |deadline| {
-        Duration::from_millis(deadline.0.saturating_sub(raft.cluster_now().0))
-    });
-    let digest_in = raft.applied.digests.due_in();
-    if expiry_in.is_zero() {
-        Ok(Command::ExpireOpens)
-    } else if !opens.is_empty() {
-        Ok(Command::OrphanOpens { opens })
-    } else if digest_in.is_zero() {
-        Ok(Command::ComputeDigest)
-    } else {
-        Err(Some(expiry_in.min(digest_in)))
-    }
-}
-
-/// Transfers the leadership whenever this node leads while it is drained. Never returns.
-pub async fn hand_over_while_drained(raft: Arc<RaftNode>) {
-    loop {
-        raft.until_elected().await;
-        sleep(HAND_OVER_INTERVAL).await;
-        let mut applied = raft.applied();
-        if !raft.read(|state| state.is_drained(raft.id())) {
-            let _ = applied.changed().await;
-            continue;
+    /// Finds the command that is due now, or the time until one becomes due.
+    fn next_command(&self) -> Due {
+        if !self.leadership.leading().is_some_and(|leading| leading.caught_up) {
+            return Due::NotLeading;
         }
-        // The leadership goes only to a named successor. An open election could elect another drained node,
-        // or split the vote, and a cluster without a leader soon fences all its SMB services.
-        let Some(successor) = raft.leading().and_then(|_| hand_over::successor(&raft, |_| true)) else {
-            continue;
-        };
-        if let Err(error) = hand_over::transfer(&raft, Some(successor)).await {
-            debug!(error = %error.message(), "failed to transfer the leadership of this drained node");
-        }
-    }
-}
-
-/// Transfers the leadership to a node that makes most requests, which are then no longer forwarded. Never
-/// returns.
-pub async fn follow_load(raft: Arc<RaftNode>) {
-    loop {
-        raft.until_elected().await;
-        let busiest = busiest_in_next_window(&raft).await;
-        if busiest.is_none() || busiest_in_next_window(&raft).await != busiest {
-            continue;
-        }
-        let Some(successor) = hand_over::successor(&raft, |node| Some(node) == busiest) else { continue };
-        info!(node_id = %successor, "transferring Raft leadership to the node with the highest request rate");
-        if let Err(error) = hand_over::transfer(&raft, Some(successor)).await {
-            debug!(error = %error.message(), "failed to transfer the leadership");
-        }
-    }
-}
-
-/// Measures the load. `None` also if an election is an avoidable risk: while a node has a fault, or clients
-/// reclaim their opens.
-async fn busiest_in_next_window(raft: &RaftNode) -> Option<NodeId> {
-    let calm_term = || {
-        let is_healthy = |peer: &PeerStatus| peer.is_reachable && !peer.is_stalled && !peer.is_recovering;
-        let has_orphans = raft.read(|state| {
-            let kept: usize =
-                Load::of(state).requests.keys().map(|owner| state.open_counts(*owner).kept).sum();
-            state.disconnected_len() > kept
+        let (opens, deadline) = self.applied.read(|state| {
+            let max = usize::try_from(state.limits().opens_per_entry_max).unwrap_or(usize::MAX);
+            (state.opens_to_orphan(max), state.next_deadline())
         });
-        let is_calm = !has_orphans && raft.liveness().peers().iter().all(is_healthy);
-        raft.leading().filter(|_| is_calm).map(|leading| leading.term)
-    };
-    let (term, before) = (calm_term(), raft.read(Load::of));
-    sleep(LOAD_WINDOW).await;
-    raft.read(Load::of).busiest_since(&before).filter(|_| term.is_some() && calm_term() == term)
+        let expiry_in = deadline.map_or(Duration::MAX, |deadline| {
+            Duration::from_millis(deadline.0.saturating_sub(self.leadership.cluster_now().0))
+        });
+        let digest_in = self.applied.digests.due_in();
+        if expiry_in.is_zero() {
+            Due::Now(Command::ExpireOpens)
+        } else if !opens.is_empty() {
+            Due::Now(Command::OrphanOpens { opens })
+        } else if digest_in.is_zero() {
+            Due::Now(Command::ComputeDigest)
+        } else {
+            Due::In(expiry_in.min(digest_in))
+        }
+    }
+}
+
+/// The tasks that move the leadership to a better node.
+pub struct LeaderPlacement {
+    id: NodeId,
+    applied: Arc<AppliedState>,
+    liveness: Arc<Liveness>,
+    leadership: Arc<Leadership>,
+    hand_over: Arc<HandOver>,
+}
+
+impl LeaderPlacement {
+    /// Creates the task for a node.
+    #[must_use]
+    pub fn new(raft: &RaftNode) -> Self {
+        Self {
+            id: NodeId(raft.base.identity.id),
+            applied: Arc::clone(&raft.base.applied),
+            liveness: Arc::clone(&raft.base.liveness),
+            leadership: Arc::clone(&raft.base.leadership),
+            hand_over: Arc::clone(&raft.hand_over),
+        }
+    }
+
+    /// Transfers the leadership whenever this node leads while it is drained. Never returns.
+    pub async fn hand_over_while_drained(self) {
+        loop {
+            self.leadership.until_elected().await;
+            sleep(HAND_OVER_INTERVAL).await;
+            let mut applied = self.applied.watch();
+            if !self.applied.read(|state| state.is_drained(self.id)) {
+                let _ = applied.changed().await;
+                continue;
+            }
+            // The leadership goes only to a named successor. An open election could elect another drained
+            // node, or split the vote, and without a leader all SMB services eventually self-fence.
+            let Some(successor) = self.leadership.leading().and_then(|_| self.hand_over.successor(|_| true))
+            else {
+                continue;
+            };
+            if let Err(error) = self.hand_over.transfer(Some(successor)).await {
+                debug!(error = %error.message(), "failed to transfer the leadership of this drained node");
+            }
+        }
+    }
+
+    /// Transfers the leadership to a node that makes most requests, which are then no longer forwarded. Never
+    /// returns.
+    pub async fn follow_load(self) {
+        loop {
+            self.leadership.until_elected().await;
+            let busiest = self.busiest_in_next_window().await;
+            if busiest.is_none() || self.busiest_in_next_window().await != busiest {
+                continue;
+            }
+            let Some(successor) = self.hand_over.successor(|node| Some(node) == busiest) else { continue };
+            info!(node_id = %successor, "transferring Raft leadership to the node with the highest request rate");
+            if let Err(error) = self.hand_over.transfer(Some(successor)).await {
+                debug!(error = %error.message(), "failed to transfer the leadership");
+            }
+        }
+    }
+
+    /// Measures the load for one window, and returns the node that made most requests. Returns `None` while a
+    /// peer is unhealthy or opens wait to be reclaimed, because an election would then be an unnecessary
+    /// risk.
+    async fn busiest_in_next_window(&self) -> Option<NodeId> {
+        let calm_term = || {
+            let is_healthy = |peer: &PeerStatus| peer.is_reachable && !peer.is_stalled && !peer.is_recovering;
+            let has_orphans = self.applied.read(|state| {
+                let kept: usize =
+                    Load::of(state).requests.keys().map(|owner| state.open_counts(*owner).kept).sum();
+                state.disconnected_len() > kept
+            });
+            let is_calm = !has_orphans && self.liveness.peers().iter().all(is_healthy);
+            self.leadership.leading().filter(|_| is_calm).map(|leading| leading.term)
+        };
+        let term = calm_term();
+        let before = self.applied.read(Load::of);
+        sleep(LOAD_WINDOW).await;
+        self.applied.read(Load::of).busiest_since(&before).filter(|_| term.is_some() && calm_term() == term)
+    }
 }
 
 /// Counters of the applied entries, and of the requests of each SMB service that is up.
@@ -163,12 +225,14 @@ struct Load {
 impl Load {
     fn of(state: &State) -> Self {
         let up = state.nodes().filter(|(_, node)| node.state == NodeState::Up);
-        let requests =
-            up.map(|(node, it)| (Owner { node, incarnation: it.incarnation }, it.first_outstanding));
+        let requests = up.map(|(node, record)| {
+            (Owner { node, incarnation: record.incarnation }, record.first_outstanding)
+        });
         Self { entries: state.applied().map_or(0, |applied| applied.index), requests: requests.collect() }
     }
 
-    /// The node whose requests were two thirds of the entries, if these were at least [`LOAD_MIN`].
+    /// Returns the node whose requests account for more than two thirds of the entries since `before`.
+    /// Returns `None` if there were fewer than [`LOAD_MIN`] entries.
     fn busiest_since(&self, before: &Self) -> Option<NodeId> {
         let entries = self.entries.saturating_sub(before.entries);
         let mut busy = self.requests.iter().filter(|(owner, now)| {
@@ -179,56 +243,84 @@ impl Load {
     }
 }
 
-/// Declares unreachable nodes down. Never returns.
-pub async fn declare_nodes_down(raft: Arc<RaftNode>) {
-    loop {
-        raft.until_elected().await;
-        sleep(raft.timeouts().now().heartbeat_interval() / CHECKS_PER_HEARTBEAT).await;
-        let Some((leading, overdue)) = overdue(&raft) else { continue };
-        for owner in overdue {
-            declare_down(&raft, &leading, owner).await;
+/// The task that declares a node down when its SMB service has stopped renewing its lease.
+pub struct DownDeclarations {
+    id: NodeId,
+    timeouts: CurrentTimeouts,
+    applied: Arc<AppliedState>,
+    liveness: Arc<Liveness>,
+    leadership: Arc<Leadership>,
+    membership: LoggedMembership,
+    proposals: Arc<Proposals>,
+}
+
+impl DownDeclarations {
+    /// Creates the task for a node.
+    #[must_use]
+    pub fn new(raft: &RaftNode) -> Self {
+        Self {
+            id: NodeId(raft.base.identity.id),
+            timeouts: raft.base.identity.timeouts.clone(),
+            applied: Arc::clone(&raft.base.applied),
+            liveness: Arc::clone(&raft.base.liveness),
+            leadership: Arc::clone(&raft.base.leadership),
+            membership: raft.base.membership.clone(),
+            proposals: Arc::clone(&raft.proposals),
         }
     }
-}
 
-/// The incarnations to declare down now, if this node leads.
-fn overdue(raft: &RaftNode) -> Option<(Leading, Vec<Owner>)> {
-    let leading = raft.leading().filter(|leading| leading.caught_up && raft.timeouts().are_agreed())?;
-    let timeouts = raft.timeouts().now();
-    // Without a quorum, this leader is partitioned itself, and may already have a successor.
-    raft.last_quorum_acked().filter(|acked| acked.elapsed() < timeouts.self_fence_after())?;
-    let up = raft.read(|state| {
-        let up = state.nodes().filter(|(_, node)| node.state == NodeState::Up);
-        up.map(|(id, node)| Owner { node: id, incarnation: node.incarnation }).collect()
-    });
-    Some((leading, raft.liveness().overdue(&leading, up, raft.membership().is_forced(), &timeouts)))
-}
-
-async fn declare_down(raft: &RaftNode, leading: &Leading, Owner { node, incarnation }: Owner) {
-    let silence = silence(raft, leading, node);
-    warn!(node_id = %node, %incarnation, silent_for = %silence.lasted, "the SMB service of a node has not renewed its lease; declaring it down");
-    let declaration = Command::NodeDown { node, incarnation, silence: Some(silence) };
-    // A leader that was paused finds all nodes silent. So the declaration is only valid in this leader's
-    // term.
-    match propose::in_term(raft, leading.term, declaration).await {
-        Ok((_, Outcome::NodeDown { disconnected, closed })) => info!(
-            node_id = %node, %incarnation, disconnected = disconnected.len(), closed = closed.len(),
-            "a node is down; its clients can reclaim their opens"
-        ),
-        Ok((_, outcome)) => debug!(%outcome, "unexpected outcome of a declaration"),
-        Err(error) => info!(%error, "failed to commit NodeDown; retrying"),
+    /// Declares unreachable nodes down. Never returns.
+    pub async fn run(self) {
+        loop {
+            self.leadership.until_elected().await;
+            sleep(self.timeouts.now().heartbeat_interval() / CHECKS_PER_HEARTBEAT).await;
+            let Some((leading, overdue)) = self.overdue() else { continue };
+            for owner in overdue {
+                self.declare_down(&leading, owner).await;
+            }
+        }
     }
-}
 
-/// How long an overdue node has been unreachable. If this process has never heard from the node,
-/// `node_down_after` is reported.
-fn silence(raft: &RaftNode, leading: &Leading, node: NodeId) -> Silence {
-    let peer = raft.liveness().peers().into_iter().find(|peer| peer.node == node);
-    let lasted = peer.and_then(|peer| peer.silent_for);
-    Silence {
-        lasted: lasted.unwrap_or_else(|| raft.timeouts().now().node_down_after()).into(),
-        leader: raft.id(),
-        led_for: leading.since.elapsed().into(),
+    /// The incarnations to declare down now, if this node leads.
+    fn overdue(&self) -> Option<(Leading, Vec<Owner>)> {
+        let leading =
+            self.leadership.leading().filter(|leading| leading.caught_up && self.timeouts.are_agreed())?;
+        let timeouts = self.timeouts.now();
+        // Without a quorum, this leader is partitioned itself, and may already have a successor.
+        self.leadership.last_quorum_acked().filter(|acked| acked.elapsed() < timeouts.self_fence_after())?;
+        let up = self.applied.read(|state| {
+            let up = state.nodes().filter(|(_, node)| node.state == NodeState::Up);
+            up.map(|(id, node)| Owner { node: id, incarnation: node.incarnation }).collect()
+        });
+        Some((leading, self.liveness.overdue(&leading, up, self.membership.is_forced(), &timeouts)))
+    }
+
+    async fn declare_down(&self, leading: &Leading, Owner { node, incarnation }: Owner) {
+        let silence = self.silence(leading, node);
+        warn!(node_id = %node, %incarnation, silent_for = %silence.lasted, "the SMB service of a node has not renewed its lease; declaring it down");
+        let declaration = Command::NodeDown { node, incarnation, silence: Some(silence) };
+        // A leader that was paused finds all nodes silent. So the declaration is only valid in this leader's
+        // term.
+        match self.proposals.in_term(leading.term, declaration).await {
+            Ok((_, Outcome::NodeDown { disconnected, closed })) => info!(
+                node_id = %node, %incarnation, disconnected = disconnected.len(), closed = closed.len(),
+                "a node is down; its clients can reclaim their opens"
+            ),
+            Ok((_, outcome)) => debug!(%outcome, "unexpected outcome of a declaration"),
+            Err(error) => info!(%error, "failed to commit NodeDown; retrying"),
+        }
+    }
+
+    /// How long an overdue node has been unreachable. If this process has never heard from the node,
+    /// `node_down_after` is reported.
+    fn silence(&self, leading: &Leading, node: NodeId) -> Silence {
+        let peer = self.liveness.peers().into_iter().find(|peer| peer.node == node);
+        let lasted = peer.and_then(|peer| peer.silent_for);
+        Silence {
+            lasted: lasted.unwrap_or_else(|| self.timeouts.now().node_down_after()).into(),
+            leader: self.id,
+            led_for: leading.since.elapsed().into(),
+        }
     }
 }
 

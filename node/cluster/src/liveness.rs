@@ -26,7 +26,7 @@
 //!
 //! - Other threads hold the locks that this thread needs only for a few instructions. The lock of the
 //!   replicated state may be held for longer, so this thread never reads the state.
-//! - A node votes, also for itself, only if `Liveness::may_vote` allows it. openraft's own leases and
+//! - A node votes, even for itself, only if `Liveness::may_vote` allows it. openraft's own leases and
 //!   election timers are switched off.
 //! - If the rest of the sidecar hangs, its heartbeats stop, too, and the other nodes take over
 //!   (`STUCK_AFTER`).
@@ -60,7 +60,7 @@ use tracing::{debug, error, info, warn};
 use self::detector::Detector;
 use self::interim::Interim;
 use self::listening::LISTEN_MAX;
-use self::table::{StepAside, Table};
+use self::table::{StepDown, Table};
 use crate::generation::{Entry, Generation};
 use crate::identity::Identity;
 use crate::net::transport::{Arrival, Transport};
@@ -96,8 +96,8 @@ pub struct Stalls {
     pub probes: BTreeSet<u64>,
 }
 
-/// What the liveness thread needs of Raft. No method waits for the log or for the replicated state.
-pub(crate) trait Consensus: Send + Sync {
+/// The liveness thread's view of Raft. No method waits for the log or for the replicated state.
+pub(crate) trait RaftView: Send + Sync {
     /// The leadership of this node, if it leads.
     fn leading(&self) -> Option<Leading>;
 
@@ -116,7 +116,7 @@ pub(crate) trait Consensus: Send + Sync {
 
     /// The voters, according to the newest membership in the log.
     fn voters(&self) -> Voters;
-    /// The regular nodes of that membership. Empty without a log.
+    /// The regular nodes of the newest membership in the log. The set is empty if this node has no log yet.
     fn regular_nodes(&self) -> BTreeSet<u64>;
     /// Whether the membership lets this node campaign.
     fn may_campaign(&self) -> bool;
@@ -147,9 +147,9 @@ pub(crate) trait Consensus: Send + Sync {
 pub struct PeerStatus {
     /// The peer.
     pub node: NodeId,
-    /// Whether it has sent a message within the last few heartbeats.
+    /// Whether the peer has sent a message within the last few heartbeats.
     pub is_reachable: bool,
-    /// Whether its disk has too little space for new opens.
+    /// Whether the peer's disk has too little space for new opens.
     pub lacks_space: bool,
     /// Whether the peer is non-voting, according to its last heartbeat.
     pub is_recovering: bool,
@@ -159,16 +159,18 @@ pub struct PeerStatus {
     pub has_fewer_voters: bool,
     /// Whether the peer's canary or a sync is stalled, according to its last heartbeat.
     pub is_stalled: bool,
-    /// The time since its last message. `None` if there was none since this process started.
+    /// The time since the peer's last message. The value is `None` if there was none since this process
+    /// started.
     pub silent_for: Option<Duration>,
-    /// The longest recent sync of the log on its disk.
+    /// The longest recent sync of the log on the peer's disk.
     pub sync: Duration,
-    /// The newest digest of its replicated state. `None` if it has computed none since it was started.
+    /// The newest digest of the peer's replicated state. The value is `None` if it has computed none since it
+    /// was started.
     pub state_digest: Option<pb::StateDigest>,
-    /// The newest cluster version that it supports.
+    /// The newest cluster version that the peer supports.
     pub newest_version: ClusterVersion,
-    /// Why the peer refuses this node's connection, for example a different configuration. `None` if the
-    /// peer accepts the connection.
+    /// Why the peer refuses this node's connection, for example a different configuration. The value is
+    /// `None` if the peer accepts the connection.
     pub refusal_reason: Option<String>,
 }
 
@@ -203,6 +205,20 @@ enum LeaseResponse {
     NotLeader,
 }
 
+/// The failure detector for one term in which this node leads.
+#[derive(Debug)]
+struct TermDetector {
+    term: u64,
+    detector: Detector,
+}
+
+/// A generation that this node must enter, and how it enters.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct NextGeneration {
+    pub(crate) generation: Generation,
+    pub(crate) entry: Entry,
+}
+
 /// A lease request of another node's SMB service, which this node forwards to the leader.
 #[derive(Debug)]
 struct Forwarded {
@@ -217,11 +233,10 @@ struct Shared {
     identity: Identity,
     lease: Arc<ServiceLease>,
     table: Mutex<Table>,
-    /// The term in which this node leads, and the detector of that term.
-    detector: Mutex<Option<(u64, Detector)>>,
+    detector: Mutex<Option<TermDetector>>,
     interim: Mutex<Interim>,
     /// Set when Raft has loaded its stores. Until then this node neither votes nor follows a leader.
-    raft: OnceLock<Weak<dyn Consensus>>,
+    raft: OnceLock<Weak<dyn RaftView>>,
     /// When the other threads of this process last made progress, in nanoseconds of [`LeaseInstant`].
     progress_at: AtomicU64,
     /// Asks the other threads for a sign of progress.
@@ -232,7 +247,7 @@ struct Shared {
     is_leaving: AtomicBool,
     /// The generation that this node must enter. Once it is set, the node does not campaign, propose or
     /// serve.
-    next_generation: watch::Sender<Option<(Generation, Entry)>>,
+    next_generation: watch::Sender<Option<NextGeneration>>,
     /// Whether this node has stopped requesting service leases, because only its own commits are stalled.
     is_left_behind: AtomicBool,
     /// After this node has stepped down: until when it must not lead, in nanoseconds of [`LeaseInstant`].
@@ -256,7 +271,7 @@ impl Liveness {
     ///
     /// # Errors
     ///
-    /// If the thread cannot be started.
+    /// Fails if the thread cannot be started.
     pub(crate) fn start(
         identity: Identity,
         transport: &Transport,
@@ -289,7 +304,9 @@ impl Liveness {
             round_trips,
             stop: CancellationToken::new(),
         });
-        let (thread, sender, transport) = (Arc::clone(&shared), Arc::clone(&shared), transport.clone());
+        let thread = Arc::clone(&shared);
+        let sender = Arc::clone(&shared);
+        let transport = transport.clone();
         let runtime = os::spawn_thread("liveness", raise_priority, async move {
             tasks::spawn_lasting("send-heartbeats", async move {
                 let send =
@@ -301,8 +318,8 @@ impl Liveness {
         Ok(Self { shared, runtime })
     }
 
-    /// Lets this node vote, follow leaders and campaign. To be called once.
-    pub(crate) fn participate(&self, raft: Weak<dyn Consensus>) {
+    /// Lets this node vote, follow leaders and campaign. Call this only once.
+    pub(crate) fn participate(&self, raft: Weak<dyn RaftView>) {
         self.shared.note_progress();
         // Cannot fail: `raft` is set only here.
         let _ = self.shared.raft.set(raft);
@@ -333,7 +350,8 @@ impl Liveness {
     /// queue. So the liveness thread also wakes the task: tokio gives wake-ups from other threads an earlier
     /// turn.
     pub(crate) fn report_progress(&self) -> impl Future<Output = ()> + use<> {
-        let (weak, mut asked) = (Arc::downgrade(&self.shared), self.shared.ask_progress.subscribe());
+        let weak = Arc::downgrade(&self.shared);
+        let mut asked = self.shared.ask_progress.subscribe();
         async move {
             while let Some(shared) = weak.upgrade().filter(|shared| !shared.stop.is_cancelled()) {
                 shared.note_progress();
@@ -345,18 +363,18 @@ impl Liveness {
 
     /// Whether this leader has stepped down, so that another node is elected. Meanwhile it must not append to
     /// its log: the other nodes would then have shorter logs, and might not be elected.
-    pub(crate) fn is_aside(&self) -> bool {
+    pub(crate) fn has_stepped_down(&self) -> bool {
         let until = LeaseInstant::from_ns(self.shared.aside_until.load(Ordering::Relaxed));
         !until.left().is_zero()
     }
 
     /// Starts the next round at once, because the leader or the SMB service may have changed.
-    pub(crate) fn look(&self) {
+    pub(crate) fn wake(&self) {
         self.shared.wake.notify_one();
     }
 
-    /// Whether this node may vote in `term`, for itself or another node. False while a leader lease is valid.
-    /// Once this has returned true, the node follows no leader of an earlier term.
+    /// Whether this node may vote in `term`, for itself or another node. Returns false while a leader lease
+    /// is valid. Once this has returned true, the node follows no leader of an earlier term.
     pub(crate) fn may_vote(&self, term: u64) -> bool {
         self.shared.table().may_vote(term, LeaseInstant::now())
     }
@@ -406,7 +424,7 @@ impl Liveness {
     /// Tells the peers from now on that this sidecar is being stopped.
     pub(crate) fn leave(&self) {
         self.shared.is_leaving.store(true, Ordering::Relaxed);
-        self.look();
+        self.wake();
     }
 
     /// Whether [`Self::leave`] was called.
@@ -414,14 +432,14 @@ impl Liveness {
         self.shared.is_leaving.load(Ordering::Relaxed)
     }
 
-    /// Fences the SMB service, because this node must enter generation `next`. A no-op unless `next` is later
-    /// than the current generation.
+    /// Self-fences the SMB service, because this node must enter generation `next`. Does nothing unless
+    /// `next` is later than the current generation.
     pub(crate) fn end_generation(&self, next: Generation, entry: Entry) {
         self.shared.end_generation(next, entry);
     }
 
     /// Waits until this node must enter another generation.
-    pub(crate) async fn next_generation(&self) -> (Generation, Entry) {
+    pub(crate) async fn next_generation(&self) -> NextGeneration {
         let mut next = self.shared.next_generation.subscribe();
         let next = next.wait_for(Option::is_some).await.ok().and_then(|next| *next);
         next.expect("the sender lives as long as `self`")
@@ -454,6 +472,11 @@ impl Liveness {
             refusal_reason: peer.refusal_reason.clone(),
         };
         table.peers.iter().map(status).collect()
+    }
+
+    /// The peers that have sent a message within the last few heartbeats.
+    pub(crate) fn reachable_peers(&self) -> impl Iterator<Item = NodeId> + use<> {
+        self.peers().into_iter().filter(|peer| peer.is_reachable).map(|peer| peer.node)
     }
 
     /// Whether this node or one of its reachable peers can reach `peer`.
@@ -536,27 +559,7 @@ impl Shared {
         }
         self.note_stalls(raft.stalls(), now);
         if let Some(leading) = raft.leading() {
-            let mut table = self.table();
-            if table.may_lead(leading.term, now) {
-                table.leads(leading.term);
-                let steps_aside = table.should_step_aside(leading.since.elapsed(), now);
-                if let Some(until) = table.aside_until.filter(|_| steps_aside.is_some()) {
-                    self.aside_until.store(until.as_ns(), Ordering::Relaxed);
-                }
-                match steps_aside {
-                    Some(StepAside::HandOver) => {
-                        info!("transferring the leadership on request")
-                    }
-                    Some(StepAside::Surpassed) => warn!(
-                        "another node reaches more nodes than this leader; stepping down so that it can be elected"
-                    ),
-                    Some(StepAside::Stalled) => warn!(
-                        "this leader commits nothing although its heartbeats arrive; stepping down; check its disk, and the MTU of its network"
-                    ),
-                    None => {}
-                }
-            }
-            drop(table);
+            self.review_leadership(&leading, now);
             if let Some(owner) = self.service() {
                 self.responded(owner, now, self.respond_to_service(owner));
             }
@@ -566,6 +569,31 @@ impl Shared {
                 info!("leader lease expired and a quorum would vote; starting a campaign");
                 raft.campaign();
             }
+        }
+    }
+
+    /// Records that this node leads, and makes it step down if it was asked to or is unfit to lead.
+    fn review_leadership(&self, leading: &Leading, now: LeaseInstant) {
+        let mut table = self.table();
+        if !table.may_lead(leading.term, now) {
+            return;
+        }
+        table.leads(leading.term);
+        let steps_down = table.should_step_down(leading.since.elapsed(), now);
+        if let Some(until) = table.aside_until.filter(|_| steps_down.is_some()) {
+            self.aside_until.store(until.as_ns(), Ordering::Relaxed);
+        }
+        match steps_down {
+            Some(StepDown::HandOver) => {
+                info!("transferring the leadership on request")
+            }
+            Some(StepDown::Surpassed) => warn!(
+                "another node reaches more nodes than this leader; stepping down so that it can be elected"
+            ),
+            Some(StepDown::Stalled) => warn!(
+                "this leader commits nothing although its heartbeats arrive; stepping down; check its disk, and the MTU of its network"
+            ),
+            None => {}
         }
     }
 
@@ -583,12 +611,13 @@ impl Shared {
         self.has_listened.load(Ordering::Relaxed) && self.next_generation.borrow().is_none()
     }
 
-    fn campaigns(&self, raft: &dyn Consensus) -> bool {
+    fn campaigns(&self, raft: &dyn RaftView) -> bool {
         raft.may_campaign() && self.has_listened()
     }
 
     fn has_quorum(&self) -> bool {
-        let (now, leads_in) = (LeaseInstant::now(), self.leads_in());
+        let now = LeaseInstant::now();
+        let leads_in = self.leads_in();
         let table = self.table();
         match leads_in {
             Some(term) => table
@@ -599,7 +628,8 @@ impl Shared {
     }
 
     fn sees_quorum(&self) -> bool {
-        let (has_quorum, now) = (self.has_quorum(), LeaseInstant::now());
+        let has_quorum = self.has_quorum();
+        let now = LeaseInstant::now();
         let table = self.table();
         has_quorum || table.peers.values().any(|peer| peer.state.has_quorum && table.hears(peer, now))
     }
@@ -610,9 +640,9 @@ impl Shared {
             return;
         }
         self.next_generation.send_if_modified(|known| {
-            let is_later = known.is_none_or(|(known, _)| known < next);
+            let is_later = known.is_none_or(|known| known.generation < next);
             if is_later {
-                *known = Some((next, entry));
+                *known = Some(NextGeneration { generation: next, entry });
             }
             is_later
         });
@@ -663,8 +693,8 @@ impl Shared {
         is_stuck
     }
 
-    /// The term in which this node leads. `None` if it does not lead, has stepped down, or has seen a later
-    /// term.
+    /// The term in which this node leads. Returns `None` if it does not lead, has stepped down, or has seen a
+    /// later term.
     fn leads_in(&self) -> Option<u64> {
         let term = self.raft()?.leading()?.term;
         self.table().may_lead(term, LeaseInstant::now()).then_some(term)
@@ -682,11 +712,12 @@ impl Shared {
             }
             table.quorum_followed_at(leading.term, now)
         };
-        // A leader grants no lease until it has applied all entries of earlier leaders. These may contain a
-        // declaration, or new timeouts.
+        // A leader grants no lease until it has applied all entries of earlier leaders. Those entries may
+        // declare the service down, or change the timeouts.
         let may_grant = leading.caught_up && self.identity.timeouts.are_agreed();
         let Some(followed_at) = followed_at.filter(|_| may_grant) else { return LeaseResponse::RetryLater };
-        let (quorum_age, timeouts) = (now.since(followed_at), self.identity.timeouts.now());
+        let quorum_age = now.since(followed_at);
+        let timeouts = self.identity.timeouts.now();
         let mut detector = self.detector(&leading, &timeouts);
         let may_go_on = detector.heard(owner, LeaseInstant::now(), timeouts.node_down_after());
         // `is_up` is read under the detector's lock, so no declaration can race with this grant. A
@@ -696,8 +727,8 @@ impl Shared {
                 LeaseResponse::LeaseGranted { quorum_age, lease: timeouts.self_fence_after() }
             }
             true => LeaseResponse::RetryLater,
-            // Also sent if this leader has declared the service down itself. A service that never had a lease
-            // has no expiry to wait for, and needs this response.
+            // This response is sent even if this leader has declared the service down itself. A service that
+            // never had a lease has no expiry to wait for, and needs this response.
             false => LeaseResponse::Fenced,
         }
     }
@@ -732,13 +763,14 @@ impl Shared {
     fn own_state(&self) -> pb::PeerState {
         let now = LeaseInstant::now();
         let raft = self.raft();
-        let is_led = raft.as_ref().is_some_and(|raft| raft.leading().is_some());
+        let is_leader = raft.as_ref().is_some_and(|raft| raft.leading().is_some());
         let has_quorum = self.has_quorum();
         let is_passive = raft.as_ref().is_none_or(|raft| !self.campaigns(&**raft));
         let has_service = self.lease.renewed().runs();
         let table = self.table();
         let is_recovering = raft.as_ref().is_none_or(|raft| !raft.state_is_intact());
-        let votes = !is_led && table.leader(now).is_none() && raft.as_ref().is_some_and(|raft| raft.votes());
+        let votes =
+            !is_leader && table.leader(now).is_none() && raft.as_ref().is_some_and(|raft| raft.votes());
         pb::PeerState {
             lacks_space: raft.as_ref().is_some_and(|raft| raft.lacks_space()),
             votes,
@@ -763,7 +795,8 @@ impl Shared {
 
     fn update_peer_state(&self, peer: u64, state: pb::PeerState) {
         let has_changed = {
-            let (mut table, now) = (self.table(), LeaseInstant::now());
+            let mut table = self.table();
+            let now = LeaseInstant::now();
             table.heard(peer, now);
             if let Some(successor) = state.successor {
                 table.succeeds(peer, successor, now);
@@ -778,11 +811,11 @@ impl Shared {
         }
     }
 
-    fn raft(&self) -> Option<Arc<dyn Consensus>> {
+    fn raft(&self) -> Option<Arc<dyn RaftView>> {
         self.raft.get()?.upgrade()
     }
 
-    /// The table, with the newest timeouts, peers and voters.
+    /// Locks the table, and refreshes its timeouts, peers and voters.
     fn table(&self) -> MutexGuard<'_, Table> {
         let voters = self.raft().map(|raft| raft.voters());
         let mut table = self.table.lock();
@@ -798,14 +831,15 @@ impl Shared {
     fn detector(&self, leading: &Leading, timeouts: &Timeouts) -> MappedMutexGuard<'_, Detector> {
         let new = || {
             let elected_at = LeaseInstant::now() - leading.since.elapsed();
-            (leading.term, Detector::new(elected_at + timeouts.node_down_after_election()))
+            let detector = Detector::new(elected_at + timeouts.node_down_after_election());
+            TermDetector { term: leading.term, detector }
         };
         let mut known = self.detector.lock();
-        known.take_if(|(term, _)| *term != leading.term);
-        MutexGuard::map(known, |known| &mut known.get_or_insert_with(new).1)
+        known.take_if(|known| known.term != leading.term);
+        MutexGuard::map(known, |known| &mut known.get_or_insert_with(new).detector)
     }
 
-    /// The endorsements, with the newest endorsers.
+    /// Locks the state of the interim leases, and refreshes its set of endorsers.
     fn interim(&self) -> MutexGuard<'_, Interim> {
         let raft = self.raft();
         let mut interim = self.interim.lock();
@@ -817,7 +851,7 @@ impl Shared {
 /// Gives the calling thread real-time priority, so that it runs at once even if the processors are busy. CTDB
 /// does the same for its daemon. Without the permission for this, the priority stays normal.
 fn raise_priority() {
-    /// Above every ordinary process, and above the fence threads of `smbd` (the lowest real-time priority).
+    /// This priority is above all ordinary processes, and one step above the lowest real-time priority.
     const PRIORITY: libc::sched_param = libc::sched_param { sched_priority: 2 };
 
     // SAFETY: the parameter outlives the call, which concerns the calling thread alone.

@@ -18,12 +18,13 @@ use statedb::LogId;
 use crate::config::{NODES_MAX, Peer};
 use crate::voters::{Presence, Voters};
 
-/// A membership.
+/// The nodes of the cluster, and which of them vote.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Members {
-    /// The log entry of this membership. `None` if it is not from the log of the current generation.
+    /// The log entry of this membership. The value is `None` if it is not from the log of the current
+    /// generation.
     pub(crate) position: Option<LogId>,
-    /// A random number that the first leader draws. 0 until then.
+    /// The id of the cluster, which the first leader chooses at random. It is 0 before that.
     pub cluster_id: u64,
     /// The greatest id that a node has ever had. Ids are not reused, because certificates name them.
     pub last_node_id: u64,
@@ -34,7 +35,7 @@ pub struct Members {
 /// A node of a membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Member {
-    /// Empty if the node has no name.
+    /// The name of the node, or an empty string if it has none.
     pub name: String,
     /// `host:port`
     pub address: String,
@@ -69,7 +70,7 @@ pub(crate) enum RefusedChange {
 
 impl Members {
     /// The membership of a new cluster, in which all nodes vote.
-    pub(crate) fn of_file(cluster_id: u64, nodes: &[Peer]) -> Self {
+    pub fn of_file(cluster_id: u64, nodes: &[Peer]) -> Self {
         let sorted: BTreeMap<_, _> = nodes.iter().map(|node| (node.id, node.clone())).collect();
         let member = |(slot, Peer { id, name, address })| {
             (id, Member { name, address, slot, standing: Standing::Regular })
@@ -83,7 +84,8 @@ impl Members {
         }
     }
 
-    /// The nodes that exchange messages: all but the removed ones that wait to be declared down.
+    /// The nodes that may exchange messages. This excludes removed nodes, which stay listed until they are
+    /// declared down.
     pub fn active(&self) -> impl Iterator<Item = (u64, &Member)> + Clone {
         self.nodes.keys().filter_map(|id| Some((*id, self.get(*id)?)))
     }
@@ -94,12 +96,14 @@ impl Members {
         self.nodes.get(&id).filter(|member| member.standing != Standing::Retiring || votes())
     }
 
-    /// Whether the id can never belong to a node again. An unknown id may be that of a newer node.
+    /// Whether the node with this id was removed for good. An id above `last_node_id` does not count as
+    /// removed, because it may belong to a node that was added later.
     pub fn is_removed(&self, id: u64) -> bool {
         self.position.is_some() && (1..=self.last_node_id).contains(&id) && self.get(id).is_none()
     }
 
-    /// The nodes that vote unless most of them are stopped.
+    /// The nodes that are neither joining nor retiring. All of them vote, unless the voters were reduced
+    /// because most nodes were stopped.
     pub fn regular(&self) -> BTreeSet<u64> {
         self.with_standing(Standing::Regular).collect()
     }
@@ -113,7 +117,8 @@ impl Members {
         self.nodes.iter().filter(move |(_, member)| member.standing == standing).map(|(id, _)| *id)
     }
 
-    /// Takes the address of a node from its own configuration. Also its name, unless another node has it.
+    /// Updates a node's address to the one in that node's own configuration. The name is updated too, unless
+    /// another node already uses it.
     pub(crate) fn update(&mut self, Peer { id, name, address }: &Peer) {
         let is_new_name = !name.is_empty() && self.nodes.values().all(|member| member.name != *name);
         let Some(member) = self.nodes.get_mut(id) else { return };
@@ -135,7 +140,8 @@ impl Members {
         self.active().map(|(id, node)| Peer { id, name: node.name.clone(), address: node.address.clone() })
     }
 
-    /// Adds a learner, and returns its id. Idempotent until that node votes.
+    /// Adds a learner, and returns its id. Repeating the call returns the same id, as long as the node has
+    /// not become a voter.
     pub(crate) fn add(&mut self, name: &str, address: &str) -> Result<u64, RefusedChange> {
         let id = self.last_node_id.checked_add(1).ok_or(RefusedChange::Full)?;
         self.add_as(id, name, address)
@@ -160,7 +166,8 @@ impl Members {
         Ok(id)
     }
 
-    /// Begins to remove a node. Idempotent. `is_settled` says whether the regular nodes may change now.
+    /// Begins to remove a node. The call is idempotent. `is_settled` says whether the regular nodes may
+    /// change now.
     pub(crate) fn remove(
         &mut self,
         id: u64,
@@ -200,8 +207,9 @@ impl Members {
         is_settled: bool,
         is_up: impl Fn(u64) -> bool,
     ) {
-        // A removed node stays listed until its declaration, because followers report only the endorsements
-        // of listed nodes, and because its slot must not be reused while its smbd may run.
+        // A removed node stays listed until it is declared down, for two reasons. Followers report their
+        // endorsements only for listed nodes, and the node's slot must not be reused while its smbd may still
+        // run.
         let gone = self.with_standing(Standing::Retiring).find(|id| self.get(*id).is_none() && !is_up(*id));
         let is_steady =
             |id: &u64| matches!(presences.get(id), Some(Presence::Staying { is_steady: true, .. }));
@@ -299,7 +307,8 @@ mod tests {
         assert_eq!([(); 2].map(|()| members.add("d", "node4:7400")), [Ok(4), Ok(4)]);
         assert_eq!(members.add("d", "node5:7400"), Err(RefusedChange::InUse(4)));
         assert_eq!(members.add("e", "node1:7400"), Err(RefusedChange::InUse(1)));
-        let (old, all) = (Voters::of(1..=3), [1, 2, 3, 4]);
+        let old = Voters::of(1..=3);
+        let all = [1, 2, 3, 4];
         for (present, is_settled, voters) in [
             (&all[..3], true, old.clone()),
             (&all, false, old.clone()),
@@ -323,7 +332,8 @@ mod tests {
 
     #[test]
     fn the_slot_of_a_removed_node_is_reused_after_its_declaration_and_its_id_never() {
-        let (mut members, all) = (three(), healthy(&[1, 2, 3]));
+        let mut members = three();
+        let all = healthy(&[1, 2, 3]);
         members.remove(3, &all, true).unwrap();
         assert!(!members.is_removed(3), "it is one of the joint voters");
         for (is_up, slot) in [(true, 3), (true, 3), (false, 2)] {

@@ -1,4 +1,4 @@
-//! The node's interface to the operating system: connections, threads, and the log's storage.
+//! The node's interface to the operating system: connections, threads, and the log store.
 //!
 //! Unit tests replace all of it, and the clocks, with a simulation (`simulation.rs`), and run the rest of the
 //! node unchanged. So code that is simulated must use these facilities only through this module.

@@ -5,7 +5,7 @@ use std::time::Duration;
 /// Tracks the renewals and expiries of a lease. Times are nanoseconds on the lease clock.
 #[derive(Debug, Default)]
 pub struct Pauses {
-    /// The end of the lease. `None` while no SMB service runs.
+    /// The end of the lease. The value is `None` while no SMB service runs.
     until: Option<u64>,
     /// Whether the expiry at `until` has been counted.
     is_counted: bool,
@@ -17,7 +17,8 @@ pub struct Pauses {
 pub struct Found {
     /// How many times the lease has expired.
     pub ends: u64,
-    /// The worst delay of a renewal, relative to the expiry of the lease. Negative if all came in time.
+    /// The worst delay of a renewal, relative to the expiry of the lease. It is negative if all renewals came
+    /// in time.
     pub latest_renewal: Option<i64>,
     /// How long ago the lease expired, if it is still not renewed.
     pub overdue: Option<Duration>,
@@ -33,7 +34,8 @@ impl Pauses {
         self.count_end(now);
         let late = self.until.map(|before| now.cast_signed() - before.cast_signed());
         self.found.latest_renewal = self.found.latest_renewal.max(late);
-        (self.until, self.is_counted) = (Some(until), false);
+        self.until = Some(until);
+        self.is_counted = false;
     }
 
     /// Notes that no lease is needed any more.

@@ -26,7 +26,8 @@ tokio::task_local! {
     static COMMITS: Counter;
 }
 
-/// Runs `work`, and counts the requests that it waits for. Those of the tasks that it spawns do not count.
+/// Runs `work`, and counts the requests that it waits for. Requests from tasks that `work` spawns are not
+/// counted.
 pub fn count_commits<F: Future>(commits: &Counter, work: F) -> impl Future<Output = F::Output> + use<F> {
     COMMITS.scope(commits.clone(), work)
 }
@@ -44,7 +45,7 @@ pub enum RequestError {
     /// The request cannot be proposed.
     #[error("the request cannot be proposed: {reason}")]
     Refused {
-        /// Why not.
+        /// The reason for the refusal.
         reason: String,
     },
     /// The cluster no longer has the response, because a later run of this sidecar has made requests.
@@ -59,7 +60,7 @@ pub type Decided = (LogId, Outcome);
 /// Makes requests for one incarnation.
 #[derive(Debug)]
 pub struct Proposer {
-    raft: Arc<dyn Consensus>,
+    consensus: Arc<dyn Consensus>,
     authenticator: Arc<Authenticator>,
     owner: Owner,
     /// Cancelled when the incarnation is over.
@@ -71,14 +72,14 @@ impl Proposer {
     /// The proposer of `owner`. `first_sequence` comes from its registration.
     #[must_use]
     pub fn new(
-        raft: Arc<dyn Consensus>,
+        consensus: Arc<dyn Consensus>,
         authenticator: Arc<Authenticator>,
         owner: Owner,
         first_sequence: u64,
     ) -> Arc<Self> {
         let ended = CancellationToken::new();
         Arc::new(Self {
-            raft,
+            consensus,
             authenticator,
             owner,
             ended,
@@ -102,27 +103,27 @@ impl Proposer {
     ///
     /// # Errors
     ///
-    /// If the incarnation is over, or this process is shutting down: the request may still have been
-    /// committed. If the request is too large for the log. If the response is lost
-    /// ([`RequestError::AnswerLost`]).
+    /// Fails if the incarnation is over or this process is shutting down. The request may still have been
+    /// committed in these cases. It also fails if the request is too large for the log, or if the response is
+    /// lost ([`RequestError::AnswerLost`]).
     pub async fn propose(&self, mut request: Request) -> Result<Decided, RequestError> {
-        if matches!(request, Request::Grant(_)) && !self.raft.has_space_for_opens() {
-            let applied = self.raft.read(State::applied).unwrap_or_default();
+        if matches!(request, Request::Grant(_)) && !self.consensus.has_space_for_opens() {
+            let applied = self.consensus.read(State::applied).unwrap_or_default();
             return Ok((applied, Outcome::Rejected(Rejection::DiskFull)));
         }
         // A node of an older release could not decode the entry.
         if matches!(request, Request::ClaimAhead { .. })
-            && self.raft.timeouts().version() < ClusterVersion::REMEDIATION
+            && self.consensus.timeouts().version() < ClusterVersion::REMEDIATION
         {
             return Err(RequestError::Refused {
                 reason: "claim_ahead needs release 0.3.0 on all nodes".into(),
             });
         }
-        let file = self.raft.read(|state| state.only_file_of(&request));
-        let must_be_synced = self.raft.read(|state| must_outlive_power_failure(state, &request));
-        // Fails outside of `count_commits`.
+        let file = self.consensus.read(|state| state.only_file_of(&request));
+        let must_be_synced = self.consensus.read(|state| must_outlive_power_failure(state, &request));
+        // Outside `count_commits` there is no counter, so the error is ignored.
         let _ = COMMITS.try_with(Counter::inc);
-        self.authenticator.tag_opens(&mut request, self.raft.timeouts().version());
+        self.authenticator.tag_opens(&mut request, self.consensus.timeouts().version());
         let outstanding = Outstanding { proposer: self, sequence: self.sequences.lock().begin() };
         let decided = tokio::select! {
             response = self.ask_until_answered(outstanding.sequence, &request) => response?,
@@ -130,9 +131,9 @@ impl Proposer {
         };
         drop(outstanding);
         if must_be_synced {
-            self.wait_for_disks(self.raft.synced_through(decided.0.index)).await?;
+            self.wait_for_disks(self.consensus.synced_through(decided.0.index)).await?;
         }
-        self.wait_for_disks(self.raft.revocations_synced(decided.0, file)).await?;
+        self.wait_for_disks(self.consensus.revocations_synced(decided.0, file)).await?;
         Ok(decided)
     }
 
@@ -141,10 +142,10 @@ impl Proposer {
     ///
     /// # Errors
     ///
-    /// As [`Self::propose`].
+    /// Fails in the same cases as [`Self::propose`].
     pub async fn propose_synced(&self, request: Request) -> Result<Decided, RequestError> {
         let decided = self.propose(request).await?;
-        self.wait_for_disks(self.raft.synced_through(decided.0.index)).await?;
+        self.wait_for_disks(self.consensus.synced_through(decided.0.index)).await?;
         Ok(decided)
     }
 
@@ -152,7 +153,8 @@ impl Proposer {
     ///
     /// # Errors
     ///
-    /// As [`Self::propose`], for the first request that fails. The others may be decided or not.
+    /// Fails in the same cases as [`Self::propose`], for the first request that fails. The other requests may
+    /// or may not have been committed.
     pub async fn propose_all(&self, requests: Vec<Request>) -> Result<Vec<Decided>, RequestError> {
         let decided = stream::iter(requests).map(|request| self.propose(request));
         decided.buffered(AT_ONCE_MAX).try_collect().await
@@ -179,8 +181,8 @@ impl Proposer {
             Err(error) => matches!(error, ProposeError::ShuttingDown | ProposeError::Refused { .. }),
         };
         let asked_at = Instant::now();
-        let answer = self.raft.propose_until(&command, is_definite).await;
-        self.raft.note_commit(asked_at.elapsed());
+        let answer = self.consensus.propose_until(&command, is_definite).await;
+        self.consensus.note_commit(asked_at.elapsed());
         match answer {
             Ok((_, Outcome::Rejected(rejection @ Rejection::Fenced { .. }))) => {
                 debug!(%rejection, "the incarnation is fenced");
@@ -198,9 +200,10 @@ impl Proposer {
 /// Whether a power failure of all nodes must not undo this request.
 fn must_outlive_power_failure(state: &State, request: &Request) -> bool {
     match request {
-        // The open would come back without its unsynced changes.
+        // If the dirty mark were lost, a client could reclaim the open although its unsynced changes are
+        // gone.
         Request::FileChanging(report) => report.is_dirty && !state.are_relaxed(&report.opens),
-        // A file that a client has saved would be deleted.
+        // If this request were lost, a file that a client has saved would be deleted.
         Request::KeepFile(_) => true,
         _ => false,
     }

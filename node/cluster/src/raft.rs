@@ -6,6 +6,20 @@
 //!  peers ◄─ network ─ peer streams and gRPC ─ stream_server, server ◄─ peers
 //! ```
 //!
+//! # Where to start
+//!
+//! [`RaftNode`] only connects the parts of a node. Each part is a type with one responsibility:
+//!
+//! | responsibility | types |
+//! |---|---|
+//! | committing commands | `Proposals`, `Revocations` |
+//! | serving peers | [`RaftService`], [`StreamServer`], `Snapshots`, `MessageChecks` |
+//! | leading | `Leadership`, [`HandOver`], [`SettingsChanges`] |
+//! | knowing and changing the nodes | [`MembershipChanges`], `Discovery`, `Formation`, [`ForcedQuorum`] |
+//! | recovering lost data | `Recoverer`, `Confirmations`, `Elections`, `Starts`, `EarlyAcknowledgement` |
+//! | managing disk space | `Purger`, `DiskSpace` |
+//! | detecting faults | [`Canaries`], [`Health`] |
+//!
 //! # What must stay true
 //!
 //! - A command is answered only after its entry was applied, here or on the leader. *Commit before response.*
@@ -17,63 +31,83 @@
 //! - Cluster time never runs faster than a leader's monotonic clock, and stands still while no client can be
 //!   served (`clock.rs`).
 
-// The parts of a node. None of them knows `RaftNode`.
+// The adapters for openraft, and the components that the parts below share.
 mod acknowledge;
 mod activity;
+mod base;
 mod bounds;
 mod checkpoint;
 mod clock;
 mod convert;
 mod forwarder;
+pub(crate) mod leadership;
 mod log_storage;
+pub(crate) mod logged_membership;
+mod message_checks;
 mod network;
 mod own_requests;
 mod peer_client;
 mod recent;
 mod replication_stream;
 mod retention;
+mod start_error;
 mod state_machine;
+mod store;
 mod store_status;
 mod sync_time;
 mod types;
 mod voting;
+mod watched;
 
-// `RaftNode`, which owns the parts above.
-mod node;
-
-// What a node does: tasks and operations that use a `RaftNode`.
+// The parts of a node. Each has one responsibility, and holds only the components that it needs.
 pub mod backup;
-pub mod canary;
+mod canary;
 mod discovery;
-pub mod disk_space;
-pub mod hand_over;
-pub mod health;
-mod lifecycle;
-pub mod membership;
+mod disk_space;
+mod forced_quorum;
+pub(crate) mod hand_over;
+mod health;
+mod membership;
+mod presences;
 pub(crate) mod propose;
 mod purge;
 mod recovery;
-pub(crate) mod revocations;
-mod server;
-pub mod settings_changes;
+mod revocations;
+mod settings_changes;
 mod snapshot;
-pub mod stream_server;
+mod stream_server;
+
+// `RaftNode` connects the parts, starts their tasks, and routes the requests of peers to them.
+mod lifecycle;
+mod node;
+mod server;
 
 #[cfg(test)]
 mod tests;
 
-pub use self::lifecycle::{RaftNodeConfig, StartError};
-pub use self::node::{Canaries, RaftNode, RaftStatus, Storage};
-pub use self::peer_client::{PeerClient, REPORT_ON_OPENS_TIMEOUT};
+pub use self::canary::Canaries;
+pub use self::forced_quorum::ForcedQuorum;
+pub use self::hand_over::HandOver;
+pub use self::health::Health;
+pub use self::lifecycle::RaftNodeConfig;
+pub use self::logged_membership::LoggedMembership;
+pub use self::membership::MembershipChanges;
+pub use self::node::RaftNode;
+pub use self::peer_client::{PeerClient, PeerRequests, REPORT_ON_OPENS_TIMEOUT, SilentPeers};
 pub use self::propose::ProposeError;
 pub use self::purge::LogLimits;
 #[cfg(test)]
 pub(crate) use self::server::NoPeerRequests;
 pub use self::server::{PeerRequestHandler, RaftService};
+pub use self::settings_changes::SettingsChanges;
+pub use self::start_error::StartError;
 pub use self::state_machine::{AppliedEntry, AppliedState, Observer, StateChange};
+pub use self::store::Store;
+pub use self::stream_server::StreamServer;
 #[cfg(test)]
 pub(crate) use self::tests::copy_dir;
 pub use self::voting::RecoveryStatus;
+pub use self::watched::RaftStatus;
 
 /// The size limit of an encoded command, in bytes. An open takes at most 64 KiB plus its locks, and larger
 /// updates are split into several entries.

@@ -1,8 +1,8 @@
 //! Renews this node's certificate before it expires.
 //!
-//! The CA is *online* if some node has its directory, with the key, beside its own certificates. That node
-//! signs for the others. No private key is sent, and a node can request only its own certificate: the name
-//! comes from the connection.
+//! The CA is *online* if some node has the CA's directory, including the key, next to its own certificates.
+//! That node signs for the others. No private key is sent, and a node can request only its own certificate:
+//! the name comes from the connection.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,19 +18,19 @@ use crate::net::pki::Authority;
 use crate::net::tls::Tls;
 use crate::net::transport::Transport;
 use crate::os;
-use crate::raft::RaftNode;
+use crate::raft::PeerClient;
 
-/// The bounds of the pause between two checks. Between them, it is a tenth of the remaining time.
+/// The pause between two checks is a tenth of the certificate's remaining lifetime, within these bounds.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// Renews the certificate whenever that is due. Never returns.
-pub async fn run(transport: Transport, raft: Arc<RaftNode>) {
+pub async fn run(transport: Transport, here: NodeId, peers: PeerClient) {
     let Transport::Tls(tls) = &transport else { return std::future::pending().await };
     loop {
         sleep((tls.valid_for() / 10).clamp(PAUSE_MIN, PAUSE_MAX)).await;
         let failure = match tls.serial_to_renew() {
-            Some(serial) => renew(&transport, tls, &raft, serial).await.err(),
+            Some(serial) => renew(&transport, tls, here, &peers, serial).await.err(),
             None => None,
         };
         tls.renewal_failure.set(failure.map(|error| format!("automatic renewal fails: {error:#}")));
@@ -41,10 +41,10 @@ pub async fn run(transport: Transport, raft: Arc<RaftNode>) {
 async fn renew(
     transport: &Transport,
     tls: &Arc<Tls>,
-    raft: &RaftNode,
+    here: NodeId,
+    peers: &PeerClient,
     serial: Vec<u8>,
 ) -> anyhow::Result<()> {
-    let (here, peers) = (raft.id(), raft.peer_client());
     let mut failures = Vec::new();
     for signer in [here].into_iter().chain(peers.reachable()) {
         let signed = if signer == here {
@@ -73,11 +73,11 @@ async fn renew(
     bail!(failures.join("; "))
 }
 
-/// Extends the certificate of the authenticated node `owner`. `None` if this node lacks the CA's key.
+/// Extends the certificate of the authenticated node `owner`. Returns `None` if this node lacks the CA's key.
 ///
 /// # Errors
 ///
-/// If the certificate is unknown or revoked, or the CA cannot be read.
+/// Fails if the certificate is unknown or revoked, or the CA cannot be read.
 pub async fn sign(transport: &Transport, owner: NodeId, serial: Vec<u8>) -> anyhow::Result<Option<String>> {
     const WHAT: &str = "the renewal of its certificate";
 

@@ -10,13 +10,10 @@ use tracing::{error, info, warn};
 
 use crate::authentication::Authenticator;
 use crate::consensus::{Answer, Consensus};
-use crate::events::Subscription;
-use crate::members::Members;
 use crate::proposer::Proposer;
-use crate::raft::{PeerClient, ProposeError};
-use crate::service_lease::LeaseInstant;
+use crate::raft::ProposeError;
 
-/// [`Replica::changed`] reads the state at most this often, so that it costs a busy node nothing.
+/// [`Replica::changed`] reads the state at most this often, so that it adds little load to a busy node.
 const READ_INTERVAL_MIN: Duration = Duration::from_millis(20);
 
 /// This node's copy of the state: read it, wait for it, subscribe to it, propose changes. Cheap to clone.
@@ -42,7 +39,7 @@ impl Replica {
         Self { consensus: Arc::<C>::clone(node), authenticator: Arc::default() }
     }
 
-    /// The same replica for a file server, which makes and verifies tags.
+    /// Adds the authenticator with which a file server creates and verifies the tags of records.
     #[must_use]
     pub fn with_authenticator(self, authenticator: Arc<Authenticator>) -> Self {
         Self { authenticator, ..self }
@@ -54,7 +51,8 @@ impl Replica {
         &self.authenticator
     }
 
-    /// A [verified](Authenticator::verified) copy of an open. Each use of the image needs this.
+    /// A [verified](Authenticator::verified) copy of an open. Always get an open in this way before using its
+    /// image.
     #[must_use]
     pub fn verified_open(&self, id: DurableFileId) -> Option<Open> {
         self.read(|state| state.open(id).cloned()).map(|open| self.verified(open))
@@ -64,11 +62,6 @@ impl Replica {
     #[must_use]
     pub fn verified(&self, open: Open) -> Open {
         Open { description: self.authenticator.verified(open.description), ..open }
-    }
-
-    /// The nodes of the cluster.
-    pub fn members(&self) -> Arc<Members> {
-        self.node().members()
     }
 
     /// The verified opens that an SMB server owns or keeps, ordered by id. This works on a copy of the opens,
@@ -90,18 +83,6 @@ impl Replica {
             opens
         };
         os::run_blocking(list).await
-    }
-
-    /// When this node last had a heartbeat of its leader.
-    #[must_use]
-    pub fn heard_leader_at(&self) -> Option<LeaseInstant> {
-        self.node().liveness().heard_leader_at()
-    }
-
-    /// The other nodes, for requests that do not concern Raft.
-    #[must_use]
-    pub fn peers(&self) -> PeerClient<'_> {
-        self.node().peer_client()
     }
 }
 
@@ -133,7 +114,7 @@ impl Replica {
         }
     }
 
-    /// Waits until `read` returns another value than `known`. This may return some milliseconds late, so it
+    /// Waits until `read` returns a value other than `known`. This may return some milliseconds late, so it
     /// is meant for background tasks.
     pub async fn changed<T: PartialEq>(&self, known: &T, read: impl Fn(&State) -> T) {
         let mut applied = self.applied();
@@ -142,17 +123,11 @@ impl Replica {
             applied.changed().await.expect("the node has the sender");
         }
     }
-
-    /// All events of the cluster from now on.
-    #[must_use]
-    pub fn events(&self) -> Subscription {
-        self.node().applied.events().subscribe(self.read(State::next_event))
-    }
 }
 
 /// Proposing.
 impl Replica {
-    /// Retries an idempotent command until it has an outcome. `None` if this node is shutting down.
+    /// Retries an idempotent command until it has an outcome. Returns `None` if this node is shutting down.
     pub async fn propose_until_answered(&self, command: Command) -> Option<(LogId, Outcome)> {
         let is_definite = |answer: &Answer| matches!(answer, Ok(_) | Err(ProposeError::ShuttingDown));
         self.propose_until(&|| command.clone(), is_definite).await.ok()

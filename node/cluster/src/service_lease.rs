@@ -15,15 +15,13 @@ use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
-use frame::page::now_ns;
-use frame::proc_stat::ProcStat;
-use frame::{BoundService, LeaseWriter, Mode, PageError};
 use nix::time::{ClockId, clock_gettime};
 use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 use statedb::{Incarnation, Instance, NodeId, Owner};
+use support::os::{is_running, lease_clock_ns, process_start_time};
 use tokio::sync::watch;
 use tracing::{error, info, warn};
 
@@ -34,7 +32,7 @@ use crate::pauses::Pauses;
 /// a million opens takes 10 s.
 const RESUMED_FOR_MAX: Duration = Duration::from_secs(30);
 
-/// An instant on the lease clock ([`frame::page::now_ns`]), which the page shared with `smbd` also uses. The
+/// An instant on the lease clock ([`lease_clock_ns`]), which the page shared with `smbd` also uses. The
 /// clock is the same for all processes of a machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LeaseInstant(u64);
@@ -55,22 +53,22 @@ impl LeaseInstant {
     /// The current instant.
     #[must_use]
     pub fn now() -> Self {
-        Self(now_ns())
+        Self(lease_clock_ns())
     }
 
-    /// The time from `earlier` to this instant. Zero if `earlier` is later.
+    /// The time from `earlier` to this instant. Returns zero if `earlier` is later.
     #[must_use]
     pub fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
 
-    /// The time since this instant. Zero if it is in the future.
+    /// The time since this instant. Returns zero if it is in the future.
     #[must_use]
     pub fn elapsed(self) -> Duration {
         Self::now().since(self)
     }
 
-    /// The time until this instant. Zero if it has passed.
+    /// The time until this instant. Returns zero if it has passed.
     #[must_use]
     pub fn left(self) -> Duration {
         self.since(Self::now())
@@ -110,6 +108,39 @@ impl Sub<Duration> for LeaseInstant {
     }
 }
 
+/// The shared memory from which the processes of the SMB service read their lease. It outlives the sidecar.
+///
+/// No method may block, because the liveness thread extends the lease through this interface.
+pub trait LeasePage: std::fmt::Debug + Send + 'static {
+    /// Lets the processes of `instance` serve under `lease`.
+    fn bind(&self, instance: Instance, lease: PublishedLease);
+    /// Revokes the lease, so that every process which serves under it exits.
+    fn unbind(&self);
+    /// Moves the end of the lease to `until`.
+    fn extend(&self, until: LeaseInstant);
+    /// The lease in the page, which may have expired. Returns `None` if no instance is bound.
+    fn current(&self) -> Option<PublishedLease>;
+    /// Whether the SMB service runs in observe mode, in which it ignores the lease.
+    fn is_observing(&self) -> bool;
+    /// Adds one to [`Self::self_fences`].
+    fn count_self_fence(&self);
+    /// How often an SMB service has lost its lease since the page was created.
+    fn self_fences(&self) -> u64;
+}
+
+/// The lease in a [`LeasePage`], with everything that a restarted sidecar needs to resume it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PublishedLease {
+    /// The incarnation that holds the lease.
+    pub incarnation: Incarnation,
+    /// The id of the SMB service's main process, or 0 if it is unknown.
+    pub main_process: u32,
+    /// The start time of the main process, which distinguishes it from a later process with the same id.
+    pub main_process_started_at: u64,
+    /// When the lease expires.
+    pub until: LeaseInstant,
+}
+
 /// The incarnation of this node's SMB service that may serve, and the end of its lease. By default, no
 /// service may serve yet.
 #[derive(Debug, Default)]
@@ -118,22 +149,23 @@ pub struct ServiceLease {
     until: watch::Sender<Option<LeaseInstant>>,
     /// The last incarnation that was declared down while it still asked for its lease.
     fenced: watch::Sender<Option<Owner>>,
-    /// How often the service was fenced. The count is also kept in the page, to survive a sidecar restart.
-    times_fenced: Counter,
-    /// The page from which the SMB service reads its lease. `None` until there is a service.
+    /// How often the service has self-fenced. The count is also kept in the page, to survive a sidecar
+    /// restart.
+    self_fences: Counter,
+    /// The page from which the SMB service reads its lease. The value is `None` until there is a service.
     page: Mutex<Option<Page>>,
-    resumed: OnceLock<Resumed>,
+    resumed: OnceLock<ResumeMarker>,
     pauses: Mutex<Pauses>,
     /// See [`Self::trial`].
     trial: OnceLock<Box<Self>>,
 }
 
-/// A marker file with the time since which restarted sidecars have renewed a lease without becoming ready. It
-/// is a symbolic link with the time as its target, so it can be written in a full file system.
+/// A marker file that records when a restarted sidecar first resumed the lease. It is removed once a sidecar
+/// is ready. It is a symbolic link with the time as its target, so it can be written in a full file system.
 #[derive(Debug)]
-struct Resumed(PathBuf);
+struct ResumeMarker(PathBuf);
 
-impl Resumed {
+impl ResumeMarker {
     /// The file beside the page at `path`.
     fn beside(path: &Path) -> Self {
         let mut path = path.as_os_str().to_owned();
@@ -171,7 +203,7 @@ impl Resumed {
 
 #[derive(Debug)]
 struct Page {
-    writer: LeaseWriter,
+    writer: Box<dyn LeasePage>,
     /// The incarnation whose lease the page shows.
     bound: Option<Owner>,
     /// Whether the lease expired before it was extended. If so, the kernel has killed the service's
@@ -188,7 +220,7 @@ impl Page {
 }
 
 impl ServiceLease {
-    /// The trial lease of observe mode. It is renewed like a real lease, but its expiry fences nothing. To
+    /// The trial lease of observe mode. It is renewed like a real lease, but its expiry ends no process. To
     /// all other parts of the sidecar, this node has no SMB service meanwhile.
     pub fn trial(&self) -> &Self {
         self.trial.get_or_init(Box::default)
@@ -204,36 +236,34 @@ impl ServiceLease {
         self.pauses.lock()
     }
 
-    /// Resumes the lease that an earlier sidecar has left in the page at `path`, if the SMB service is still
-    /// running. The service can then continue while this process loads its state. Returns the incarnation and
-    /// its main process. The caller must watch for the exit of that process.
-    ///
-    /// # Errors
-    ///
-    /// If the page exists but cannot be read.
-    pub fn resume(&self, path: &Path, node: NodeId) -> Result<Option<(Owner, u32)>, PageError> {
-        let resumed = self.resumed.get_or_init(|| Resumed::beside(path));
-        let Some(writer) = LeaseWriter::open(path)? else { return Ok(None) };
-        self.times_fenced.inc_by(writer.times_fenced());
-        if writer.mode() == Some(Mode::Observe) {
+    /// Resumes the lease that an earlier sidecar has left in `page`, the file at `path`, if the SMB service
+    /// is still running. The service can then continue while this process loads its state. Returns the
+    /// incarnation and its main process. The caller must watch for the exit of that process.
+    pub fn resume(&self, path: &Path, page: Option<impl LeasePage>, node: NodeId) -> Option<(Owner, u32)> {
+        let resumed = self.resumed.get_or_init(|| ResumeMarker::beside(path));
+        let writer = page?;
+        self.self_fences.inc_by(writer.self_fences());
+        if writer.is_observing() {
             self.trial().resume_from(writer, node, resumed);
-            return Ok(None);
+            return None;
         }
-        Ok(self.resume_from(writer, node, resumed))
+        self.resume_from(writer, node, resumed)
     }
 
-    fn resume_from(&self, writer: LeaseWriter, node: NodeId, resumed: &Resumed) -> Option<(Owner, u32)> {
+    fn resume_from(
+        &self,
+        writer: impl LeasePage,
+        node: NodeId,
+        resumed: &ResumeMarker,
+    ) -> Option<(Owner, u32)> {
         let lease = writer.current()?;
-        let until = LeaseInstant(lease.deadline_ns);
-        // Process ids are reused, so the start time must match, too.
-        let main_process = ProcStat::of(lease.main_process.into()).ok().flatten();
-        let lives = main_process
-            .is_some_and(|stat| !stat.has_ended && stat.started_at == lease.main_process_started_at);
+        let until = lease.until;
+        let lives = is_running(lease.main_process, lease.main_process_started_at);
         if lives {
             self.pauses().renewed(0, until.0);
         }
-        let is_fenced = if until.left().is_zero() {
-            if writer.mode() != Some(Mode::Observe) {
+        let is_lost = if until.left().is_zero() {
+            if !writer.is_observing() {
                 warn!("the SMB service was fenced while no sidecar was running");
             }
             true
@@ -245,25 +275,26 @@ impl ServiceLease {
         } else {
             false
         };
-        if is_fenced {
-            self.count_fence(Some(&writer));
+        if is_lost {
+            self.count_self_fence(Some(&writer));
         }
-        if is_fenced || !lives {
-            // Clear the lease in the page, so that the next start does not count the same fence again.
+        if is_lost || !lives {
+            // Clear the lease in the page, so that the next start does not count the same self-fence again.
             writer.unbind();
             return None;
         }
-        let owner = Owner { node, incarnation: Incarnation(lease.incarnation) };
-        *self.page.lock() = Some(Page { writer, bound: Some(owner), has_lapsed: false });
+        let owner = Owner { node, incarnation: lease.incarnation };
+        *self.page.lock() = Some(Page { writer: Box::new(writer), bound: Some(owner), has_lapsed: false });
         self.until.send_replace(Some(until));
         self.owner.send_replace(Some(owner));
         info!(incarnation = %owner.incarnation, "resumed the lease of an SMB service that outlived the previous sidecar");
         Some((owner, lease.main_process))
     }
 
-    /// Keeps the next start from resuming the lease, because it will fail as this one has.
+    /// Prevents the next start of the sidecar from resuming the lease. Call this after a startup error that
+    /// will occur again.
     pub fn resume_no_more(&self) {
-        self.resumed.get().into_iter().for_each(|it| it.begin(LeaseInstant::now() - RESUMED_FOR_MAX));
+        self.resumed.get().into_iter().for_each(|marker| marker.begin(LeaseInstant::now() - RESUMED_FOR_MAX));
     }
 
     /// Removes the resume marker, because this sidecar now handles the requests of the SMB service again.
@@ -274,55 +305,51 @@ impl ServiceLease {
     }
 
     /// Sets the page from which the SMB service reads its lease.
-    pub fn show_in(&self, writer: LeaseWriter) {
+    pub fn show_in(&self, writer: impl LeasePage) {
         let mut page = self.page.lock();
         let (bound, has_lapsed) = page.as_ref().map_or((None, false), |page| (page.bound, page.has_lapsed));
-        *page = Some(Page { writer, bound, has_lapsed });
+        *page = Some(Page { writer: Box::new(writer), bound, has_lapsed });
     }
 
-    /// Lets the processes of an instance serve as long as the lease of `owner` lasts. No effect if `owner` is
-    /// not the current incarnation.
+    /// Lets the processes of an instance serve as long as the lease of `owner` lasts. Does nothing if `owner`
+    /// is not the current incarnation.
     pub fn bind(&self, owner: Owner, instance: Instance, main_process: u32) {
-        let started_at = ProcStat::of(main_process.into()).ok().flatten().map_or(0, |stat| stat.started_at);
-        let service = BoundService {
-            instance: instance.0,
-            incarnation: owner.incarnation.0,
-            main_process,
-            main_process_started_at: started_at,
-        };
+        let main_process_started_at = process_start_time(main_process).unwrap_or(0);
         let mut page = self.page.lock();
         let until = *self.until.borrow();
         if let (Some(page), Some(until)) = (page.as_mut(), until)
             && *self.owner.borrow() == Some(owner)
         {
-            page.writer.bind(&service, until.0);
+            page.writer.bind(
+                instance,
+                PublishedLease {
+                    incarnation: owner.incarnation,
+                    main_process,
+                    main_process_started_at,
+                    until,
+                },
+            );
             page.bound = Some(owner);
         }
     }
 
-    /// Revokes the lease in the page, which fences every process that serves under it.
+    /// Revokes the lease in the page, which ends every process that serves under it.
     pub fn unbind(&self) {
         if let Some(page) = self.page.lock().as_mut() {
             page.unbind();
         }
     }
 
-    /// The main process of the SMB service that may serve now. `None` if there is no such service, or if its
-    /// process is unknown.
+    /// The main process of the SMB service that may serve now. Returns `None` if there is no such service, or
+    /// if its process is unknown.
     #[must_use]
     pub fn main_process(&self) -> Option<u32> {
-        let lease = self
-            .page
-            .lock()
-            .as_ref()
-            .filter(|page| page.writer.mode() != Some(Mode::Observe))?
-            .writer
-            .current()?;
+        let lease = self.page.lock().as_ref().filter(|page| !page.writer.is_observing())?.writer.current()?;
         Some(lease.main_process).filter(|pid| *pid != 0)
     }
 
-    /// Starts an incarnation, which may serve once the leader has granted its first lease. A no-op if `owner`
-    /// is already the current incarnation.
+    /// Starts an incarnation, which may serve once the leader has granted its first lease. Does nothing if
+    /// `owner` is already the current incarnation.
     pub fn begin(&self, owner: Owner) {
         // The lock keeps an extension for the previous incarnation from racing with these two changes.
         let _page = self.page.lock();
@@ -332,13 +359,14 @@ impl ServiceLease {
         }
     }
 
-    /// Ends an incarnation. A no-op if another incarnation has begun. Returns the expiry of the lease: a
+    /// Ends an incarnation. Does nothing if another incarnation has begun. Returns the expiry of the lease: a
     /// process that has already read the lease from the page may serve until then.
     pub fn end(&self, owner: Owner) -> Option<LeaseInstant> {
         self.end_as(owner, false)
     }
 
-    /// Like [`Self::end`]. Counts a fence if `is_declared_down` is true, or if the lease has already expired.
+    /// Like [`Self::end`]. Counts a self-fence if `is_declared_down` is true, or if the lease has already
+    /// expired.
     fn end_as(&self, owner: Owner, is_declared_down: bool) -> Option<LeaseInstant> {
         let mut page = self.page.lock();
         let ended =
@@ -349,7 +377,7 @@ impl ServiceLease {
         let until = self.until.send_replace(None);
         let has_lapsed = page.as_ref().is_some_and(|page| page.has_lapsed);
         if is_declared_down || has_lapsed || until.is_some_and(|until| until.left().is_zero()) {
-            self.count_fence(page.as_ref().map(|page| &page.writer));
+            self.count_self_fence(page.as_ref().map(|page| &*page.writer));
         }
         if let Some(page) = page.as_mut().filter(|page| page.bound == Some(owner)) {
             page.unbind();
@@ -357,13 +385,13 @@ impl ServiceLease {
         until
     }
 
-    fn count_fence(&self, page: Option<&LeaseWriter>) {
-        // In observe mode, an expired lease fences nothing.
-        if page.and_then(LeaseWriter::mode) == Some(Mode::Observe) {
+    fn count_self_fence(&self, page: Option<&dyn LeasePage>) {
+        // In observe mode, an expired lease ends no process.
+        if page.is_some_and(LeasePage::is_observing) {
             return;
         }
-        self.times_fenced.inc();
-        page.into_iter().for_each(LeaseWriter::count_fence);
+        self.self_fences.inc();
+        page.into_iter().for_each(LeasePage::count_self_fence);
     }
 
     /// Ends an incarnation that the cluster has declared down. Its processes end at once.
@@ -375,10 +403,10 @@ impl ServiceLease {
         }
     }
 
-    /// Adds the metrics of the lease and of the fence.
+    /// Adds the metrics of the lease and of the self-fence.
     pub fn register_metrics(&self, registry: &mut Registry) {
         let help = "How often the SMB service of this node has lost its lease since the machine was booted";
-        registry.register("fenced", help, self.times_fenced.clone());
+        registry.register("fenced", help, self.self_fences.clone());
         // Missing while no SMB service is registered here.
         if let Some(until) = *self.until().borrow() {
             let help =
@@ -405,8 +433,8 @@ impl ServiceLease {
         self.until.borrow().is_some_and(|until| !until.left().is_zero())
     }
 
-    /// Extends the lease of `owner` by an interim lease. A no-op if the lease has expired, because the leader
-    /// may already have declared the incarnation down.
+    /// Extends the lease of `owner` by an interim lease. Does nothing if the lease has expired, because the
+    /// leader may already have declared the incarnation down.
     pub(crate) fn prolong(&self, owner: Owner, until: LeaseInstant) {
         if self.runs() {
             self.offer(owner, until);
@@ -424,13 +452,13 @@ impl ServiceLease {
             let is_later = Some(offered) > *until;
             if is_later {
                 *until = Some(offered);
-                self.pauses().renewed(now_ns(), offered.0);
+                self.pauses().renewed(lease_clock_ns(), offered.0);
             }
             is_later
         });
         if let Some(page) = page.as_mut().filter(|page| is_later && page.bound == Some(owner)) {
             page.has_lapsed |= has_lapsed;
-            page.writer.extend(offered.0);
+            page.writer.extend(offered);
         }
     }
 
@@ -462,26 +490,13 @@ impl ServiceLease {
 mod tests {
     use super::*;
 
-    const FENCE: Duration = Duration::from_millis(400);
+    const LENGTH: Duration = Duration::from_millis(400);
     const OWNER: Owner = Owner { node: NodeId(1), incarnation: Incarnation(1) };
 
     fn leased() -> ServiceLease {
         let lease = ServiceLease::default();
         lease.begin(OWNER);
         lease
-    }
-
-    /// A lease that lasts a minute, and the page from which this process could read it.
-    fn shown_in_a_page() -> (tempfile::TempDir, frame::PageWriter, ServiceLease) {
-        let dir = tempfile::tempdir().expect("a directory");
-        frame::make_private_dir(dir.path()).expect("a private directory");
-        let limits = frame::Limits { fence_tick_ns: 1, opens_max: 0 };
-        let page = frame::PageWriter::open(&dir.path().join(frame::PAGE_FILE), limits).expect("a page");
-        let lease = leased();
-        lease.show_in(page.lease());
-        lease.extend(OWNER, LeaseInstant::now() + Duration::from_secs(60), Duration::ZERO, FENCE);
-        lease.bind(OWNER, Instance([7; 16]), std::process::id());
-        (dir, page, lease)
     }
 
     fn until(lease: &ServiceLease) -> Option<LeaseInstant> {
@@ -491,32 +506,34 @@ mod tests {
     #[test]
     fn the_age_of_the_quorum_shortens_the_lease_and_a_slow_answer_does_not_lengthen_it() {
         for age in [0, 150].map(Duration::from_millis) {
-            let (lease, asked_at) = (leased(), LeaseInstant::now());
+            let lease = leased();
+            let asked_at = LeaseInstant::now();
             // The lease counts from the request, no matter when this is called.
-            lease.extend(OWNER, asked_at, age, FENCE);
-            assert_eq!(until(&lease), Some(asked_at - age + FENCE));
+            lease.extend(OWNER, asked_at, age, LENGTH);
+            assert_eq!(until(&lease), Some(asked_at - age + LENGTH));
         }
     }
 
     #[test]
     fn an_interim_lease_only_prolongs_a_lease_that_runs() {
-        let (lease, now) = (leased(), LeaseInstant::now());
+        let lease = leased();
+        let now = LeaseInstant::now();
         let later = now + Duration::from_secs(120);
-        lease.extend(OWNER, now - FENCE, Duration::ZERO, FENCE);
+        lease.extend(OWNER, now - LENGTH, Duration::ZERO, LENGTH);
         lease.prolong(OWNER, later);
         assert_eq!(until(&lease), Some(now));
-        lease.extend(OWNER, now + Duration::from_secs(60), Duration::ZERO, FENCE);
+        lease.extend(OWNER, now + Duration::from_secs(60), Duration::ZERO, LENGTH);
         lease.prolong(OWNER, later);
         assert_eq!(until(&lease), Some(later));
     }
 
     #[test]
-    fn an_older_answer_changes_nothing() {
+    fn an_older_response_does_not_shorten_the_lease() {
         let lease = leased();
         let asked_at = LeaseInstant::now();
-        lease.extend(OWNER, asked_at + Duration::from_millis(40), Duration::ZERO, FENCE);
+        lease.extend(OWNER, asked_at + Duration::from_millis(40), Duration::ZERO, LENGTH);
         let newer = until(&lease);
-        lease.extend(OWNER, asked_at, Duration::ZERO, FENCE);
+        lease.extend(OWNER, asked_at, Duration::ZERO, LENGTH);
         assert_eq!(until(&lease), newer);
     }
 
@@ -524,46 +541,26 @@ mod tests {
     fn an_answer_for_an_incarnation_that_is_over_extends_nothing() {
         let lease = leased();
         lease.end(OWNER);
-        lease.extend(OWNER, LeaseInstant::now(), Duration::ZERO, FENCE);
+        lease.extend(OWNER, LeaseInstant::now(), Duration::ZERO, LENGTH);
         assert_eq!(until(&lease), None);
 
         let successor = Owner { incarnation: Incarnation(2), ..OWNER };
         lease.begin(successor);
-        lease.extend(OWNER, LeaseInstant::now(), Duration::ZERO, FENCE);
+        lease.extend(OWNER, LeaseInstant::now(), Duration::ZERO, LENGTH);
         assert_eq!(until(&lease), None);
     }
 
     #[test]
-    fn a_restart_continues_the_lease_of_a_running_service() {
-        let (dir, _page, before) = shown_in_a_page();
-        let path = dir.path().join(frame::PAGE_FILE);
-        let after = ServiceLease::default();
-        let resumed = after.resume(&path, OWNER.node).expect("the page can be read");
-        assert_eq!(resumed, Some((OWNER, std::process::id())));
-        assert_eq!((*after.owner().borrow(), until(&after)), (Some(OWNER), until(&before)));
-        // The service registers again without an interruption.
-        after.begin(OWNER);
-        assert_eq!(until(&after), until(&before));
-
-        // No process has the id 0.
-        before.bind(OWNER, Instance([7; 16]), 0);
-        let after = ServiceLease::default();
-        assert_eq!(after.resume(&path, OWNER.node).expect("the page can be read"), None);
-        assert_eq!(*after.owner().borrow(), None, "its service has ended");
-    }
-
-    #[test]
-    fn fencing_clears_the_page_and_reports_the_incarnation() {
-        let (_dir, page, lease) = shown_in_a_page();
-        assert!(page.lease().current().is_some());
+    fn a_self_fence_reports_the_incarnation() {
+        let lease = leased();
         lease.fence(OWNER);
-        assert_eq!((page.lease().current(), *lease.fenced.borrow()), (None, Some(OWNER)));
+        assert_eq!(*lease.fenced.borrow(), Some(OWNER));
     }
 
     #[test]
     fn restarted_sidecars_continue_a_lease_for_a_limited_time() {
         let dir = tempfile::tempdir().expect("a directory");
-        let resumed = Resumed::beside(&dir.path().join("page"));
+        let resumed = ResumeMarker::beside(&dir.path().join("page"));
         let start = LeaseInstant(1);
         assert!(resumed.may_continue(start));
         assert!(resumed.may_continue(start + RESUMED_FOR_MAX / 2));

@@ -25,7 +25,7 @@ pub struct Values {
     pub limits: LimitsConfig,
     /// `[cluster] observe`, as 0 or 1.
     pub observe: u64,
-    /// The position in [`RemediationLimit::ALL`]. No file has this setting.
+    /// The position in [`RemediationLimit::ALL`]. This setting cannot be given in the configuration file.
     pub remediation: u64,
 }
 
@@ -67,9 +67,11 @@ impl Values {
     ///
     /// # Errors
     ///
-    /// If a name is unknown, or the result would be invalid in a configuration file. Lists all problems.
+    /// Fails if a name is unknown, or the result would be invalid in a configuration file. Lists all
+    /// problems.
     pub fn with<'a>(mut self, changed: impl IntoIterator<Item = (&'a str, u64)>) -> Result<Self, Problems> {
-        let (mut problems, mut timing) = (Vec::new(), WrittenTiming::default());
+        let mut problems = Vec::new();
+        let mut timing = WrittenTiming::default();
         for (name, value) in changed {
             timing.field(name).into_iter().for_each(|field| *field = Some(value));
             match self.fields().find(|(known, _)| *known == name) {
@@ -88,7 +90,8 @@ impl Values {
         if problems.is_empty() { Ok(self) } else { Err(Problems(problems)) }
     }
 
-    /// Describes the differences from the values on which the cluster has agreed. `None` if there are none.
+    /// Describes the differences from the values on which the cluster has agreed. Returns `None` if there are
+    /// none.
     #[must_use]
     pub fn difference_from(self, agreed: Self) -> Option<String> {
         let both = self.named().into_iter().zip(agreed.named());
@@ -190,8 +193,8 @@ impl From<Timing> for Timeouts {
     }
 }
 
-/// The newest timeouts and the cluster version, for every thread. Reading takes a lock that is only held for
-/// a few instructions.
+/// The newest timeouts and the cluster version, forevery thread. Reading takes a lock that is only held for a
+/// few instructions.
 #[derive(Clone, Debug)]
 pub struct CurrentTimeouts(watch::Sender<Newest>);
 

@@ -13,10 +13,10 @@
 //! loses what it has not written. Most clusters have short logs, so that nodes need snapshots. Meanwhile, in
 //! every millisecond:
 //!
-//! - no open is lost that a client was told to have, nor a change of its lease or its locks. If most machines
-//!   have lost power, that holds for persistent opens, and for those that a quorum had synced;
-//! - no client reclaims a lease for what it has cached before another one has written, nor an open with
-//!   unsynced writes, whatever was lost;
+//! - no granted open is lost, and neither is any acknowledged change of its lease or its locks. If most
+//!   machines have lost power, that holds for persistent opens, and for those that a quorum had synced;
+//! - no client reclaims an open whose cache is stale or whose writes are not synced, even if the cluster has
+//!   lost entries;
 //! - an open belongs to the SMB server that has granted it as long as the lease of that server lasts;
 //! - nodes that have applied the same entries have the same state, and its invariants hold.
 //!
@@ -82,7 +82,7 @@ fn no_promise_is_broken_by_faults_and_every_cluster_recovers() {
 
 #[test]
 fn a_cluster_goes_on_under_a_gray_fault_and_a_node_may_fail_whenever_status_says_so() {
-    // The control, and a leader that commits nothing.
+    // The first seed has no fault and serves as the control. In the second, the leader cannot commit.
     assert_all_pass(GRAY_SEEDS.take(2).collect());
 }
 
@@ -113,7 +113,8 @@ fn a_seed_does_the_same_in_each_run() {
 fn one_case() {
     let Some(seed) = seeds::case() else { return };
     let seed = seed.parse().expect("the other tests set a number");
-    // Its name is random, so that no other run has the same. The simulation draws names from its seed.
+    // Create the directory before the simulation starts. Inside it, random names depend on the seed, so two
+    // runs could collide.
     let dir = world::directory();
     seeds::simulate(seed, crate::raft::NOISY_TARGETS_FILTER, || match World::run(seed, dir.path()) {
         Ok(summary) => summary,

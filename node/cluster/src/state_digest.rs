@@ -7,7 +7,7 @@
 //!
 //! - A node whose state differs from that of a majority exits, and refuses to start with this data again.
 //! - If no majority agrees on one state, it is unknown which state is right. All nodes continue and report
-//!   it: if they stopped, every client would lose its opens.
+//!   the difference. If they stopped, every client would lose its opens.
 //!
 //! The digest covers the stored form of the records. A field that an older release does not know is omitted
 //! while it has its default value. So nodes of two releases compute the same digest. For the same reason, a
@@ -84,9 +84,15 @@ struct Newest {
     /// When a digest was last requested, or when this process was started.
     requested_at: Instant,
     /// The newest state whose digest is still to be computed, and the index of its newest entry.
-    next: Option<(u64, Snapshot)>,
+    next: Option<Requested>,
     /// Whether a thread computes digests.
     is_computing: bool,
+}
+
+#[derive(Debug)]
+struct Requested {
+    index: u64,
+    state: Snapshot,
 }
 
 impl Default for Digests {
@@ -114,7 +120,7 @@ impl Digests {
     pub(crate) fn compute(self: &Arc<Self>, index: u64, state: Snapshot) {
         let mut newest = self.0.lock();
         newest.requested_at = Instant::now();
-        let skipped = newest.next.replace((index, state));
+        let skipped = newest.next.replace(Requested { index, state });
         let is_computing = std::mem::replace(&mut newest.is_computing, true);
         drop(newest);
         // The skipped state is freed after the lock is released, so that this does not delay the heartbeats.
@@ -126,14 +132,14 @@ impl Digests {
     }
 
     fn compute_requested(&self) {
-        while let Some((index, state)) = self.take_next() {
+        while let Some(Requested { index, state }) = self.take_next() {
             let digest = digest_of(index, &state);
             self.0.lock().digest = Some(digest);
         }
     }
 
     /// The state whose digest is to be computed next. After `None`, the next request needs a new thread.
-    fn take_next(&self) -> Option<(u64, Snapshot)> {
+    fn take_next(&self) -> Option<Requested> {
         let mut newest = self.0.lock();
         let next = newest.next.take();
         newest.is_computing = next.is_some();
@@ -187,7 +193,8 @@ mod tests {
         let file = fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/../../proto/testdata/release-0.1.0.log"));
         let file = file.expect("the file is committed");
         let mut log = file.as_slice();
-        let (mut state, mut index) = (State::new(Limits::DEFAULT), 0);
+        let mut state = State::new(Limits::DEFAULT);
+        let mut index = 0;
         while !log.is_empty() {
             let proposed = pb::ProposedCommand::decode_length_delimited(&mut log).expect("a command");
             let expected = smb::Outcome::decode_length_delimited(&mut log).expect("an outcome");
@@ -199,7 +206,8 @@ mod tests {
             assert_eq!(smb::Outcome::from(&outcome), expected, "entry {index}: {command}");
             let digest = digest_of(index, &state.snapshot());
             assert_eq!(digest.sum, u64::from_le_bytes(*sum), "entry {index}: {command}");
-            (log, index) = (rest, index + 1);
+            log = rest;
+            index += 1;
         }
         assert!(index >= 1000, "the log has only {index} entries");
     }

@@ -15,13 +15,14 @@ pub(crate) struct Voters(pub(crate) Vec<BTreeSet<u64>>);
 pub(crate) enum Presence {
     /// The node is unreachable, stalled, recovering, or catching up.
     Absent,
-    /// Its sidecar is being stopped, and still acknowledges entries.
+    /// The node's sidecar is being stopped, and still acknowledges entries.
     Leaving,
-    /// It participates.
+    /// The node participates, and is not being stopped.
     Staying {
-        /// Whether its SMB service is up, and may have clients.
+        /// Whether the node's SMB service is up, and may have clients.
         serves: bool,
-        /// Whether it has participated for a while. A node in a crash loop must not become a voter again.
+        /// Whether the node has participated for a while. A node in a crash loop must not become a voter
+        /// again.
         is_steady: bool,
     },
 }
@@ -62,16 +63,16 @@ impl Voters {
         Self(self.0.last().cloned().into_iter().chain([to]).collect())
     }
 
-    /// The first step of a change that removes `node` if it votes, and adds it otherwise. `None` during
-    /// another change, or if the nodes that stay would not be a quorum.
+    /// The first step of a change that removes `node` if it votes, and adds it otherwise. Returns `None`
+    /// during another change, or if the nodes that stay would not be a quorum.
     pub(crate) fn toggled(&self, node: u64, nodes: &BTreeMap<u64, Presence>) -> Option<Self> {
         let joint = self.joint_with(&self.ids() ^ &[node].into());
         let stays = |node| matches!(nodes.get(&node), Some(Presence::Staying { .. }));
         (!self.is_joint() && joint.is_quorum(stays)).then_some(joint)
     }
 
-    /// The voters that the leader should commit next. `None` if no change is due. `nodes` has all nodes but
-    /// those that are being added or removed.
+    /// The voters that the leader should commit next. Returns `None` if no change is due. `nodes` must
+    /// contain all nodes except those that are being added or removed.
     pub(crate) fn next(&self, nodes: &BTreeMap<u64, Presence>) -> Option<Self> {
         if self.is_joint() {
             return self.0.last().cloned().map(Self::of);

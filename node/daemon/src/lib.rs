@@ -24,10 +24,7 @@ use cluster::net::access::{CertificateName, Role};
 use cluster::net::listen::{self, Sorted};
 use cluster::net::tls::Tls;
 use cluster::net::transport::Transport;
-use cluster::raft::{
-    LogLimits, PeerRequestHandler, RaftNode, RaftNodeConfig, RaftService, canary, disk_space, health,
-    membership, stream_server,
-};
+use cluster::raft::{LogLimits, PeerRequestHandler, RaftNode, RaftNodeConfig, RaftService};
 use cluster::renewal;
 use cluster::replica::Replica;
 use cluster::service_lease::ServiceLease;
@@ -40,6 +37,7 @@ use proto::pb::raft::v1::{ConnectedClients, ReportRequest};
 use smbd::checks::rehearsal::Site;
 use smbd::clusterd_link::Clusterd;
 use smbd::history::History;
+use smbd::lease_page::ShimPage;
 use smbd::lifecycle::mode::{ModeFiles, Switch};
 use smbd::process::processes::Processes;
 use smbd::service::{self, SmbService};
@@ -163,7 +161,7 @@ pub fn run_clusterd(config: &Config) -> anyhow::Result<()> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Ended {
     BySignal(&'static str),
-    /// See [`membership::next_generation`].
+    /// See [`cluster::raft::ForcedQuorum::next_generation`].
     ForNextGeneration,
 }
 
@@ -234,11 +232,11 @@ async fn run_until_stopped(
     let ended = tokio::select! {
         biased;
         // Check Raft first: its failure also ends some tasks, and is the root cause to report.
-        failure = health::failed(&parts.raft) => Err(anyhow!(failure).context("this node cannot continue")),
+        failure = parts.raft.health.failed() => Err(anyhow!(failure).context("this node cannot continue")),
         failure = tasks::failed() => Err(failure.context("this node cannot continue")),
         _ = terminate.recv() => Ok(Ended::BySignal("SIGTERM")),
         _ = interrupt.recv() => Ok(Ended::BySignal("SIGINT")),
-        saved = membership::next_generation(&parts.raft) => {
+        saved = parts.raft.forced_quorum.next_generation() => {
             saved.map(|()| Ended::ForNextGeneration).context("cannot record the new generation of the cluster")
         }
         error = serve_smb(&parts, &point, switch, &stop) => Err(error),
@@ -247,7 +245,7 @@ async fn run_until_stopped(
     if let Ok(Ended::BySignal(reason)) = &ended {
         info!(reason, "shutting down");
         parts.storage.release_at_exit().await;
-        membership::leave(&parts.raft).await;
+        parts.raft.membership_changes.leave().await;
     }
     stop.cancel();
     if let Some(service) = parts.smb_service.get() {
@@ -263,7 +261,10 @@ async fn run_until_stopped(
 /// Resumes the lease of an SMB service that has outlived the previous sidecar, and returns its incarnation.
 fn resume_lease(config: &Config, lease: &Arc<ServiceLease>) -> anyhow::Result<Option<Owner>> {
     let Some(page) = config.lease_page() else { return Ok(None) };
-    let Some((owner, main_process)) = lease.resume(&page, NodeId(config.node.id))? else { return Ok(None) };
+    let opened = LeaseWriter::open(&page)?.map(ShimPage);
+    let Some((owner, main_process)) = lease.resume(&page, opened, NodeId(config.node.id)) else {
+        return Ok(None);
+    };
     if let Some(ended) = Arc::new(Processes::new(main_process)).watch(main_process)? {
         let lease = Arc::clone(lease);
         tasks::spawn("resumed-service", async move {
@@ -308,7 +309,7 @@ async fn start_parts(
         }
     })
     .with_context(|| format!("cannot start on {}", config.node.data_dir.display()))?;
-    disk_space::watch(&raft);
+    raft.watch_disk_space();
     let replica = Replica::of(&raft).with_authenticator(key::authenticator(&config));
     let addresses = Arc::new(ClusterAddresses::new(addresses, config.samba.is_some(), replica.clone()));
     addresses.accept();
@@ -362,7 +363,7 @@ fn attach_point(
     let is_open = config.samba.is_none();
     let point = AttachPoint::new(Arc::clone(raft), Arc::clone(lease), is_open, stop.clone());
     if let Some(page) = config.lease_page().filter(|_| is_open) {
-        lease.show_in(LeaseWriter::create(&page, LEASE_PAGE_MODE)?);
+        lease.show_in(ShimPage(LeaseWriter::create(&page, LEASE_PAGE_MODE)?));
         match resumed {
             Some(owner) => {
                 let point = point.clone();
@@ -386,7 +387,7 @@ async fn serve_grpc(
     let Sorted { calls, outside_calls, peer_streams, beats, joins } =
         listen::sorted(listener, transport.clone(), clusterd).context("cannot start the listener thread")?;
     raft.liveness().serve(beats);
-    spawn_until(stop, "peer-streams", stream_server::serve_peer_streams(Arc::clone(raft), peer_streams));
+    spawn_until(stop, "peer-streams", Arc::clone(&raft.stream_server).run(peer_streams));
     spawn_until(stop, "admission", setup::admission::run(Arc::clone(parts), joins));
     let process_nonce = rand::random();
     let peers = RaftService::server(Arc::clone(raft), Arc::clone(parts));
@@ -426,15 +427,19 @@ async fn serve_grpc(
 
 /// Starts the long-running tasks that every node has, with or without Samba.
 fn start_tasks(parts: &Arc<Parts>, stop: &CancellationToken) {
-    let raft = || Arc::clone(&parts.raft);
+    let raft = &parts.raft;
     let service::Context { replica, lease, history, hooks, survey, checks, .. } = parts.smbd.clone();
-    spawn_until(stop, "leader-tasks", leader_tasks::run(raft()));
-    spawn_until(stop, "canaries", canary::send_canaries(raft()));
-    spawn_until(stop, "leader-follows-load", leader_tasks::follow_load(raft()));
-    spawn_until(stop, "drained-leader", leader_tasks::hand_over_while_drained(raft()));
+    spawn_until(stop, "leader-tasks", leader_tasks::DueWork::new(raft).run());
+    spawn_until(stop, "canaries", Arc::clone(&raft.canaries).run());
+    spawn_until(stop, "leader-follows-load", leader_tasks::LeaderPlacement::new(raft).follow_load());
+    spawn_until(stop, "drained-leader", leader_tasks::LeaderPlacement::new(raft).hand_over_while_drained());
     spawn_until(stop, "reports", exchange::run(Arc::clone(parts)));
     spawn_until(stop, "remediation", remediate::run(Arc::clone(parts)));
-    spawn_until(stop, "certificate-renewal", renewal::run(parts.transport.clone(), raft()));
+    spawn_until(
+        stop,
+        "certificate-renewal",
+        renewal::run(parts.transport.clone(), raft.id(), raft.peer_client().clone()),
+    );
     spawn_until(stop, "monitor-hooks", Arc::clone(&hooks).monitor(survey, checks));
     spawn_lasting("node-hooks", hooks.follow_nodes(stop.clone()));
     spawn_until(stop, "address-list", Arc::clone(&parts.addresses).run(parts.config.node.data_dir.clone()));
@@ -443,7 +448,7 @@ fn start_tasks(parts: &Arc<Parts>, stop: &CancellationToken) {
     spawn_until(stop, "public-addresses", addresses);
     let with_storage = Arc::clone(parts);
     spawn_until(stop, "storage", async move { with_storage.storage.run().await });
-    spawn_until(stop, "failure-detector", leader_tasks::declare_nodes_down(raft()));
+    spawn_until(stop, "failure-detector", leader_tasks::DownDeclarations::new(raft).run());
     spawn_until(stop, "idle-clients", Arc::clone(&parts.idle_clients).run(replica.clone(), lease));
     let report = async move { history.failovers.report(&replica).await };
     spawn_until(stop, "failover-reports", report);

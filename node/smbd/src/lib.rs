@@ -32,6 +32,7 @@ pub mod history;
 pub mod hooks;
 pub mod installation;
 pub(crate) mod key_filter;
+pub mod lease_page;
 pub mod lifecycle;
 pub(crate) mod opens;
 pub mod process;

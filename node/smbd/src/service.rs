@@ -509,7 +509,7 @@ pub(crate) fn open_page(run_dir: &Path, context: &Context) -> anyhow::Result<Key
     let limits = frame::Limits { fence_tick_ns: SELF_FENCE_TICK_NS, opens_max };
     let page = PageWriter::open(&run_dir.join(frame::PAGE_FILE), limits)
         .context("cannot use the memory page shared with smbd")?;
-    context.lease.show_in(page.lease());
+    context.lease.show_in(crate::lease_page::ShimPage(page.lease()));
     Ok(KeyFilter::new(page))
 }
 

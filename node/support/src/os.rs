@@ -75,6 +75,25 @@ pub fn unix_ms() -> u64 {
     since.ok().and_then(|since| u64::try_from(since.as_millis()).ok()).unwrap_or(0)
 }
 
+/// The time on the clock of service leases, in nanoseconds. All processes of a machine read the same time.
+#[must_use]
+pub fn lease_clock_ns() -> u64 {
+    frame::page::now_ns()
+}
+
+/// When a process started, in clock ticks since the boot. Returns `None` if the process cannot be found.
+#[must_use]
+pub fn process_start_time(pid: u32) -> Option<u64> {
+    ProcStat::of(pid.into()).ok().flatten().map(|stat| stat.started_at)
+}
+
+/// Whether a process is still running. Process ids are reused, so the start time must match too.
+#[must_use]
+pub fn is_running(pid: u32, start_time: u64) -> bool {
+    let stat = ProcStat::of(pid.into()).ok().flatten();
+    stat.is_some_and(|stat| !stat.has_ended && stat.started_at == start_time)
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::Instant;

@@ -12,7 +12,7 @@ pub(super) const OPENS_MAX: usize = 256;
 /// How many steps are retained per failover. Each surviving node adds three.
 const STEPS_MAX: usize = 128;
 
-/// How many bytes of a path are retained. A client can choose 64 KiB.
+/// How many bytes of a path are retained. A client can send a path of up to 64 KiB.
 const PATH_BYTES_MAX: usize = 512;
 
 /// How many bytes are retained of a share's name, of a SID and of an address.
@@ -21,20 +21,21 @@ const NAME_BYTES_MAX: usize = 96;
 /// What has become of an open in a failover. [`Failover`] has a count for each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum OpenResult {
-    /// Its client has reclaimed it.
+    /// The client has reclaimed the open.
     Reclaimed,
-    /// It was not reclaimed in time.
+    /// The open was not reclaimed in time.
     Expired,
-    /// It was closed early: another client wanted the file, no node could place it, or an operator closed it.
+    /// The open was closed early: another client wanted the file, no node could place it, or an operator
+    /// closed it.
     Purged,
-    /// It was dirty, or its reclaim was refused ([`CloseReason::is_refusal`]).
+    /// The open was dirty, or its reclaim was refused ([`CloseReason::is_refusal`]).
     Refused,
-    /// It was closed immediately, because it was not durable.
+    /// The open was closed immediately, because it was not durable.
     NotDurable,
 }
 
 impl OpenResult {
-    /// `None` if the open waits for its client.
+    /// Returns `None` if the open waits for its client.
     fn of(kind: TransitionKind) -> Option<Self> {
         Some(match kind {
             TransitionKind::Orphaned { .. }
@@ -71,8 +72,8 @@ pub(super) fn is_drain(cause: FailoverCause) -> bool {
     matches!(cause, FailoverCause::Drained | FailoverCause::Sick)
 }
 
-/// Whether all opens are reclaimed or closed. They join the failover in batches, so `waiting` lacks those
-/// that the SMB service still has.
+/// Whether all opens are reclaimed or closed. Opens are added to a failover in batches, so this also checks
+/// that the old SMB service has no opens left.
 pub(super) fn is_complete(failover: &Failover, state: &State) -> bool {
     let died = Owner::from(failover.died.unwrap_or_default());
     let is_undrained =
@@ -159,7 +160,8 @@ pub(super) fn note_transition(
     result
 }
 
-/// The lost opens come first, then the other closed ones, then the reclaimed ones by ascending margin.
+/// Adds an open to the failover's bounded list. The list starts with the lost opens, continues with the other
+/// closed opens, and ends with the reclaimed opens, smallest margin first.
 pub(super) fn add_open(failover: &mut Failover, open: FailoverOpen) {
     let rank = |open: &FailoverOpen| (!open.is_lost, open.margin_ms, open.durable_file_id);
     let at = failover.opens.partition_point(|known| rank(known) < rank(&open));

@@ -130,7 +130,8 @@ fn a_failover_is_known_from_the_last_sign_of_life_to_the_last_handle() {
 
 #[test]
 fn a_failover_is_complete_only_after_its_last_batch() {
-    let (mut server, mut history) = (fixtures::OneServer::new(), ReplicatedHistory::default());
+    let mut server = fixtures::OneServer::new();
+    let mut history = ReplicatedHistory::default();
     server.ask(Request::Grant(Box::new(fixtures::description(1))));
     let from = fixtures::OWNER;
     history.begin(7, from, Cause::Ended, None);
@@ -140,7 +141,11 @@ fn a_failover_is_complete_only_after_its_last_batch() {
         let transitions: &Vec<_> = &kinds.iter().map(transition).collect();
         let input =
             Input { index: 8, unix_ms: 0, command: &Command::ExpireOpens, lost_clients: None, transitions };
-        history.apply(&input, state).iter().filter(|it| matches!(it, FailoverProgress::Completed(_))).count()
+        history
+            .apply(&input, state)
+            .iter()
+            .filter(|step| matches!(step, FailoverProgress::Completed(_)))
+            .count()
     };
     assert_eq!(completions(&[TransitionKind::Orphaned { from }, reclaimed(1)], &server.state), 0);
     let not_durable = TransitionKind::Closed { reason: None, loss: Loss::SmbService(from) };
@@ -161,13 +166,16 @@ fn an_open_of_a_drained_node_that_dies_belongs_to_the_death() {
         10_200,
         TransitionKind::Closed { reason: Some(CloseReason::Dirty), loss: Loss::SmbService(DEAD) },
     );
-    let counts = [7, 9].map(|id| node.failover(id)).map(|it| (it.waiting, it.reclaimed, it.refused));
+    let counts = [7, 9]
+        .map(|id| node.failover(id))
+        .map(|failover| (failover.waiting, failover.reclaimed, failover.refused));
     assert_eq!(counts, [(0, 1, 0), (1, 0, 1)]);
 }
 
 #[test]
 fn an_open_that_is_dirty_at_its_disconnect_counts_as_refused_only_during_a_drain() {
-    let (mut server, mut history) = (fixtures::OneServer::new(), ReplicatedHistory::default());
+    let mut server = fixtures::OneServer::new();
+    let mut history = ReplicatedHistory::default();
     let origin = Origin { owner: fixtures::OWNER, sequence: 0, first_outstanding: 0 };
     history.begin(7, origin.owner, Cause::Drained, None);
     let command = &Command::FromSmbServer { origin, request: Request::Disconnect(fixtures::ID) };
@@ -187,7 +195,8 @@ fn an_open_that_is_dirty_at_its_disconnect_counts_as_refused_only_during_a_drain
 
 #[test]
 fn the_oldest_failovers_are_forgotten_but_not_because_of_a_restart_loop() {
-    let (max, all) = (FAILOVERS_MAX as u64, FAILOVERS_MAX as u64 + 3);
+    let max = FAILOVERS_MAX as u64;
+    let all = FAILOVERS_MAX as u64 + 3;
     let mut node = Restarting::default();
     for id in 0..all {
         node.history.begin(id, DEAD, Cause::Ended, None);
@@ -199,7 +208,7 @@ fn the_oldest_failovers_are_forgotten_but_not_because_of_a_restart_loop() {
 }
 
 #[test]
-fn the_size_is_bounded_whatever_the_names_are() {
+fn long_names_do_not_make_the_history_exceed_its_size() {
     let long = "€".repeat(20_000) + "x";
     let subject = Subject {
         share: ShareName::new(&long),
@@ -220,7 +229,8 @@ fn the_size_is_bounded_whatever_the_names_are() {
 
 #[test]
 fn samples_cover_the_last_hour_and_leave_a_gap_where_nothing_was_committed() {
-    let (mut node, state) = (Restarting::default(), State::new(Limits::DEFAULT));
+    let mut node = Restarting::default();
+    let state = State::new(Limits::DEFAULT);
     for number in (1..250).chain(260..300) {
         node.at(number * SAMPLE_MS + 5).note_sample(&Command::Canary, &state);
     }

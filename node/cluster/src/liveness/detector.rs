@@ -25,7 +25,7 @@ pub(super) struct Detector {
     being_declared_down: BTreeMap<NodeId, Owner>,
     /// The deadline for nodes that have sent no heartbeat since this leader was elected.
     first_overdue_at: LeaseInstant,
-    /// The incarnations that were up at the last check. `None` before the first check.
+    /// The incarnations that were up at the last check. The value is `None` before the first check.
     up_at_last_check: Option<BTreeMap<NodeId, Incarnation>>,
 }
 
@@ -41,8 +41,8 @@ impl Detector {
         }
     }
 
-    /// Notes a heartbeat of a node, which is now overdue after `node_down_after`. Returns false if the
-    /// incarnation must not get a lease.
+    /// Records a heartbeat, which postpones the node's deadline to `node_down_after` from now. Returns false
+    /// if the incarnation must not get a lease.
     #[must_use]
     pub(super) fn heard(&mut self, owner: Owner, now: LeaseInstant, node_down_after: Duration) -> bool {
         if self.being_declared_down.get(&owner.node) == Some(&owner) {

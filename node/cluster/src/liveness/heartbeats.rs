@@ -46,7 +46,7 @@ struct Sent {
     service: Option<Owner>,
     /// If the heartbeat requests an interim lease: the timeouts that were in effect when it was sent.
     interim: Option<Timeouts>,
-    /// For a lease request of another node: where to send the response.
+    /// Where to send the response, if this heartbeat forwards another node's lease request.
     forwarded: Option<oneshot::Sender<LeaseResponse>>,
 }
 
@@ -106,11 +106,12 @@ async fn exchange(
     let mut id = 0;
     loop {
         let sent = tokio::select! {
-            // The sender lives as long as `shared`.
+            // The channel cannot close, because its sender lives as long as `shared`.
             _ = due.changed() => shared.heartbeat_for(peer),
-            // The sender lives as long as `shared`.
+            // The channel cannot close, because its sender lives as long as `shared`.
             Some(Forwarded { service, response }) = forwarded.recv() => {
-                let (service, forwarded) = (Some(service), Some(response));
+                let service = Some(service);
+                let forwarded = Some(response);
                 Sent { at: LeaseInstant::now(), leads_in: None, service, interim: None, forwarded }
             }
             response = incoming.next() => {
@@ -156,7 +157,7 @@ fn responded(shared: &Shared, peer: u64, sent: Sent, response: pb::HeartbeatResp
     }
     if response.follows {
         let listed = response.unendorsed.iter().take(NODES_MAX.into());
-        let ended = listed.map(|it| (it.node_id, Duration::from_micros(it.for_us)));
+        let ended = listed.map(|report| (report.node_id, Duration::from_micros(report.for_us)));
         shared.interim().reported(peer, ended, sent.at, LeaseInstant::now());
     }
     if let (Some(service), Some(timeouts), true) = (sent.service, sent.interim, response.endorses) {
@@ -213,7 +214,7 @@ async fn respond_to_heartbeats(
         let response = tokio::select! {
             beat = incoming.next() => {
                 let Some(beat) = beat.transpose()? else { return Ok(()) };
-                // A node that was removed meanwhile gets no more leases. Its next hello gets the reason.
+                // A node that was removed meanwhile gets no more leases. It is told why when it reconnects.
                 if shared.identity.check(caller, hello.envelope).is_err() {
                     return Ok(());
                 }
@@ -235,7 +236,8 @@ async fn respond_to_heartbeats(
 impl Shared {
     /// The heartbeat that is sent to a peer now.
     fn heartbeat_for(&self, peer: u64) -> Sent {
-        let (at, timeouts) = (LeaseInstant::now(), self.identity.timeouts.now());
+        let at = LeaseInstant::now();
+        let timeouts = self.identity.timeouts.now();
         let owner = self.service();
         let asks = owner.is_some() && self.lease.renewed().runs() && self.interim().asks(at, &timeouts);
         let service = owner.filter(|_| asks || self.asks_for_lease(peer, at));
@@ -244,8 +246,10 @@ impl Shared {
 
     /// The report to the leader: for each node, how long ago this node's last endorsement of it expired.
     fn unendorsed(&self) -> Vec<pb::Unendorsed> {
-        let (now, timeouts) = (LeaseInstant::now(), self.identity.timeouts.now());
-        let (members, interim) = (self.identity.members.now(), self.interim());
+        let now = LeaseInstant::now();
+        let timeouts = self.identity.timeouts.now();
+        let members = self.identity.members.now();
+        let interim = self.interim();
         let ended =
             members.nodes.keys().filter_map(|node| Some((*node, interim.ended(*node, now, &timeouts)?)));
         ended.map(|(node_id, end)| pb::Unendorsed { node_id, for_us: micros(now.since(end)) }).collect()
@@ -297,7 +301,7 @@ impl Shared {
     ) -> impl Future<Output = pb::HeartbeatResponse> + use<> {
         let leader = self.table().leader(LeaseInstant::now());
         let queue = leader.and_then(|leader| self.forwards.lock().get(&leader).cloned());
-        // A later response could not extend the lease.
+        // Wait for one lease at most, because a later response could no longer extend the lease.
         let timeout = self.identity.timeouts.now().self_fence_after();
         async move {
             let (sender, receiver) = oneshot::channel();
@@ -319,8 +323,8 @@ pub(super) fn micros(length: Duration) -> u64 {
     u64::try_from(length.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// The length of a lease or an endorsement in a message. `None` if it is longer than any configuration
-/// allows.
+/// The length of a lease or an endorsement in a message. Returns `None` if it is longer than any
+/// configuration allows.
 fn lease(us: u64) -> Option<Duration> {
     Some(Duration::from_micros(us)).filter(|lease| *lease <= NODE_DOWN_AFTER_MAX)
 }

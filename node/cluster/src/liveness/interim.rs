@@ -50,36 +50,36 @@ pub(super) struct Interim {
     started_at: LeaseInstant,
     /// The end of the newest lease that a leader has granted to this node.
     granted_until: Option<LeaseInstant>,
-    /// The nodes whose endorsements count, and since when.
+    /// The nodes whose endorsements count. `endorsers_since` is when this set last changed.
     endorsers: Voters,
     endorsers_since: LeaseInstant,
     /// For each node, including this one: when this node's newest endorsement for it expires.
     given: BTreeMap<u64, LeaseInstant>,
     /// For each peer: until when its endorsement allows this node's SMB service to serve.
-    got: BTreeMap<u64, LeaseInstant>,
+    received: BTreeMap<u64, LeaseInstant>,
     /// For each peer and each node: a period in which the peer had no endorsement running for the node.
     reports: BTreeMap<u64, BTreeMap<u64, RangeInclusive<LeaseInstant>>>,
 }
 
 impl Interim {
     pub(super) fn new(id: u64, started_at: LeaseInstant) -> Self {
-        let (endorsers, (given, got, reports)) = (Voters::of([]), Default::default());
         Self {
             id,
             started_at,
             granted_until: None,
-            endorsers,
+            endorsers: Voters::of([]),
             endorsers_since: started_at,
-            given,
-            got,
-            reports,
+            given: BTreeMap::new(),
+            received: BTreeMap::new(),
+            reports: BTreeMap::new(),
         }
     }
 
     pub(super) fn set_endorsers(&mut self, endorsers: BTreeSet<u64>, now: LeaseInstant) {
         let endorsers = Voters(vec![endorsers]);
         if endorsers != self.endorsers {
-            (self.endorsers, self.endorsers_since) = (endorsers, now);
+            self.endorsers = endorsers;
+            self.endorsers_since = now;
         }
     }
 
@@ -106,7 +106,8 @@ impl Interim {
         asks
     }
 
-    /// Endorses the lease of a node. Returns false instead if that node counts other `endorsers`.
+    /// Endorses the lease of a node. Refuses and returns false if the node's list of `endorsers` differs from
+    /// this node's list.
     pub(super) fn endorse(&mut self, node: u64, endorsers: &[u64], until: LeaseInstant) -> bool {
         let endorses = !endorsers.is_empty() && endorsers == self.endorsers();
         if endorses {
@@ -121,14 +122,14 @@ impl Interim {
     pub(super) fn endorsed(&mut self, by: u64, until: LeaseInstant) -> Option<LeaseInstant> {
         // This node endorses all its own requests.
         for node in [by, self.id] {
-            let got = self.got.entry(node).or_insert(until);
-            *got = until.max(*got);
+            let received = self.received.entry(node).or_insert(until);
+            *received = until.max(*received);
         }
-        let end = self.endorsers.reached_by_quorum(|node| self.got.get(&node).copied())?;
+        let end = self.endorsers.reached_by_quorum(|node| self.received.get(&node).copied())?;
         Some((self.granted_until? + INTERIM_MAX).min(end))
     }
 
-    /// When this node's last endorsement for `node` expired. `None` while one may be valid.
+    /// When this node's last endorsement for `node` expired. Returns `None` while one may be valid.
     pub(super) fn ended(&self, node: u64, now: LeaseInstant, timeouts: &Timeouts) -> Option<LeaseInstant> {
         let forgotten = self.started_at + timeouts.node_down_after();
         Some(self.given.get(&node).map_or(forgotten, |until| forgotten.max(*until))).filter(|end| *end <= now)
@@ -154,7 +155,8 @@ impl Interim {
             true => Some(self.ended(node, now, timeouts)?..=now),
             false => self.reports.get(&by)?.get(&node).cloned(),
         };
-        // At an earlier instant, a majority of other endorsers may have endorsed the node.
+        // Only instants since the last change of the endorsers count. Before the change, a different majority
+        // may have endorsed the node.
         let has_majority = |at: &LeaseInstant| {
             *at >= self.endorsers_since
                 && self.endorsers.is_quorum(|by| period(by).is_some_and(|period| period.contains(at)))
@@ -209,7 +211,8 @@ mod tests {
 
     #[test]
     fn a_leader_waits_until_the_endorsements_of_a_majority_have_ended() {
-        let (mut leader, mut follower) = (node(1, 3), node(2, 3));
+        let mut leader = node(1, 3);
+        let mut follower = node(2, 3);
         let unknown = |millis| at(millis) - INTERIM_MAX_ELSEWHERE;
         assert_eq!(leader.unendorsed_at(3, at(0), &timeouts()), unknown(0), "no follower has reported");
         report(&follower, &mut leader, at(10));

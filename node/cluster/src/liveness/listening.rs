@@ -20,7 +20,8 @@ pub(super) const LISTEN_MAX: Duration = OPEN_TIMEOUT.saturating_mul(2);
 /// Whether this node has listened since its last outage.
 #[derive(Debug, Default)]
 pub(super) struct Listening {
-    /// Also true at the start of a sidecar whose SMB service still has a lease: there was no outage.
+    /// Whether listening is complete. This starts as true if the SMB service still has a lease when the
+    /// sidecar starts, because there was no outage in that case.
     pub(super) is_done: bool,
     /// Since when a quorum is reachable.
     since: Option<LeaseInstant>,
@@ -36,9 +37,10 @@ impl Listening {
         self.failed_attempts.insert(peer, began_at);
     }
 
-    /// To be called with each heartbeat. `silent` are the unreachable peers. If no quorum was reachable for
-    /// `outage`, all leases have expired, and the node must listen again. A failed connection attempt counts
-    /// only if it began after the quorum returned, because the network may have been down before.
+    /// Advances the state; call this once per heartbeat. `silent` are the unreachable peers. If no quorum was
+    /// reachable for `outage`, all leases have expired, and the node must listen again. A failed connection
+    /// attempt counts only if it began after the quorum returned, because the network may have been down
+    /// before.
     pub(super) fn update(
         &mut self,
         reaches_quorum: bool,
@@ -47,7 +49,8 @@ impl Listening {
         now: LeaseInstant,
     ) {
         if now.since(*self.reached_at.get_or_insert(now)) > outage {
-            (self.is_done, self.since) = (false, None);
+            self.is_done = false;
+            self.since = None;
         }
         if reaches_quorum {
             self.reached_at = Some(now);
@@ -73,7 +76,7 @@ mod tests {
             (100, None, true, false),
             (200, Some(50), true, false),
             (300, Some(150), true, true),
-            // Too short for an outage.
+            // This gap is too short to count as an outage.
             (800, None, false, true),
             (850, None, true, true),
             // The process was paused.

@@ -25,19 +25,19 @@ const SILENT_AFTER_HEARTBEATS: u32 = 5;
 const ELECTION_LEASES: u32 = 2;
 
 /// How often the election timeout doubles at most. It doubles after every second failed election, so after
-/// one split vote the next election is still over before SMB services are fenced.
+/// one split vote the next election is still over before SMB services self-fence.
 const DOUBLINGS_MAX: u32 = 3;
 
 /// How long a reason to step down must persist before the leader acts on it, in leader leases. The delay lets
 /// a broken connection be restored, which takes at most one lease.
-const STEP_ASIDE_AFTER_LEASES: u32 = 3;
+const STEP_DOWN_AFTER_LEASES: u32 = 3;
 
 /// How long a leader that has stepped down does not campaign, in leader leases. Meanwhile another
 /// node can be elected.
 const ASIDE_FOR_LEASES: u32 = 15;
 
 /// How long a successor that the leader has named is preferred, in leader leases. The old leader's lease must
-/// expire first, and the election has to be over before SMB services are fenced.
+/// expire first, and the election has to be over before SMB services self-fence.
 const SUCCESSOR_PREFERRED_LEASES: u32 = 2;
 
 /// How long a node is marked as a failed leader after it has stepped down because nothing committed. The next
@@ -51,8 +51,8 @@ const LEFT_BEHIND_AFTER: Duration = Duration::from_secs(5);
 
 /// Why a leader steps down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum StepAside {
-    /// An operator has asked for another leader.
+pub(super) enum StepDown {
+    /// A transfer of the leadership was requested.
     HandOver,
     /// Another node reaches more nodes.
     Surpassed,
@@ -63,14 +63,44 @@ pub(super) enum StepAside {
 /// A peer of this node.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Peer {
-    /// When its last heartbeat or response arrived.
+    /// When the peer's last heartbeat or response arrived.
     pub(super) heard_at: Option<LeaseInstant>,
     /// The term and the send time of this leader's newest heartbeat that the peer has accepted.
-    followed: Option<(u64, LeaseInstant)>,
-    /// What it said about itself in its last heartbeat.
+    followed: Option<AcceptedHeartbeat>,
+    /// What the peer said about itself in its last heartbeat.
     pub(super) state: PeerState,
-    /// Why the peer refuses this node's heartbeats. `None` if it accepts them.
+    /// Why the peer refuses this node's heartbeats. The value is `None` if it accepts them.
     pub(super) refusal_reason: Option<String>,
+}
+
+/// A heartbeat of this leader that a peer has accepted. A later term is newer, whatever the send time is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct AcceptedHeartbeat {
+    term: u64,
+    sent_at: LeaseInstant,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct HandOverRequest {
+    to: Option<u64>,
+    at: LeaseInstant,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct PreferredSuccessor {
+    node: u64,
+    until: LeaseInstant,
+}
+
+/// How good a candidate a node is. The fields are compared in order, and the greatest rank campaigns first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    last: Option<LogId>,
+    is_fit: bool,
+    is_successor: bool,
+    /// How many peers the node can reach.
+    hears: usize,
+    id: Reverse<u64>,
 }
 
 /// The promise to vote for no node but `leader` during the leader lease, which began at `since`.
@@ -118,10 +148,11 @@ pub(super) struct Table {
     pub(super) quorum_seen_at: Option<LeaseInstant>,
     promise: Option<Promise>,
     /// The newest term in which this node has followed a leader or may have voted. The node follows no leader
-    /// of an earlier term. `None` until the node has loaded its vote.
+    /// of an earlier term. The value is `None` until the node has loaded its vote.
     term_min: Option<u64>,
     candidacy: Candidacy,
-    /// Seeded with the id, because its numbers only have to differ from those of the peers.
+    /// The source of the election jitter. It is seeded with the node's id, because the jitter only has to
+    /// differ between nodes.
     random: StdRng,
     /// The stalled operations of this node.
     pub(super) stalls: Stalls,
@@ -136,9 +167,9 @@ pub(super) struct Table {
     /// Whether this node last stepped down on request, and not because it was unfit.
     has_handed_over: bool,
     /// A requested transfer of the leadership: the successor, if one is named, and the time of the request.
-    hands_over: Option<(Option<u64>, LeaseInstant)>,
+    hands_over: Option<HandOverRequest>,
     /// The successor that the leader of this node has named, and until when it is preferred.
-    preferred: Option<(u64, LeaseInstant)>,
+    preferred: Option<PreferredSuccessor>,
 }
 
 impl Table {
@@ -179,8 +210,8 @@ impl Table {
         !self.voters.is_quorum(|node| node != self.id)
     }
 
-    /// Lets this node campaign again after it has stepped down, if the voters have changed and no quorum is
-    /// possible without it, or if its hand-over is complete. Returns true in that case.
+    /// Ends the pause after a step-down early, and returns true if it did. The pause ends if no quorum is
+    /// possible without this node, or if this node has handed over and its successor now leads.
     pub(super) fn return_if_needed(&mut self, now: LeaseInstant) -> bool {
         let has_successor = self.has_handed_over && self.leader(now).is_some();
         (self.is_needed() || has_successor) && self.aside_until.take().is_some()
@@ -246,8 +277,8 @@ impl Table {
         self.failed_at.is_some()
     }
 
-    /// Whether the clients of this node should fail over. True if this node's commits have been stalled for
-    /// some time, while a quorum of peers commits and one of these peers has an SMB service.
+    /// Whether the clients of this node should fail over. Returns true if this node's commits have been
+    /// stalled for some time, while a quorum of peers commits and one of these peers has an SMB service.
     pub(super) fn is_left_behind(&mut self, now: LeaseInstant) -> bool {
         let working = || self.able_peers(now).filter(|(_, state)| !state.commit_is_stalled);
         let is_behind = self.stalls.commit
@@ -313,7 +344,7 @@ impl Table {
     /// Notes that a peer has accepted a heartbeat of this leader, which was sent at `sent_at`.
     pub(super) fn followed(&mut self, by: u64, term: u64, sent_at: LeaseInstant) {
         if let Some(peer) = self.peers.get_mut(&by) {
-            peer.followed = peer.followed.max(Some((term, sent_at)));
+            peer.followed = peer.followed.max(Some(AcceptedHeartbeat { term, sent_at }));
         }
     }
 
@@ -333,7 +364,7 @@ impl Table {
     /// The send time of this leader's newest heartbeat in `term` that a quorum has accepted.
     pub(super) fn quorum_followed_at(&self, term: u64, now: LeaseInstant) -> Option<LeaseInstant> {
         self.voters.reached_by_quorum(|node| match self.peers.get(&node) {
-            Some(peer) => peer.followed.filter(|(of_term, _)| *of_term == term).map(|(_, sent_at)| sent_at),
+            Some(peer) => peer.followed.filter(|beat| beat.term == term).map(|beat| beat.sent_at),
             // This node counts as its own follower.
             None => (node == self.id).then_some(now),
         })
@@ -346,11 +377,17 @@ impl Table {
     /// If the first node is not elected in time, the next one campaigns.
     ///
     /// Nodes with different links or memberships may disagree about this order. So after three failed
-    /// elections the timeout is random (Raft, 5.2): any node can be first, and a better one is more often.
+    /// elections the timeout is random (Raft, 5.2): any node can be first, but a better candidate is more
+    /// likely to be.
     pub(super) fn should_campaign(&mut self, last: Option<LogId>, now: LeaseInstant) -> bool {
-        let preferred = self.preferred.filter(|(_, until)| now < *until).map(|(successor, _)| successor);
-        let rank = |last, is_unfit: bool, hears: usize, id| {
-            (last, !is_unfit, preferred == Some(id), hears, Reverse(id))
+        let preferred =
+            self.preferred.filter(|successor| now < successor.until).map(|successor| successor.node);
+        let rank = |last, is_unfit: bool, hears: usize, id| Rank {
+            last,
+            is_fit: !is_unfit,
+            is_successor: preferred == Some(id),
+            hears,
+            id: Reverse(id),
         };
         let is_unfit = self.stalls.sync || self.has_failed_as_leader();
         let own_rank = rank(last, is_unfit, self.reachable_nodes(now).len(), self.id);
@@ -375,17 +412,7 @@ impl Table {
         }
         let better = ranks.iter().filter(|rank| **rank > own_rank).count();
         let better = u32::try_from(better).unwrap_or(u32::MAX);
-        let timeout = ELECTION_LEASES * self.timeouts.leader_lease();
-        let turn = match self.candidacy.newest_election_at {
-            None => *self.candidacy.electable_since.get_or_insert(now) + timeout * better,
-            Some(newest_election_at) => match self.candidacy.elections.saturating_sub(1) / 2 {
-                0 => newest_election_at + timeout * (better + 1),
-                doublings => {
-                    let timeout = timeout * (1 << doublings.min(DOUBLINGS_MAX));
-                    newest_election_at + timeout + (timeout * (better + 1)).mul_f64(self.candidacy.jitter)
-                }
-            },
-        };
+        let turn = self.turn_to_campaign(better, now);
         let is_due = now >= turn;
         if is_due {
             self.candidacy.campaigns = true;
@@ -394,52 +421,67 @@ impl Table {
         is_due
     }
 
-    /// Lets this leader step down once a heartbeat has announced its successor to the peers.
-    pub(super) fn hand_over(&mut self, to: Option<u64>, now: LeaseInstant) {
-        self.hands_over = Some((to, now));
+    /// When this node may campaign, given that `better` candidates rank above it.
+    fn turn_to_campaign(&mut self, better: u32, now: LeaseInstant) -> LeaseInstant {
+        let timeout = ELECTION_LEASES * self.timeouts.leader_lease();
+        match self.candidacy.newest_election_at {
+            None => *self.candidacy.electable_since.get_or_insert(now) + timeout * better,
+            Some(newest_election_at) => match self.candidacy.elections.saturating_sub(1) / 2 {
+                0 => newest_election_at + timeout * (better + 1),
+                doublings => {
+                    let timeout = timeout * (1 << doublings.min(DOUBLINGS_MAX));
+                    newest_election_at + timeout + (timeout * (better + 1)).mul_f64(self.candidacy.jitter)
+                }
+            },
+        }
     }
 
-    /// The successor that an operator has named, until this leader steps down.
+    /// Lets this leader step down once a heartbeat has announced its successor to the peers.
+    pub(super) fn hand_over(&mut self, to: Option<u64>, now: LeaseInstant) {
+        self.hands_over = Some(HandOverRequest { to, at: now });
+    }
+
+    /// The successor in a requested transfer, until this leader steps down.
     pub(super) fn successor(&self) -> Option<u64> {
-        self.hands_over.and_then(|(to, _)| to)
+        self.hands_over.and_then(|request| request.to)
     }
 
     /// Notes the successor that a leader has named.
     pub(super) fn succeeds(&mut self, leader: u64, successor: u64, now: LeaseInstant) {
         if self.leader(now) == Some(leader) {
             let until = now + SUCCESSOR_PREFERRED_LEASES * self.timeouts.leader_lease();
-            self.preferred = Some((successor, until));
+            self.preferred = Some(PreferredSuccessor { node: successor, until });
         }
     }
 
     /// Whether this leader, which has led for `led_for`, should step down now, and why. If so, this node does
     /// not claim to lead for `ASIDE_FOR_LEASES`.
-    pub(super) fn should_step_aside(&mut self, led_for: Duration, now: LeaseInstant) -> Option<StepAside> {
+    pub(super) fn should_step_down(&mut self, led_for: Duration, now: LeaseInstant) -> Option<StepDown> {
         let is_announced =
-            |(_, since): (_, LeaseInstant)| now.since(since) >= self.timeouts.heartbeat_interval();
+            |request: HandOverRequest| now.since(request.at) >= self.timeouts.heartbeat_interval();
         // A new leader gets time to commit: the stalls may date from an earlier leader.
         let is_stalled = led_for >= self.timeouts.stalled_after() && self.has_replacement(now);
-        let unfit = is_stalled.then_some(StepAside::Stalled);
+        let unfit = is_stalled.then_some(StepDown::Stalled);
         let is_surpassed = self.is_surpassed(now) && !self.is_needed();
-        let unfit = unfit.or(is_surpassed.then_some(StepAside::Surpassed));
+        let unfit = unfit.or(is_surpassed.then_some(StepDown::Surpassed));
         self.unfit_since = unfit.map(|_| self.unfit_since.unwrap_or(now));
-        let has_lasted = |since| now.since(since) >= STEP_ASIDE_AFTER_LEASES * self.timeouts.leader_lease();
+        let has_lasted = |since| now.since(since) >= STEP_DOWN_AFTER_LEASES * self.timeouts.leader_lease();
         let reason = match self.hands_over.is_some_and(is_announced) {
-            true => StepAside::HandOver,
+            true => StepDown::HandOver,
             false => unfit.filter(|_| self.unfit_since.is_some_and(has_lasted))?,
         };
-        if reason == StepAside::Stalled {
+        if reason == StepDown::Stalled {
             self.failed_at = Some(now);
         }
         self.hands_over = None;
-        self.has_handed_over = reason == StepAside::HandOver;
+        self.has_handed_over = reason == StepDown::HandOver;
         self.unfit_since = None;
         self.aside_until = Some(now + ASIDE_FOR_LEASES * self.timeouts.leader_lease());
         Some(reason)
     }
 
-    /// Whether another leader would do better. True if a quorum of peers has stalled commits, although their
-    /// disks and the links between them seem to work.
+    /// Whether another leader would do better. Returns true if a quorum of peers has stalled commits,
+    /// although their disks and the links between them seem to work.
     fn has_replacement(&self, now: LeaseInstant) -> bool {
         let waiting = || {
             self.able_peers(now).filter(|(_, state)| state.commit_is_stalled && !state.has_failed_as_leader)
@@ -557,7 +599,7 @@ mod tests {
         let (mut table, start) = table(1, 3);
         table.hand_over(None, start);
         let now = start + HEARTBEAT;
-        assert_eq!(table.should_step_aside(LONG, now), Some(StepAside::HandOver));
+        assert_eq!(table.should_step_down(LONG, now), Some(StepDown::HandOver));
         assert!(!table.return_if_needed(now));
         table.voters = Voters::of([1]);
         assert!(table.return_if_needed(now) && table.should_campaign(entry(7), now));
@@ -584,7 +626,7 @@ mod tests {
     }
 
     #[test]
-    fn the_node_with_the_newest_entry_stands_first_if_a_majority_is_ready_to_vote() {
+    fn the_node_with_the_newest_entry_campaigns_first_if_a_majority_is_ready_to_vote() {
         let (mut table, now) = table(2, 3);
         assert!(!table.should_campaign(entry(7), now), "it is alone");
         receives(&mut table, 3, PeerState { votes: false, ..voter(7) }, now);
@@ -604,10 +646,13 @@ mod tests {
     #[test]
     fn each_node_gets_an_undisturbed_election_whatever_the_nodes_know_of_each_other() {
         const LATENCY_MS: u64 = 150;
-        // For nodes 1 and 2: the newest entry that it assumes the other to have. Both have entry 7.
+        // Nodes 1 and 2 both have entry 7. `assumed` is the newest entry that each believes the other to
+        // have.
         for (assumed, what) in [([7, 7], "same order"), ([6, 6], "each is first"), ([8, 8], "each is last")] {
-            let ((first, start), (second, _)) = (table(1, 3), table(2, 3));
-            let (mut tables, mut campaigns) = ([first, second], Vec::<(u64, u64, u64)>::new());
+            let (first, start) = table(1, 3);
+            let (second, _) = table(2, 3);
+            let mut tables = [first, second];
+            let mut campaigns = Vec::<(u64, u64, u64)>::new();
             for millis in (0..120_000).step_by(10) {
                 let now = start + ms(millis);
                 for (table, assumed) in tables.iter_mut().zip(assumed) {
@@ -625,7 +670,8 @@ mod tests {
             let is_undisturbed = |three: &&[(u64, u64, u64)]| {
                 three.windows(2).all(|pair| pair[0].0 + 2 * LATENCY_MS < pair[1].0)
             };
-            let undisturbed: Vec<_> = campaigns.windows(3).filter(is_undisturbed).map(|it| it[1]).collect();
+            let undisturbed: Vec<_> =
+                campaigns.windows(3).filter(is_undisturbed).map(|three| three[1]).collect();
             let candidates: BTreeSet<_> = undisturbed.iter().map(|(_, id, _)| *id).collect();
             assert_eq!(candidates, [1, 2].into(), "{what}: {campaigns:?}");
             assert!(undisturbed[0].0 < 10_000, "{what}: {campaigns:?}");
@@ -635,14 +681,14 @@ mod tests {
     }
 
     #[test]
-    fn the_successor_that_a_leader_names_stands_first() {
+    fn the_successor_that_a_leader_names_campaigns_first() {
         let (mut leader, start) = table(1, 3);
         leader.leads(5);
         leader.hand_over(Some(3), start);
         assert_eq!(leader.successor(), Some(3));
-        assert_eq!(leader.should_step_aside(LONG, start), None, "its peers do not know the successor yet");
+        assert_eq!(leader.should_step_down(LONG, start), None, "its peers do not know the successor yet");
         let aside_at = start + HEARTBEAT;
-        assert_eq!(leader.should_step_aside(LONG, aside_at), Some(StepAside::HandOver));
+        assert_eq!(leader.should_step_down(LONG, aside_at), Some(StepDown::HandOver));
         assert!(!leader.may_lead(5, aside_at) && leader.successor().is_none());
         assert!(!leader.return_if_needed(aside_at), "no successor leads yet");
         assert!(leader.follow(3, 6, aside_at) && leader.return_if_needed(aside_at));
@@ -672,21 +718,21 @@ mod tests {
         // This node does not hear node 3, but node 2 does.
         let second = PeerState { hears: vec![1, 3], ..voter(7) };
         let after = first_true(&mut table, start, &[second], |table, now| {
-            table.should_step_aside(LONG, now) == Some(StepAside::Surpassed)
+            table.should_step_down(LONG, now) == Some(StepDown::Surpassed)
         });
         let aside_at = start + after.filter(|after| *after < ms(2000)).expect("it steps aside");
-        assert!(aside_at.since(start) >= STEP_ASIDE_AFTER_LEASES * LEASE, "not for one lost message");
+        assert!(aside_at.since(start) >= STEP_DOWN_AFTER_LEASES * LEASE, "not for one lost message");
         assert!(!table.may_lead(5, aside_at) && !table.should_campaign(entry(7), aside_at));
         assert!(
             table.may_lead(5, aside_at + ASIDE_FOR_LEASES * LEASE),
             "it may lead again if no other node was elected"
         );
 
-        // The same, but node 2 does not hear node 3 either: it is down.
+        // If node 2 does not hear node 3 either, node 3 is down, and the leader stays.
         let (mut table, start) = self::table(1, 3);
         let second = PeerState { hears: vec![1], ..voter(7) };
-        let steps_aside = |table: &mut Table, now| table.should_step_aside(LONG, now).is_some();
-        assert_eq!(first_true(&mut table, start, &[second], steps_aside), None);
+        let steps_down = |table: &mut Table, now| table.should_step_down(LONG, now).is_some();
+        assert_eq!(first_true(&mut table, start, &[second], steps_down), None);
     }
 
     /// Node 2 or 3 of three, with a stalled canary.
@@ -694,7 +740,8 @@ mod tests {
         PeerState { hears: [1, 5 - id].into(), commit_is_stalled: true, has_service: true, ..voter(7) }
     }
 
-    /// Runs `check` for ten seconds while the nodes from 2 on say this. Returns when it was first true.
+    /// Calls `check` for ten simulated seconds, while nodes 2 and up report the states in `peers`. Returns
+    /// the time at which `check` first returned true.
     fn first_true(
         table: &mut Table,
         start: LeaseInstant,
@@ -709,7 +756,7 @@ mod tests {
 
     #[test]
     fn a_leader_that_commits_nothing_steps_aside_only_if_the_others_could_do_better() {
-        for (third, steps_aside, why) in [
+        for (third, steps_down, why) in [
             (waiting(3), true, "both wait"),
             (PeerState { stalled_probes: vec![1], ..waiting(3) }, true, "the link to the leader is bad"),
             (PeerState { commit_is_stalled: false, ..waiting(3) }, false, "only node 2 waits"),
@@ -721,16 +768,16 @@ mod tests {
         ] {
             let (mut table, start) = table(1, 3);
             let after = first_true(&mut table, start, &[waiting(2), third], |table, now| {
-                table.should_step_aside(now.since(start), now) == Some(StepAside::Stalled)
+                table.should_step_down(now.since(start), now) == Some(StepDown::Stalled)
             });
-            let expected = timeouts().stalled_after() + STEP_ASIDE_AFTER_LEASES * LEASE;
-            assert_eq!(after, steps_aside.then_some(expected), "{why}");
-            assert_eq!(table.has_failed_as_leader(), steps_aside, "{why}");
+            let expected = timeouts().stalled_after() + STEP_DOWN_AFTER_LEASES * LEASE;
+            assert_eq!(after, steps_down.then_some(expected), "{why}");
+            assert_eq!(table.has_failed_as_leader(), steps_down, "{why}");
         }
     }
 
     #[test]
-    fn a_node_that_has_failed_as_the_leader_or_whose_disk_hangs_stands_last_among_equals() {
+    fn a_failed_leader_or_a_node_with_a_hung_disk_campaigns_last_among_equals() {
         for first in [
             PeerState { has_failed_as_leader: true, ..voter(7) },
             PeerState { sync_is_stalled: true, ..voter(7) },

@@ -131,7 +131,7 @@ impl FromStr for CertificateName {
             && !which.is_empty()
             && !which.ends_with('-')
             && text.len() <= NAME_LEN_MAX;
-        // 02 would be another name of node 2.
+        // Leading zeros are refused, because `node-02` would be a second name for node 2.
         let is_id = || which.parse::<u64>().is_ok_and(|id| id > 0 && id.to_string() == which);
         if !is_name || (role == Role::Node && !is_id()) {
             return Err(invalid());
@@ -147,7 +147,7 @@ pub(crate) const CALLS_MAX: u16 = 32;
 #[derive(Clone, Debug)]
 pub struct Caller {
     who: Who,
-    /// `None` at a unix socket.
+    /// The caller's network address, or `None` for a unix socket.
     remote: Option<SocketAddr>,
     is_on_this_machine: bool,
     /// Permits for the calls of an operator or viewer.
@@ -236,7 +236,7 @@ impl Caller {
         }
     }
 
-    /// The role of this caller. `None` in plain text.
+    /// The role of this caller. Returns `None` in plain text.
     fn role(&self) -> Option<Role> {
         match &self.who {
             Who::Anyone => None,
@@ -257,17 +257,18 @@ impl Caller {
         self.role() == Some(Role::SmbServer)
     }
 
-    /// Takes a permit for a call, until the response is sent. `None` if calls of this role are not counted.
+    /// Takes a permit for a call, until the response is sent. Returns `None` if calls of this role are not
+    /// counted.
     ///
     /// # Errors
     ///
-    /// If too many calls are in progress on this connection.
+    /// Fails if too many calls are in progress on this connection.
     pub fn begin_call(&self) -> Result<Option<OwnedSemaphorePermit>, Status> {
         if !matches!(self.role(), Some(Role::Operator | Role::Viewer)) {
             return Ok(None);
         }
-        let place = Arc::clone(&self.calls).try_acquire_owned();
-        place.map(Some).map_err(|_| {
+        let permit = Arc::clone(&self.calls).try_acquire_owned();
+        permit.map(Some).map_err(|_| {
             Status::resource_exhausted(format!(
                 "{CALLS_MAX} calls are already in progress on this connection: wait for an answer"
             ))
@@ -294,7 +295,7 @@ impl Caller {
     ///
     /// # Errors
     ///
-    /// If the caller is not authorized. The error names the roles that are.
+    /// Fails if the caller is not authorized. The error names the required roles.
     pub fn may_call(&self, method: &str) -> Result<(), Status> {
         let Some(role) = self.role() else { return Ok(()) };
         let allowed = METHODS.iter().find(|(known, _)| *known == method).map_or(&[][..], |(_, roles)| *roles);
@@ -334,7 +335,8 @@ impl fmt::Display for Caller {
 /// machine's addresses as their source.
 fn is_from_here(remote: SocketAddr, local: SocketAddr) -> bool {
     // A dual-stack socket reports IPv4 addresses as ::ffff:10.1.2.3.
-    let (remote, local) = (remote.ip().to_canonical(), local.ip().to_canonical());
+    let remote = remote.ip().to_canonical();
+    let local = local.ip().to_canonical();
     remote.is_loopback() || remote == local
 }
 
@@ -378,7 +380,7 @@ mod tests {
 
     /// Adjacent methods with the same roles share a row.
     #[test]
-    fn the_table_in_the_documentation_is_this_one() {
+    fn the_documented_roles_match_the_enforced_roles() {
         let mut expected =
             String::from("| | node | smb-server | operator | viewer |\n|---|---|---|---|---|\n");
         for group in METHODS.chunk_by(|(one, roles), (next, of_next)| {

@@ -28,8 +28,8 @@ const METHOD_LEN_MAX: usize = 100;
 /// The window of the rate limit.
 const PERIOD: Duration = Duration::from_secs(60);
 
-/// The refusals of this process; global, like the log. Unauthenticated callers can have many addresses, and
-/// are counted separately so that they cannot crowd out a known caller.
+/// The counts of refusals are global, because the log is global too. Unauthenticated callers can have many
+/// addresses, and are counted separately so that they cannot crowd out a known caller.
 static OF_CALLERS: Mutex<Refusals> = Mutex::new(Refusals::NONE);
 static OF_UNAUTHENTICATED: Mutex<Refusals> = Mutex::new(Refusals::NONE);
 

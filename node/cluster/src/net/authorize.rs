@@ -50,8 +50,8 @@ where
         let Some(caller) = request.extensions().get::<Caller>().cloned() else {
             return ready(Ok(Status::internal("cannot identify the caller").into_http())).boxed();
         };
-        let place = match caller.may_call(&method).and_then(|()| caller.begin_call()) {
-            Ok(place) => place,
+        let permit = match caller.may_call(&method).and_then(|()| caller.begin_call()) {
+            Ok(permit) => permit,
             Err(refusal) => {
                 audit::refused(&caller, &method, &refusal.message());
                 return ready(Ok(refusal.into_http())).boxed();
@@ -61,8 +61,8 @@ where
         let answered = async move {
             let answer = answered.await?;
             // A streaming response (a listing or a watch) holds the permit until it ends.
-            Ok(match place {
-                Some(place) => answer.map(|body| keep(place, body)),
+            Ok(match permit {
+                Some(permit) => answer.map(|body| keep(permit, body)),
                 None => answer,
             })
         };
@@ -85,9 +85,9 @@ where
 }
 
 /// Holds a permit until the body is sent or dropped.
-fn keep(place: OwnedSemaphorePermit, body: Body) -> Body {
+fn keep(permit: OwnedSemaphorePermit, body: Body) -> Body {
     Body::new(body.map_frame(move |frame| {
-        let _ = &place;
+        let _ = &permit;
         frame
     }))
 }

@@ -57,41 +57,46 @@ pub struct ConnectionLimits(Arc<Mutex<Taken>>);
 
 #[derive(Debug, Default)]
 struct Taken {
-    /// The certificate of each authenticated connection. `None` in plain text.
+    /// The certificate of each authenticated connection. The value is `None` in plain text.
     known: BTreeMap<u64, Option<CertificateName>>,
     /// The unauthenticated connections by their order of arrival, the oldest first.
-    strangers: BTreeMap<u64, Unauthenticated>,
-    came: u64,
+    unauthenticated: BTreeMap<u64, Unauthenticated>,
+    admitted: u64,
 }
 
 #[derive(Debug)]
 struct Unauthenticated {
     host: IpAddr,
-    leaves: CancellationToken,
+    displaced: CancellationToken,
 }
 
 impl ConnectionLimits {
     /// Admits a new connection as unauthenticated.
     #[must_use]
     pub fn admit(&self, remote: IpAddr) -> Permit {
-        let (host, leaves) = (host(remote), CancellationToken::new());
+        let host = host(remote);
+        let displaced = CancellationToken::new();
         let mut taken = self.0.lock();
-        let of_host = taken.strangers.values().filter(|stranger| stranger.host == host).count();
+        let of_host = taken.unauthenticated.values().filter(|connection| connection.host == host).count();
         let leaving = if of_host >= UNAUTHENTICATED_OF_HOST_MAX {
-            taken.strangers.iter().find(|(_, stranger)| stranger.host == host).map(|(number, _)| *number)
-        } else if taken.strangers.len() >= UNAUTHENTICATED_MAX {
-            taken.strangers.keys().next().copied()
+            taken
+                .unauthenticated
+                .iter()
+                .find(|(_, connection)| connection.host == host)
+                .map(|(number, _)| *number)
+        } else if taken.unauthenticated.len() >= UNAUTHENTICATED_MAX {
+            taken.unauthenticated.keys().next().copied()
         } else {
             None
         };
-        if let Some(stranger) = leaving.and_then(|number| taken.strangers.remove(&number)) {
-            stranger.leaves.cancel();
+        if let Some(connection) = leaving.and_then(|number| taken.unauthenticated.remove(&number)) {
+            connection.displaced.cancel();
         }
-        taken.came += 1;
-        let number = taken.came;
-        taken.strangers.insert(number, Unauthenticated { host, leaves: leaves.clone() });
+        taken.admitted += 1;
+        let number = taken.admitted;
+        taken.unauthenticated.insert(number, Unauthenticated { host, displaced: displaced.clone() });
         drop(taken);
-        Permit { limits: self.clone(), number, leaves }
+        Permit { limits: self.clone(), number, displaced }
     }
 }
 
@@ -99,23 +104,23 @@ impl ConnectionLimits {
 #[derive(Debug)]
 pub struct Permit {
     limits: ConnectionLimits,
-    /// Its key in [`Taken`].
+    /// The key of this connection in [`Taken`].
     number: u64,
-    leaves: CancellationToken,
+    displaced: CancellationToken,
 }
 
 impl Permit {
     /// Resolves when this connection must be closed to make room for another. Never resolves for a known
     /// caller.
     pub fn lost(&self) -> WaitForCancellationFutureOwned {
-        self.leaves.clone().cancelled_owned()
+        self.displaced.clone().cancelled_owned()
     }
 
     /// Turns this into the permit of an authenticated caller. `certificate` is `None` in plain text.
     ///
     /// # Errors
     ///
-    /// If a connection limit is reached. Nodes are exempt from the limit for all callers together.
+    /// Fails if a connection limit is reached. Nodes are exempt from the limit for all callers together.
     pub fn keep(mut self, certificate: Option<&CertificateName>) -> io::Result<Self> {
         let is_node = |name: Option<&CertificateName>| name.is_some_and(|name| name.role == Role::Node);
         let mut taken = self.limits.0.lock();
@@ -132,11 +137,11 @@ impl Permit {
                 )));
             }
         }
-        taken.strangers.remove(&self.number);
+        taken.unauthenticated.remove(&self.number);
         taken.known.insert(self.number, certificate.cloned());
         drop(taken);
-        // The old token may have been cancelled since the handshake.
-        self.leaves = CancellationToken::new();
+        // Use a new token, because a newer connection may have cancelled the old token since the handshake.
+        self.displaced = CancellationToken::new();
         Ok(self)
     }
 }
@@ -144,13 +149,14 @@ impl Permit {
 impl Drop for Permit {
     fn drop(&mut self) {
         let mut taken = self.limits.0.lock();
-        taken.strangers.remove(&self.number);
+        taken.unauthenticated.remove(&self.number);
         taken.known.remove(&self.number);
     }
 }
 
 /// Checks that a newly accepted socket leaves this process some file descriptors for its own work, such as
-/// renewing its public addresses. The kernel always assigns the lowest free number.
+/// renewing its public addresses. The kernel always assigns the lowest free descriptor, so a high number
+/// shows that few are left.
 ///
 /// # Errors
 ///
@@ -229,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn places_are_free_again_when_connections_end() {
+    fn a_closed_connection_no_longer_counts_against_the_limits() {
         let limits = ConnectionLimits::default();
         for _ in 0..3 {
             let all: Vec<_> = (0..KNOWN_MAX)
@@ -241,7 +247,7 @@ mod tests {
         }
         drop((0..UNAUTHENTICATED_MAX).map(|_| admit(&limits, "10.1.0.2")).collect::<Vec<_>>());
         let taken = limits.0.lock();
-        assert!(taken.strangers.is_empty());
+        assert!(taken.unauthenticated.is_empty());
         assert!(taken.known.is_empty());
     }
 }

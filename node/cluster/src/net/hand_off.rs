@@ -10,13 +10,16 @@ use std::path::Path;
 
 use nix::sys::socket::{ControlMessage, MsgFlags, UnixAddr, sendmsg};
 
-/// Differs from the first byte of TLS, of HTTP/2 and of peer streams.
+/// The first byte of a connection between `clusterd`s. It differs from the first byte of TLS, HTTP/2 and peer
+/// streams.
 pub const MARK: u8 = b'C';
 
 /// Passes a connection to the `clusterd` that listens at `socket`.
 pub(crate) fn pass(connection: &impl AsFd, socket: &Path) -> io::Result<()> {
-    let (sender, descriptors) = (UnixDatagram::unbound()?, [connection.as_fd().as_raw_fd()]);
-    let (rights, address) = ([ControlMessage::ScmRights(&descriptors)], UnixAddr::new(socket)?);
+    let sender = UnixDatagram::unbound()?;
+    let descriptors = [connection.as_fd().as_raw_fd()];
+    let rights = [ControlMessage::ScmRights(&descriptors)];
+    let address = UnixAddr::new(socket)?;
     sendmsg(sender.as_raw_fd(), &[IoSlice::new(&[MARK])], &rights, MsgFlags::MSG_DONTWAIT, Some(&address))?;
     Ok(())
 }

@@ -34,11 +34,17 @@ struct HostNames(Mutex<BTreeMap<String, HostName>>);
 
 #[derive(Debug, Default)]
 struct HostName {
-    /// The last known addresses. Empty if there are none.
+    /// The last known addresses. It is empty if there are none.
     addresses: Addresses,
     /// The pending lookup and its start time. It is kept when no connection waits for it any more, so that
     /// the next connection gets the result.
-    resolving: Option<(Instant, Resolving)>,
+    resolving: Option<Lookup>,
+}
+
+#[derive(Debug)]
+struct Lookup {
+    started_at: Instant,
+    result: Resolving,
 }
 
 /// The addresses of `host:port`.
@@ -60,17 +66,18 @@ impl HostNames {
         let (known, resolving) = {
             let mut names = self.0.lock();
             let name = names.entry(name.to_owned()).or_default();
-            name.resolving.take_if(|(since, _)| since.elapsed() > ANSWER_COUNTS_FOR);
-            let (_, resolving) = name
-                .resolving
-                .get_or_insert_with(|| (Instant::now(), resolve.map_err(Arc::new).boxed().shared()));
-            (name.addresses.clone(), resolving.clone())
+            name.resolving.take_if(|lookup| lookup.started_at.elapsed() > ANSWER_COUNTS_FOR);
+            let lookup = name.resolving.get_or_insert_with(|| Lookup {
+                started_at: Instant::now(),
+                result: resolve.map_err(Arc::new).boxed().shared(),
+            });
+            (name.addresses.clone(), lookup.result.clone())
         };
         let timeout = if known.is_empty() { Duration::MAX } else { RESOLVE_TIMEOUT };
         let Ok(resolved) = tokio::time::timeout(timeout, resolving.clone()).await else { return Ok(known) };
         let mut names = self.0.lock();
         let name = names.entry(name.to_owned()).or_default();
-        name.resolving.take_if(|(_, newest)| newest.ptr_eq(&resolving));
+        name.resolving.take_if(|newest| newest.result.ptr_eq(&resolving));
         match resolved {
             Ok(addresses) => {
                 name.addresses.clone_from(&addresses);

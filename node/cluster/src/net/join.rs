@@ -2,7 +2,8 @@
 //!
 //! The machine sends [`MARK`], and begins TLS. The server presents the certificate of the CA itself, whose
 //! fingerprint is in the token. So the machine reveals its token only to the holder of the CA's key, and no
-//! node's certificate can pose as the server. One request and one response follow, each after its length.
+//! node's certificate can pose as the server. One request and one response follow, each prefixed with its
+//! length.
 
 use std::io;
 use std::path::Path;
@@ -30,13 +31,14 @@ use crate::net::pki::Authority;
 use crate::net::{audit, tls};
 use crate::os;
 
-/// Differs from the first byte of all other connections.
+/// The first byte of a join connection. No other kind of connection begins with this byte.
 pub const MARK: u8 = b'J';
 
 /// Timeout for the whole exchange. The server may have to commit a membership, and to run `testparm`.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The limits in bytes. Anybody can send a request. A response has a configuration and a revocation list.
+/// The maximum message sizes in bytes. The request limit is small, because anybody can send a request. A
+/// response needs room for a configuration and a revocation list.
 const REQUEST_LEN_MAX: u32 = 4096;
 const RESPONSE_LEN_MAX: u32 = 4 << 20;
 
@@ -45,7 +47,7 @@ const RESPONSE_LEN_MAX: u32 = 4 << 20;
 pub struct Call {
     /// What the machine has sent.
     pub request: Request,
-    /// Takes the decision.
+    /// The channel that returns the response to the joining machine.
     pub respond: oneshot::Sender<Response>,
 }
 
@@ -56,12 +58,12 @@ pub fn sha256(bytes: &[u8]) -> [u8; 32] {
     digest.as_ref().try_into().expect("SHA-256 has 32 bytes")
 }
 
-/// The fingerprints of the CAs that a directory with certificates trusts. Never empty. In the directory of a
-/// CA, the first is its own.
+/// Returns the fingerprints of the trusted CAs in a certificate directory. There is always at least one. In a
+/// CA's own directory, the fingerprint of that CA comes first.
 ///
 /// # Errors
 ///
-/// If the file cannot be read.
+/// Fails if the file cannot be read.
 pub fn fingerprints(dir: &Path) -> anyhow::Result<Vec<[u8; 32]>> {
     let certificates = tls::read::<CertificateDer<'_>>(&dir.join(tls::CA_FILE))?;
     Ok(certificates.iter().map(|certificate| sha256(certificate)).collect())
@@ -111,7 +113,7 @@ fn acceptor(
 ///
 /// # Errors
 ///
-/// If that node cannot be reached, does not answer in time, or does not have the token's CA.
+/// Fails if that node cannot be reached, does not answer in time, or does not have the token's CA.
 pub async fn ask(token: &Token, request: &pb::JoinRequest) -> anyhow::Result<Response> {
     let address = &token.address;
     let advice = "does holdfast run there, and does the firewall admit this port?";

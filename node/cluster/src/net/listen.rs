@@ -124,7 +124,7 @@ pub fn incoming(
                     limits.acquire_owned().await.map_err(io::Error::other)?
                 }
             };
-            Ok(Connection { _place: Some(permit), ..Connection::new(stream, caller) })
+            Ok(Connection { _permit: Some(permit), ..Connection::new(stream, caller) })
         }
     })
 }
@@ -157,7 +157,7 @@ pub fn calls(
 ///
 /// # Errors
 ///
-/// If the thread cannot be started.
+/// Fails if the thread cannot be started.
 pub fn sorted(
     listener: std::net::TcpListener,
     transport: Transport,
@@ -207,7 +207,8 @@ pub(crate) fn sort_all<S: Into<os::TcpStream> + Send>(
             // broken has no address.
             let Ok(remote) = stream.set_nodelay(true).and_then(|()| stream.peer_addr()) else { continue };
             let permit = limits.admit(remote.ip());
-            let (transport, queues) = (transport.clone(), queues.clone());
+            let transport = transport.clone();
+            let queues = queues.clone();
             tasks::spawn_reader(async move {
                 if let Err(error) = sort(stream, permit, &transport, queues).await
                     && !has_left(&error)
@@ -265,7 +266,8 @@ async fn sort(
     Ok(())
 }
 
-/// Does the handshake. `None` if the connection is for `clusterd` or for a join, and has been dealt with.
+/// Does the handshake. Returns `None` if the connection is for `clusterd` or for a join, and has been dealt
+/// with.
 async fn authenticate(
     stream: os::TcpStream,
     transport: &Transport,
@@ -312,11 +314,11 @@ fn accepted<S: Send>(
 #[derive(Debug)]
 pub struct Connection<S> {
     stream: S,
-    /// `None` when the preface has been received.
+    /// The value is `None` when the preface has been received.
     silence: Option<Silence>,
     caller: Caller,
     /// The permit of a unix socket connection. A TCP stream carries its own [`Permit`].
-    _place: Option<OwnedSemaphorePermit>,
+    _permit: Option<OwnedSemaphorePermit>,
 }
 
 #[derive(Debug)]
@@ -329,7 +331,7 @@ impl<S> Connection<S> {
     fn new(stream: S, caller: Caller) -> Self {
         let ends = Box::pin(tokio::time::sleep(PREFACE_TIMEOUT));
         let silence = Some(Silence { ends, bytes_missing: PREFACE_LEN });
-        Self { stream, silence, caller, _place: None }
+        Self { stream, silence, caller, _permit: None }
     }
 }
 
@@ -424,9 +426,10 @@ pub fn for_operators(path: &Path) -> anyhow::Result<UnixListener> {
 ///
 /// # Errors
 ///
-/// If another process listens on it, or if the socket cannot be created.
+/// Fails if another process listens on it, or if the socket cannot be created.
 pub fn at_socket(setting: &str, path: &Path) -> anyhow::Result<UnixListener> {
-    let (creating, listening) = (|| cannot("create a socket at", path), || cannot("listen on", path));
+    let creating = || cannot("create a socket at", path);
+    let listening = || cannot("listen on", path);
     remove_stale(setting, path)?;
     let socket =
         socket2::Socket::new(socket2::Domain::UNIX, socket2::Type::STREAM, None).with_context(creating)?;
@@ -486,7 +489,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn another_kind_of_file_is_not_removed() {
+    async fn a_regular_file_at_the_path_of_a_socket_is_not_removed() {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("precious");
         std::fs::write(&path, "data").expect("a file");

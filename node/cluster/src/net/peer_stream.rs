@@ -246,7 +246,8 @@ mod tests {
         let bytes = encoded(sent.clone());
         for cut in 0..=bytes.len() {
             let mut frames = Frames::<pb::ProposeRequest>::default();
-            let (mut received, mut got) = (BytesMut::new(), Vec::new());
+            let mut received = BytesMut::new();
+            let mut got = Vec::new();
             for part in [&bytes[..cut], &bytes[cut..]] {
                 received.extend_from_slice(part);
                 while let Some(message) = frames.decode(&mut received).expect("they are sound") {

@@ -60,22 +60,22 @@ pub struct Authority {
 /// A certificate that an authority has signed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Issued {
-    /// Its name.
+    /// The name in the certificate.
     pub name: CertificateName,
-    /// Until when it is valid.
+    /// When the certificate expires.
     pub ends: SystemTime,
-    /// Whether it was revoked.
+    /// Whether the certificate was revoked.
     pub is_revoked: bool,
 }
 
-/// Who has got the certificate with some name.
+/// Who holds the certificate for a given name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Holder {
     /// The name has never had a certificate.
     Nobody,
-    /// Its newest certificate is for the key in question, and is not revoked.
+    /// The name's newest certificate is for the key in question, and is not revoked.
     ThisKey,
-    /// Its certificate is for another key, or is revoked.
+    /// The name's certificate is for another key, or is revoked.
     Another,
 }
 
@@ -86,19 +86,19 @@ impl Authority {
         Self { dir: dir.to_owned() }
     }
 
-    /// The authority with which a node signs, if its certificates are in `tls`.
+    /// The authority in the directory next to `tls`, which is a node's certificate directory.
     #[must_use]
     pub fn beside(tls: &Path) -> Self {
         Self { dir: tls.with_file_name(PKI_DIR) }
     }
 
-    /// Whether its key is here, and not kept offline.
+    /// Whether the CA's private key is on this machine. An administrator may keep the key offline.
     #[must_use]
     pub fn has_key(&self) -> bool {
         self.dir.join(CA_KEY_FILE).exists()
     }
 
-    /// Its directory.
+    /// The directory of the CA.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
@@ -108,25 +108,26 @@ impl Authority {
     ///
     /// # Errors
     ///
-    /// If the directory already has one, or cannot be written.
+    /// Fails if the directory already contains an authority, or cannot be written.
     pub fn init(&self) -> anyhow::Result<()> {
         self.init_with(&KeyPair::generate()?)
     }
 
-    /// Makes an authority that accepts the certificates of every other one with this seed.
+    /// Creates an authority whose key is derived from `seed`. Authorities with the same seed accept each
+    /// other's certificates.
     ///
     /// # Errors
     ///
-    /// As for [`Self::init`].
+    /// Fails in the same cases as [`Self::init`].
     pub fn init_from_seed(&self, seed: &[u8; 32]) -> anyhow::Result<()> {
         self.init_with(&key_from_seed(seed)?)
     }
 
-    /// Whether it was made from this seed.
+    /// Whether the CA's key was derived from this seed.
     ///
     /// # Errors
     ///
-    /// If its key cannot be read.
+    /// Fails if the CA's key cannot be read.
     pub fn has_seed(&self, seed: &[u8; 32]) -> anyhow::Result<bool> {
         Ok(self.issuer()?.key().public_key_raw() == key_from_seed(seed)?.public_key_raw())
     }
@@ -151,7 +152,7 @@ impl Authority {
     ///
     /// # Errors
     ///
-    /// If the directory has no authority.
+    /// Fails if the directory has no authority.
     pub fn has_issued(&self, name: &CertificateName) -> anyhow::Result<bool> {
         Ok(!self.certificates(ISSUED_DIR, Some(name))?.is_empty())
     }
@@ -160,7 +161,7 @@ impl Authority {
     ///
     /// # Errors
     ///
-    /// If the authority cannot be read, or the directory cannot be written.
+    /// Fails if the authority cannot be read, or the directory cannot be written.
     pub fn issue(&self, name: &CertificateName, valid_until: SystemTime) -> anyhow::Result<PathBuf> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384)?;
         let certificate = self.sign(name, &key, valid_until.min(SystemTime::now())..valid_until)?;
@@ -179,9 +180,9 @@ impl Authority {
     ///
     /// # Errors
     ///
-    /// If the authority cannot be read or written.
+    /// Fails if the authority cannot be read or written.
     pub fn certify(&self, name: &CertificateName, key: [u8; 97]) -> anyhow::Result<String> {
-        // First, so that the owner is recognised when it retries after a failure.
+        // Record the key before signing, so that the owner is recognised if it retries after a failure.
         write(&self.newest_key(name), &hex(&key), PUBLIC)?;
         let now = SystemTime::now();
         self.sign(name, &PublicKey(key), now..now + VALID_FOR)
@@ -191,7 +192,7 @@ impl Authority {
     ///
     /// # Errors
     ///
-    /// If the authority cannot be read.
+    /// Fails if the authority cannot be read.
     pub fn holder(&self, name: &CertificateName, key: [u8; 97]) -> anyhow::Result<Holder> {
         if self.has_issued(name)? {
             let newest = self.newest_key(name);
@@ -256,7 +257,7 @@ impl Authority {
         Ok(certificate.pem())
     }
 
-    /// The file of a certificate in one of the two directories.
+    /// The file of a certificate in `dir` (`issued` or `revoked`).
     fn record(&self, dir: &str, name: &CertificateName, serial: &[u8]) -> PathBuf {
         self.dir.join(dir).join(format!("{name}.{}.pem", hex(serial)))
     }
@@ -265,10 +266,10 @@ impl Authority {
     ///
     /// # Errors
     ///
-    /// If one of the names never had a certificate; nothing is revoked then. Also if the authority cannot be
-    /// read or written.
+    /// Fails if one of the names never had a certificate; nothing is revoked then. It also fails if the
+    /// authority cannot be read or written.
     pub fn revoke(&self, names: &[CertificateName]) -> anyhow::Result<()> {
-        // A name may be given twice.
+        // Collect into a set, because a name may be given twice.
         let mut certificates = BTreeSet::new();
         for name in names {
             let of_name = self.certificates(ISSUED_DIR, Some(name))?;
@@ -289,7 +290,7 @@ impl Authority {
     ///
     /// # Errors
     ///
-    /// If the authority cannot be read.
+    /// Fails if the authority cannot be read.
     pub fn list(&self) -> anyhow::Result<Vec<Issued>> {
         let verifier = tls::verifier(tls::read_roots(&self.dir.join(CA_FILE))?, Vec::new())?;
         let mut list = Vec::new();
@@ -302,7 +303,7 @@ impl Authority {
         Ok(list)
     }
 
-    /// The certificates in one of the two directories, sorted by name, and their files.
+    /// The certificates in `dir` (`issued` or `revoked`), sorted by name, and their files.
     fn certificates(
         &self,
         dir: &str,
@@ -329,7 +330,7 @@ impl Authority {
     ///
     /// # Errors
     ///
-    /// If it is missing or damaged.
+    /// Fails if the key is missing or damaged.
     pub fn check_key(&self) -> anyhow::Result<()> {
         self.issuer().map(drop)
     }
@@ -377,7 +378,7 @@ pub fn node_certificate(id: u64) -> CertificateName {
 ///
 /// # Errors
 ///
-/// If the system has no random numbers.
+/// Fails if the system has no random numbers.
 pub fn new_private_key() -> anyhow::Result<String> {
     Ok(KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384)?.serialize_pem())
 }
@@ -386,7 +387,7 @@ pub fn new_private_key() -> anyhow::Result<String> {
 ///
 /// # Errors
 ///
-/// If the text is no such key.
+/// Fails if the text is not a P-384 private key in PEM.
 pub fn public_key(private_key: &str) -> anyhow::Result<[u8; 97]> {
     Ok(KeyPair::from_pem(private_key)?.der_bytes().try_into()?)
 }
@@ -412,7 +413,7 @@ impl PublicKeyData for PublicKey {
     }
 }
 
-/// An Ed25519 key, because any 32 bytes are one.
+/// Derives a key from a seed. The algorithm is Ed25519, because any 32 bytes are a valid Ed25519 private key.
 fn key_from_seed(seed: &[u8; 32]) -> anyhow::Result<KeyPair> {
     /// What precedes the key in PKCS #8 (RFC 8410, section 7).
     const HEADER: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
@@ -463,7 +464,8 @@ mod tests {
     #[test]
     fn certificates_are_issued_renewed_and_revoked() {
         let dir = tempfile::tempdir().expect("a directory");
-        let (authority, name) = (Authority::at(dir.path()), "node-2".parse().expect("a name"));
+        let authority = Authority::at(dir.path());
+        let name = "node-2".parse().expect("a name");
         let issue = || authority.issue(&name, SystemTime::now() + 30 * DAY);
         let error = authority.has_issued(&name).expect_err("there is no authority").to_string();
         assert!(error.contains("`holdfast pki init` makes one"), "{error}");
@@ -480,7 +482,8 @@ mod tests {
             assert_eq!(key.metadata().expect("a key").permissions().mode() & 0o777, 0o600);
         }
 
-        let (key, elsewhere) = (dir.path().join(CA_KEY_FILE), dir.path().join("elsewhere"));
+        let key = dir.path().join(CA_KEY_FILE);
+        let elsewhere = dir.path().join("elsewhere");
         fs::rename(&key, &elsewhere).expect("a file");
         let twice = [name.clone(), name.clone()];
         let error = authority.revoke(&twice).expect_err("the list cannot be signed").to_string();
@@ -502,7 +505,8 @@ mod tests {
 
     /// A new authority, and the files of node 2 with a certificate for 730 days, of which `left` remain.
     fn aged(dir: &Path, left: u32) -> (Authority, Tls) {
-        let (authority, name) = (Authority::at(dir), "node-2".parse().expect("a name"));
+        let authority = Authority::at(dir);
+        let name = "node-2".parse().expect("a name");
         authority.init().expect("a new one");
         let ends = SystemTime::now() + left * DAY;
         let files = authority.issue(&name, ends).expect("a certificate");
@@ -531,7 +535,8 @@ mod tests {
     fn a_certificate_is_extended_only_for_its_owner_and_stays_revocable() {
         let dir = tempfile::tempdir().expect("a directory");
         let (authority, tls) = aged(dir.path(), 100);
-        let (name, number) = (tls.name(), tls.serial_to_renew().expect("it is due"));
+        let name = tls.name();
+        let number = tls.serial_to_renew().expect("it is due");
         let file = tls.dir().join(CERTIFICATE_FILE);
         let old = read(&file).expect("a file");
         authority.extend(&"node-3".parse().expect("a name"), &number).expect_err("it is of another node");
@@ -559,7 +564,8 @@ mod tests {
     fn a_replaced_key_expires() {
         let dir = tempfile::tempdir().expect("a directory");
         let (authority, tls) = aged(dir.path(), 100);
-        let (name, number) = (tls.name(), tls.serial_to_renew().expect("it is due"));
+        let name = tls.name();
+        let number = tls.serial_to_renew().expect("it is due");
         authority.issue(&name, SystemTime::now() + DAY).expect("a new key");
         let error = authority.extend(&name, &number).expect_err("it is replaced").to_string();
         assert!(error.contains("has got a new key"), "{error}");

@@ -100,20 +100,26 @@ pub struct Tls {
     /// The stamp of the files, taken before they were read.
     stamp: Stamp,
     current: watch::Sender<Arc<Credentials>>,
-    /// Why the newest files could not be loaded. `None` if they are in use.
+    /// Why the newest files could not be loaded. The value is `None` if they are in use.
     problem: Mutex<Option<String>>,
     /// Why the last attempt to renew the certificate has failed.
     pub(crate) renewal_failure: HealthWarning,
 }
 
 /// The modification time and size of each file, to detect that a file was replaced.
-type Stamp = Vec<Option<(SystemTime, u64)>>;
+type Stamp = Vec<Option<FileStamp>>;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct FileStamp {
+    modified: SystemTime,
+    len: u64,
+}
 
 fn stamp(dir: &Path) -> Stamp {
     let files = [CA_FILE, CERTIFICATE_FILE, KEY_FILE, REVOKED_FILE];
     let stamp = |file| {
         let metadata = fs::metadata(dir.join(file)).ok()?;
-        Some((metadata.modified().ok()?, metadata.len()))
+        Some(FileStamp { modified: metadata.modified().ok()?, len: metadata.len() })
     };
     files.into_iter().map(stamp).collect()
 }
@@ -150,7 +156,7 @@ impl Tls {
     ///
     /// # Errors
     ///
-    /// If a file is missing or invalid, or if the certificate is expired or of another CA.
+    /// Fails if a file is missing or invalid, or if the certificate is expired or of another CA.
     pub fn load(dir: &Path) -> anyhow::Result<Self> {
         let stamp = stamp(dir);
         let credentials = Credentials::load(dir)?;
@@ -169,7 +175,7 @@ impl Tls {
         self.current().name.clone()
     }
 
-    /// How long this process's certificate is still valid. Zero if it has expired.
+    /// How long this process's certificate is still valid. Returns zero if it has expired.
     #[must_use]
     pub fn valid_for(&self) -> Duration {
         self.current().validity.ends.duration_since(SystemTime::now()).unwrap_or_default()
@@ -186,7 +192,8 @@ impl Tls {
         serial(&current.certificate).ok().filter(|_| is_due)
     }
 
-    /// Stores and uses a renewed certificate, if it fits the other files. Blocks.
+    /// Stores and uses a renewed certificate, if it matches the key and the CA. This function blocks on file
+    /// I/O.
     pub(crate) fn install(&self, certificate: &str) -> anyhow::Result<()> {
         let parsed = CertificateDer::from_pem_slice(certificate.as_bytes())?;
         let new = Credentials::with(&self.dir, vec![parsed]).context("the renewed certificate is refused")?;
@@ -200,7 +207,8 @@ impl Tls {
         Ok(())
     }
 
-    /// Problems with the files, and an expiry that no renewal has prevented.
+    /// Reports certificate files that cannot be loaded, a renewal that fails, and a certificate that expires
+    /// soon.
     pub fn findings(&self) -> Vec<Finding> {
         let problem = self.problem.lock().clone();
         let left = self.valid_for();
@@ -219,10 +227,10 @@ impl Tls {
                 failure.map(|failure| failure + "; ").unwrap_or_default()
             );
             let cost = match is_urgent {
-                // A failover may need new connections.
+                // An expired certificate endangers the handles, because a failover may need new connections.
                 _ if left.is_zero() => Cost::Protection,
                 true => Cost::Attention,
-                // The CA may be offline on purpose.
+                // An early failure to renew is only a note, because the CA may be offline on purpose.
                 false => Cost::Nothing,
             };
             finding(cost, text)
@@ -237,9 +245,10 @@ impl Tls {
     ///
     /// # Errors
     ///
-    /// If the thread cannot be started.
+    /// Fails if the thread cannot be started.
     pub fn follow_files(self: &Arc<Self>) -> io::Result<()> {
-        let (tls, mut loaded) = (Arc::downgrade(self), self.stamp.clone());
+        let tls = Arc::downgrade(self);
+        let mut loaded = self.stamp.clone();
         let mut seen = loaded.clone();
         let follow = move || {
             loop {
@@ -323,7 +332,8 @@ impl Presented {
     pub(crate) async fn revoked(mut self) {
         while self.current.changed().await.is_ok() {
             let verifier = Arc::clone(&self.current.borrow_and_update().verifier);
-            // Verified as of the handshake, so that a certificate that has expired since is still accepted.
+            // Verify the chain as of the time of the handshake, so that a certificate that has expired since
+            // is still accepted.
             if verify(&*verifier, &self.chain, self.verified_at).is_err() {
                 return;
             }
@@ -364,7 +374,7 @@ pub(crate) fn name_in(certificate: &CertificateDer<'_>) -> Option<CertificateNam
 #[derive(Debug)]
 pub(super) struct Validity {
     pub(super) ends: SystemTime,
-    /// For how long it was issued, without the time by which it was backdated.
+    /// The period for which the certificate was issued, without the time by which it was backdated.
     pub(super) lifetime: Duration,
 }
 
@@ -382,7 +392,8 @@ pub(super) fn validity(
         Err(error) => Err(error),
         Ok(()) => Err(CertificateError::BadEncoding.into()),
     };
-    let (begins, ends) = (bound(Duration::ZERO).unwrap_or_default(), bound(Duration::MAX)?);
+    let begins = bound(Duration::ZERO).unwrap_or_default();
+    let ends = bound(Duration::MAX)?;
     let lifetime = ends.saturating_sub(begins + CLOCKS_DIFFER_BY);
     Ok(Validity { ends: SystemTime::UNIX_EPOCH + ends, lifetime })
 }
@@ -461,7 +472,8 @@ fn check_length(intermediates: &[CertificateDer<'_>]) -> Result<(), rustls::Erro
     if intermediates.len() <= INTERMEDIATES_MAX {
         return Ok(());
     }
-    let (others, max) = (intermediates.len(), INTERMEDIATES_MAX);
+    let others = intermediates.len();
+    let max = INTERMEDIATES_MAX;
     Err(rustls::Error::General(format!("a certificate chain has {others} intermediates; limit: {max}")))
 }
 
@@ -598,7 +610,7 @@ mod tests {
     use crate::net::pki::Authority;
 
     #[test]
-    fn a_certificate_may_come_with_few_others() {
+    fn a_chain_with_too_many_intermediates_is_refused() {
         let dir = tempfile::tempdir().expect("a directory");
         let authority = Authority::at(dir.path());
         authority.init().expect("a new one");

@@ -39,7 +39,7 @@ const KEEP_ALIVE: Duration = Duration::from_secs(1);
 pub enum Transport {
     /// No protection. Only for connections within one machine.
     PlainText,
-    /// By mutual TLS.
+    /// Connections use mutual TLS.
     Tls(Arc<Tls>),
 }
 
@@ -54,7 +54,7 @@ impl Transport {
     ///
     /// # Errors
     ///
-    /// If the connection or the handshake fails.
+    /// Fails if the connection or the handshake fails.
     pub async fn connect_after(&self, prefix: &[u8], address: &str, id: Option<u64>) -> io::Result<Stream> {
         let addresses = host_names::addresses_of(address).await?;
         let mut stream = connect_tcp(&addresses).await?;
@@ -77,9 +77,11 @@ impl Transport {
         address: &str,
         id: Option<u64>,
     ) -> impl Service<Uri, Response = TokioIo<Stream>, Error = io::Error, Future: Send> + Send + use<> {
-        let (transport, address) = (self.clone(), address.to_owned());
+        let transport = self.clone();
+        let address = address.to_owned();
         tower::service_fn(move |_| {
-            let (transport, address) = (transport.clone(), address.clone());
+            let transport = transport.clone();
+            let address = address.clone();
             async move { transport.connect(&address, id).await.map(TokioIo::new) }
         })
     }
@@ -88,10 +90,11 @@ impl Transport {
     ///
     /// # Errors
     ///
-    /// If the handshake fails, or the certificate is not accepted.
+    /// Fails if the handshake fails, or the certificate is not accepted.
     #[cfg_attr(test, expect(private_interfaces, reason = "the simulator has its own stream"))]
     pub async fn accept(&self, stream: TcpStream) -> io::Result<(Stream, Caller)> {
-        let (remote, local) = (stream.peer_addr()?, stream.local_addr()?);
+        let remote = stream.peer_addr()?;
+        let local = stream.local_addr()?;
         keep_alive(&stream)?;
         Ok(match self {
             Self::PlainText => (Stream::from(stream), Caller::in_plain_text(remote)),
@@ -104,7 +107,7 @@ impl Transport {
 }
 
 /// Opens a TCP connection. The kernel repeats a lost SYN only after a second, and a service lease may end
-/// that soon after a network has returned. So during this second, further attempts begin beside the first.
+/// that soon after a network has returned. So during this second, further attempts are started in parallel.
 async fn connect_tcp(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
     const ATTEMPTS: u32 = 10;
     const INTERVAL: Duration = Duration::from_millis(100);
@@ -132,10 +135,10 @@ pub(super) fn has_left(error: &io::Error) -> bool {
 
 /// One connection.
 pub struct Stream {
-    /// In plain text, or with TLS.
+    /// The socket, either in plain text or wrapped in TLS.
     io: Either<Socket, Box<TlsStream<Socket>>>,
     /// These resolve when the certificate of the other end is revoked: one for the task that reads, and one
-    /// for the task that writes. `None` in plain text.
+    /// for the task that writes. The value is `None` in plain text.
     revoked: Box<[Option<Revoked>; 2]>,
     permit: Option<Permit>,
 }
@@ -186,14 +189,14 @@ impl Stream {
     ///
     /// # Errors
     ///
-    /// If the socket refuses the options.
+    /// Fails if the socket refuses the options.
     pub fn expect_answers_within(&mut self, timeout: Duration) -> io::Result<()> {
         let stream = self.socket().0.as_ref().ok_or(io::ErrorKind::NotConnected)?;
         SockRef::from(stream).set_tcp_user_timeout(Some(timeout))?;
         keep_alive(stream)
     }
 
-    /// Waits for the first byte, and leaves it in the stream. `None` if the other end sends nothing.
+    /// Waits for the first byte, and leaves it in the stream. Returns `None` if the other end sends nothing.
     pub(crate) async fn first_byte(&mut self) -> io::Result<Option<u8>> {
         match &mut self.io {
             Either::Left(Socket(stream)) => {
@@ -237,7 +240,7 @@ impl Parked {
     ///
     /// # Errors
     ///
-    /// If the socket cannot be registered with the runtime.
+    /// Fails if the socket cannot be registered with the runtime.
     pub fn resume(self) -> io::Result<Stream> {
         let Self { mut stream, socket } = self;
         stream.socket().0 = Some(TcpStream::from_std(socket)?);
@@ -248,7 +251,8 @@ impl Parked {
 /// An accepted connection, and its caller.
 pub type Arrival = (Parked, Caller);
 
-/// A TCP stream that can move to another runtime. `None` while it is parked, and after a revocation.
+/// A TCP stream that can move to another runtime. The value is `None` while it is parked, and after a
+/// revocation.
 #[derive(Debug)]
 struct Socket(Option<TcpStream>);
 

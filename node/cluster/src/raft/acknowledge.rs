@@ -1,8 +1,8 @@
 //! Decides when this node may acknowledge log entries: after they are synced, or earlier.
 //!
-//! A durable open has to survive the loss of its node, but not that of the quorum. So a request of an SMB
-//! server is acknowledged as soon as it is in this machine's memory ([`statedb::store::tail`]), and is synced
-//! shortly after. Clients therefore rarely wait for a disk, even while a node is down.
+//! A durable open has to survive the loss of its node, but not the loss of a whole quorum. So a request of an
+//! SMB server is acknowledged as soon as it is in this machine's memory ([`statedb::store::tail`]), and is
+//! synced shortly after. Clients therefore rarely wait for a disk, even while a node is down.
 //!
 //! Every entry waits for the disk
 //!
@@ -58,7 +58,8 @@ pub(super) struct Acknowledgements {
     waiting: Mutex<Waiting>,
     /// Whether the newest entries are also written to the tail in `memory_dir`.
     has_tail: AtomicBool,
-    /// The appends that wait for their sync. The canaries of an idle cluster have none.
+    /// The appends that wait for their sync. The canaries of an idle cluster are not included, because they
+    /// request no sync.
     pub(super) syncs: Pending,
 }
 
@@ -72,7 +73,7 @@ struct Waiting {
     appended: u64,
     /// The appends that are not synced, in order.
     unsynced: VecDeque<Unsynced>,
-    /// The length of their entries in bytes.
+    /// The total size in bytes of the entries in `unsynced`.
     unsynced_len: usize,
 }
 
@@ -98,7 +99,7 @@ struct Append {
 }
 
 impl Acknowledgements {
-    /// All entries before `next` are synced.
+    /// Starts tracking a log in which all entries before `next` are synced.
     pub(super) fn new(next: u64, has_tail: bool) -> Self {
         let has_tail = AtomicBool::new(has_tail);
         Self {
@@ -122,7 +123,7 @@ impl Acknowledgements {
     /// sidecar exits.
     pub(super) async fn reach(&self, index: u64) {
         if *self.next.borrow() <= index {
-            // The sender lives as long as `self`.
+            // The channel cannot close, because its sender lives as long as `self`.
             let _ = self.next.subscribe().wait_for(|next| *next > index).await;
         }
     }
@@ -144,8 +145,15 @@ impl Acknowledgements {
         waiting.unsynced_len += len;
         let is_disk_too_slow = waiting.unsynced_len > UNSYNCED_LEN_MAX || self.syncs.age() > UNSYNCED_FOR_MAX;
         let may_be_early = may_be_early && !is_disk_too_slow;
-        let (is_written, is_synced) = (false, false);
-        waiting.appends.push_back(Append { number, next, is_written, may_be_early, is_synced, callback });
+
+        waiting.appends.push_back(Append {
+            number,
+            next,
+            is_written: false,
+            may_be_early,
+            is_synced: false,
+            callback,
+        });
         (number, !(may_be_early && waiting.is_early))
     }
 

@@ -1,7 +1,8 @@
-//! Whether the cluster is idle, so that its health checks may save the disk and the network.
+//! Tracks whether the cluster is idle. Health checks then put less load on the disk and the network.
 //!
 //! An idle node still commits a canary every second. But it syncs its log and sends full-size packets only
-//! every [`IDLE_CHECK_INTERVAL`]. A request of an SMB server or an overdue check ends that at once.
+//! every [`IDLE_CHECK_INTERVAL`]. A request of an SMB server or an overdue check restores the full checks at
+//! once.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,14 +12,16 @@ use tokio::time::Instant;
 
 use crate::net::peer_stream;
 
-/// The cluster is idle after this time without activity. Short pauses of a client keep the full checks.
+/// The cluster is idle after this time without activity. The time is long enough that the full checks
+/// continue while a client pauses briefly.
 const IDLE_AFTER: Duration = Duration::from_secs(10);
 
 /// How often an idle node syncs its log, and sends a full-size probe to each peer. It notices a hung disk or
 /// a wrong MTU later by at most this time.
 pub(super) const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(20);
 
-/// The time of the last request or sign of a fault, or else of the start of this node. Cheap to clone.
+/// When this node last saw a request or a sign of a fault. The initial value is the start of the node. Clones
+/// share the value.
 #[derive(Clone, Debug)]
 pub(super) struct Activity(Arc<Mutex<Instant>>);
 

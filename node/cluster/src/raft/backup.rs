@@ -1,17 +1,18 @@
-//! The part of the data directory that belongs into a backup: the membership and the settings.
+//! The part of the data directory that belongs in a backup: the membership and the settings.
 //!
 //! With these files and without a log, a node knows the id of its cluster, so it never forms a new one. It
-//! does not vote until a leader has rebuilt it. If all nodes are lost, an administrator forces one, and the
-//! new generation inherits the settings.
+//! does not vote until a leader has rebuilt it. If all nodes are lost, an administrator forces one restored
+//! node to serve alone, and the new generation inherits the settings.
 //!
-//! The files name no log position and no generation. So they cannot override what a living cluster knows.
+//! The files name no log position and no generation. So they cannot override what a running cluster knows.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Context, ensure};
 
-use super::{RaftNode, membership};
+use super::forced_quorum::inherited_settings;
+use super::state_machine::AppliedState;
 use crate::generation::{self, Generation, StoredGeneration};
 use crate::known_members;
 use crate::members::Members;
@@ -23,19 +24,20 @@ pub type Files = BTreeMap<String, Vec<u8>>;
 ///
 /// # Errors
 ///
-/// If the node has not got the state of a cluster yet.
-pub fn of_node(raft: &RaftNode) -> anyhow::Result<Files> {
-    let settings = membership::inherited_settings(raft).context("this node has no settings yet")?;
-    let mut files = of_members(&raft.members())?;
+/// Fails if the node has not got the state of a cluster yet.
+pub(super) fn of_running_node(applied: &AppliedState, members: &Members) -> anyhow::Result<Files> {
+    let settings = inherited_settings(applied).context("this node has no settings yet")?;
+    let mut files = of_members(members)?;
     files.insert(generation::FILE.to_owned(), toml::to_string(&settings)?.into());
     Ok(files)
 }
 
-/// The files of a node whose sidecar does not answer. They lack the settings.
+/// Reads the files directly from the data directory, for a node whose sidecar does not respond. The result
+/// does not include the settings.
 ///
 /// # Errors
 ///
-/// If the directory does not say to which cluster it belongs.
+/// Fails if the directory does not say to which cluster it belongs.
 pub fn of_directory(data_dir: &Path) -> anyhow::Result<Files> {
     let members = known_members::load(data_dir, Generation::default());
     of_members(&members.with_context(|| format!("{} has no readable membership", data_dir.display()))?)
@@ -51,7 +53,7 @@ fn of_members(members: &Members) -> anyhow::Result<Files> {
 ///
 /// # Errors
 ///
-/// If a node with these files could form a cluster, vote, or serve alone.
+/// Fails if a node with these files could form a cluster, vote, or serve alone.
 pub fn check(mut files: Files) -> anyhow::Result<u64> {
     let members = files.remove(known_members::FILE).unwrap_or_default();
     let members = known_members::decode(&members, Generation::default());

@@ -17,13 +17,13 @@ use super::store_status::StoreStatus;
 use crate::history::ReplicatedHistory;
 use crate::os;
 
-/// The table of the history's rows. [`stored_record`] has the others.
+/// The table of the history's rows. [`stored_record`] assigns the other tables.
 pub(super) const HISTORY: Table = Table::new(10);
 
 /// How often a checkpoint looks for space on a full disk.
 const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A copy of all that one log entry has led to.
+/// A copy of the state and the history as of one log entry.
 pub(super) struct Checkpoint {
     pub(super) meta: pb::AppliedMeta,
     pub(super) state: Snapshot,
@@ -59,21 +59,24 @@ impl Checkpoints {
         loop {
             let mut store = Arc::clone(&self.store).lock_owned().await;
             self.status.check()?;
-            let (Some(checkpoint), began) = (take(), Instant::now()) else { return Ok(store) };
+            let Some(checkpoint) = take() else { return Ok(store) };
+            let began = Instant::now();
             let next_index = checkpoint.meta.applied.map_or(0, |applied| applied.index + 1);
             let write = move || Ok(checkpoint.write_to(&mut store)?.then_some(store));
             if let Some(store) = os::run_blocking(write).await.map_err(|error| self.status.fail(error))? {
                 self.next_index.store(next_index, Ordering::Release);
                 return Ok(store);
             }
-            // Measuring a large state takes seconds.
+            // Back off in proportion to the last attempt, because computing the size of a large state takes
+            // seconds.
             tokio::time::sleep(SPACE_POLL_INTERVAL + 10 * began.elapsed()).await;
         }
     }
 }
 
 impl Checkpoint {
-    /// Blocks. Returns false, and writes nothing, if the disk lacks the space.
+    /// Writes the checkpoint, blocking the thread. If the disk lacks the space, writes nothing and returns
+    /// false.
     fn write_to(self, store: &mut AppliedStore) -> Result<bool, StoreError> {
         let Self { meta, state, history } = self;
         let rows = || {
@@ -84,7 +87,7 @@ impl Checkpoint {
             })
         };
         let all = state.unordered_records().filter_map(stored_record).chain(rows());
-        if !store.has_room_for(all.map(|it| (it.key.len() + it.value.len()) as u64).sum()) {
+        if !store.has_room_for(all.map(|record| (record.key.len() + record.value.len()) as u64).sum()) {
             return Ok(false);
         }
         store.replace(&meta.encode_to_vec(), state.into_records().filter_map(stored_record).chain(rows()))?;
@@ -97,9 +100,9 @@ pub(super) fn len_of(state: &State) -> u64 {
     state.held_bytes() + state.databases().bytes()
 }
 
-/// `None` for the meta record, which is stored separately. Tables and keys are part of the disk format;
-/// release 0.1.0 has also used the tables 4 and 5. Numbers are big-endian, so that keys have the order of the
-/// state.
+/// Encodes a record for the checkpoint. Returns `None` for the meta record, which is stored separately. Table
+/// numbers and keys are part of the disk format, and tables 4 and 5 are reserved because release 0.1.0 used
+/// them. Numbers are big-endian, so that the keys sort in the same order as the state.
 fn stored_record(record: Record) -> Option<StoredRecord> {
     let (table, key) = match &record {
         Record::Meta { .. } => return None,

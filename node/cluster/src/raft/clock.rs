@@ -24,7 +24,7 @@ use crate::liveness::Leading;
 /// How far a timestamp may be ahead of the newest applied timestamp. Canaries commit at a shorter interval.
 const STEP_MAX: Duration = Duration::from_millis(1500);
 
-/// After this time without an SMB service, a leader lets time run again, so that no open lives for ever. No
+/// After this time without an SMB service, a leader lets time run again, so that no open lives forever. No
 /// client waits that long.
 const WITHOUT_SERVICE_MAX: Duration = Duration::from_secs(60 * 60);
 
@@ -34,7 +34,8 @@ pub(super) struct AppliedTime {
     pub(super) time: Timestamp,
     /// When this node applied the entry that advanced cluster time to `time`.
     pub(super) since: Instant,
-    /// [`statedb::State::has_service`], unless [`statedb::State::clients_wait`].
+    /// Whether clients can be served: [`statedb::State::has_service`] is true, and
+    /// [`statedb::State::clients_wait`] is false.
     pub(super) has_service: bool,
 }
 
@@ -48,7 +49,7 @@ pub(super) struct LeaderClock {
 struct Term {
     term: u64,
     since: Instant,
-    /// The newest reading of the clock. `None` until all entries of earlier terms are applied.
+    /// The newest reading of the clock. The value is `None` until all entries of earlier terms are applied.
     reading: Option<Reading>,
 }
 

@@ -232,7 +232,8 @@ fn check_append_request(request: &AppendEntriesRequest<TypeConfig>) -> Result<()
             );
             return Err(WireError::invalid(MESSAGE, "entries", found));
         }
-        (term, next) = (log_id.leader_id.term, next_after("entries", log_id)?);
+        term = log_id.leader_id.term;
+        next = next_after("entries", log_id)?;
     }
     if term > request.vote.leader_id.term {
         return Err(WireError::invalid(

@@ -13,130 +13,168 @@ use tokio::time::timeout;
 use tonic::Status;
 use tracing::{debug, warn};
 
-use super::RaftNode;
-use super::network::{self, invalid};
+use super::base::Base;
+use super::logged_membership::LoggedMembership;
+use super::message_checks::MessageChecks;
+use super::network::{self, Peers, invalid};
+use super::store::Store;
+use super::voting::Voting;
 use crate::config::Peer;
 use crate::generation::Generation;
-use crate::known_members;
+use crate::identity::Identity;
+use crate::liveness::Liveness;
 use crate::members::Members;
 use crate::net::access::Caller;
-use crate::os;
+use crate::{known_members, os};
 
-/// The pause between two exchanges while the membership does not change, and the timeout of one.
+/// The pause between two exchanges while the membership does not change, and the timeout of each exchange.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Exchanges memberships with all peers. `configured` is `[cluster] nodes`. Never returns.
-pub(super) async fn discover(raft: Arc<RaftNode>, configured: Vec<Peer>) {
-    let with_peer = |peer, address: String| {
-        // If all nodes have new addresses, only the configuration has them.
-        let other = configured.iter().find(|node| node.id == peer && node.address != address);
-        exchange_with(&raft, peer, other.map(|node| node.address.clone()))
-    };
-    raft.identity.members.for_each_peer(with_peer).await;
+/// Exchanges the committed membership with the peers, and keeps a copy in the data directory.
+pub(super) struct Discovery {
+    identity: Identity,
+    store: Arc<Store>,
+    peers: Peers,
+    voting: Arc<Voting>,
+    liveness: Arc<Liveness>,
+    membership: LoggedMembership,
+    checks: MessageChecks,
 }
 
-async fn exchange_with(raft: &RaftNode, peer: u64, other_address: Option<String>) {
-    let mut members = raft.identity.members.subscribe();
-    loop {
-        if exchange(raft, raft.peers.control(peer), true).await.is_none()
-            && let Some(address) = &other_address
-        {
-            exchange(raft, raft.peers.at(peer, address), false).await;
+impl Discovery {
+    pub(super) fn new(base: &Base) -> Self {
+        Self {
+            identity: base.identity.clone(),
+            store: Arc::clone(&base.store),
+            peers: base.peers.clone(),
+            voting: Arc::clone(&base.voting),
+            liveness: Arc::clone(&base.liveness),
+            membership: base.membership.clone(),
+            checks: base.checks.clone(),
         }
-        let _ = timeout(INTERVAL, members.changed()).await;
     }
-}
 
-/// `None` if the peer sends no valid response.
-async fn exchange(raft: &RaftNode, peer: Option<network::Peer>, is_at_known_address: bool) -> Option<()> {
-    let network::Peer { mut client, envelope } = peer?;
-    let request = pb::DiscoverRequest { envelope: Some(envelope), known: Some(known_membership(raft)) };
-    let response = network::within(INTERVAL, client.discover(request)).await.ok()?;
-    let learnt = learn(raft, envelope.to, response.into_inner(), is_at_known_address);
-    learnt.inspect_err(|error| debug!(%error, node_id = envelope.to, "invalid membership")).ok()
-}
+    /// Exchanges memberships with all peers. `configured` is `[cluster] nodes`. Never returns.
+    pub(super) async fn discover(self: Arc<Self>, configured: Vec<Peer>) {
+        let with_peer = |peer, address: String| {
+            // Also try the configured address. If all nodes have moved at once, only the configuration knows
+            // their new addresses.
+            let other = configured.iter().find(|node| node.id == peer && node.address != address);
+            self.exchange_with(peer, other.map(|node| node.address.clone()))
+        };
+        self.identity.members.for_each_peer(with_peer).await;
+    }
 
-/// Responds to any node of this cluster, also to an unknown or a removed one.
-pub(super) fn respond_to_discover(
-    raft: &RaftNode,
-    caller: &Caller,
-    request: pb::DiscoverRequest,
-) -> Result<pb::KnownMembership, Status> {
-    let envelope = required("DiscoverRequest", "envelope", request.envelope).map_err(invalid)?;
-    raft.identity.check_cluster(caller, &envelope)?;
-    let known = required("DiscoverRequest", "known", request.known);
-    known.and_then(|known| learn(raft, envelope.from, known, false)).map_err(invalid)?;
-    Ok(known_membership(raft))
-}
-
-fn known_membership(raft: &RaftNode) -> pb::KnownMembership {
-    known_members::to_pb(&raft.members(), raft.identity.generation)
-}
-
-fn learn(
-    raft: &RaftNode,
-    from: u64,
-    known: pb::KnownMembership,
-    is_at_known_address: bool,
-) -> Result<(), WireError> {
-    const MESSAGE: &str = "KnownMembership";
-    let theirs = Members::try_from(required(MESSAGE, "membership", known.membership)?)?;
-    if let Some(problem) = theirs.entries().find_map(|node| node.problem()) {
-        return Err(WireError::invalid(MESSAGE, "membership", problem));
-    }
-    if let Some(position) = theirs.position {
-        raft.known().check_term(MESSAGE, "membership", position.term)?;
-        raft.known().check_index(MESSAGE, "membership", position.index)?;
-    }
-    if raft.members().is_removed(from) {
-        return Ok(());
-    }
-    let (members, sender) = (&raft.identity.members, theirs.entries().find(|node| node.id == from));
-    // A forced node may have had an old membership, or none. Nodes that it has missed count as removed.
-    if raft.membership().is_forced() && !raft.membership().is_learner() && theirs.cluster_id != 0 {
-        members.change(|known| {
-            known.inherit_id(&theirs);
-            known.last_node_id = known.last_node_id.max(theirs.last_node_id);
-        });
-    }
-    if Generation::from(known.generation) == raft.identity.generation {
-        members.adopt(theirs);
-    } else if theirs.is_removed(raft.identity.id) {
-        // This node has missed its removal, and was forced to serve alone.
-        members.change(|known| *known = theirs);
-    }
-    // While a node is reachable at its known address, a sender at another address is a copy of it.
-    let may_be_copy = !is_at_known_address && raft.peer_client().reachable().any(|peer| peer.0 == from);
-    members.change(|known| {
-        let has_moved = |sender: &Peer| known.get(from).is_some_and(|node| node.address != sender.address);
-        if let Some(sender) = sender.filter(|sender| !(may_be_copy && has_moved(sender))) {
-            known.update(&sender);
-        }
-    });
-    Ok(())
-}
-
-/// Keeps the copy in the data directory current, and forgets the starts of removed nodes. Never returns.
-pub(super) async fn store_members(raft: Arc<RaftNode>) {
-    let mut newest = raft.identity.members.subscribe();
-    loop {
-        let members = Arc::clone(&newest.borrow_and_update());
-        // Until a cluster is formed, an edited configuration must take effect.
-        if members.position.is_some() {
-            let (data_dir, generation) = (raft.storage.data_dir.clone(), raft.identity.generation);
-            let election = Arc::clone(raft.voting.store());
-            let stored = os::run_blocking(move || {
-                election.forget_peers(|peer| members.is_removed(peer))?;
-                if known_members::load(&data_dir, generation).as_ref() != Some(&members) {
-                    known_members::save(&data_dir, &members, generation)?;
-                }
-                anyhow::Ok(())
-            });
-            if let Err(error) = stored.await {
-                warn!(%error, "failed to store the membership; the next start reads it from the log");
+    async fn exchange_with(&self, peer: u64, other_address: Option<String>) {
+        let mut members = self.identity.members.subscribe();
+        loop {
+            if self.exchange(self.peers.control(peer), true).await.is_none()
+                && let Some(address) = &other_address
+            {
+                self.exchange(self.peers.at(peer, address), false).await;
             }
+            let _ = timeout(INTERVAL, members.changed()).await;
         }
-        // The sender lives as long as `raft`.
-        let _ = newest.changed().await;
+    }
+
+    /// Exchanges memberships with one peer. Returns `None` if the peer sends no valid response.
+    async fn exchange(&self, peer: Option<network::Peer>, is_at_known_address: bool) -> Option<()> {
+        let network::Peer { mut client, envelope } = peer?;
+        let request = pb::DiscoverRequest { envelope: Some(envelope), known: Some(self.known_membership()) };
+        let response = network::within(INTERVAL, client.discover(request)).await.ok()?;
+        let learnt = self.learn(envelope.to, response.into_inner(), is_at_known_address);
+        learnt.inspect_err(|error| debug!(%error, node_id = envelope.to, "invalid membership")).ok()
+    }
+
+    /// Responds to any node of this cluster, even if that node is unknown or was removed.
+    pub(super) fn respond_to_discover(
+        &self,
+        caller: &Caller,
+        request: pb::DiscoverRequest,
+    ) -> Result<pb::KnownMembership, Status> {
+        let envelope = required("DiscoverRequest", "envelope", request.envelope).map_err(invalid)?;
+        self.identity.check_cluster(caller, &envelope)?;
+        let known = required("DiscoverRequest", "known", request.known);
+        known.and_then(|known| self.learn(envelope.from, known, false)).map_err(invalid)?;
+        Ok(self.known_membership())
+    }
+
+    fn known_membership(&self) -> pb::KnownMembership {
+        known_members::to_pb(&self.membership.newest_known(), self.identity.generation)
+    }
+
+    fn learn(
+        &self,
+        from: u64,
+        known: pb::KnownMembership,
+        is_at_known_address: bool,
+    ) -> Result<(), WireError> {
+        const MESSAGE: &str = "KnownMembership";
+        let theirs = Members::try_from(required(MESSAGE, "membership", known.membership)?)?;
+        if let Some(problem) = theirs.entries().find_map(|node| node.problem()) {
+            return Err(WireError::invalid(MESSAGE, "membership", problem));
+        }
+        if let Some(position) = theirs.position {
+            self.checks.known().check_term(MESSAGE, "membership", position.term)?;
+            self.checks.known().check_index(MESSAGE, "membership", position.index)?;
+        }
+        if self.membership.newest_known().is_removed(from) {
+            return Ok(());
+        }
+        let members = &self.identity.members;
+        let sender = theirs.entries().find(|node| node.id == from);
+        // The membership of a forced node may be outdated or missing. Adopting the peer's `last_node_id`
+        // makes the nodes that were added meanwhile count as removed.
+        if self.membership.is_forced() && !self.membership.is_learner() && theirs.cluster_id != 0 {
+            members.change(|known| {
+                known.inherit_id(&theirs);
+                known.last_node_id = known.last_node_id.max(theirs.last_node_id);
+            });
+        }
+        if Generation::from(known.generation) == self.identity.generation {
+            members.adopt(theirs);
+        } else if theirs.is_removed(self.identity.id) {
+            // This node has missed its removal, and was forced to serve alone.
+            members.change(|known| *known = theirs);
+        }
+        // If a node is still reachable at its known address, a sender with the same id at another address
+        // must be a clone. The clone's address is ignored.
+        let may_be_copy = !is_at_known_address && self.liveness.reachable_peers().any(|peer| peer.0 == from);
+        members.change(|known| {
+            let has_moved =
+                |sender: &Peer| known.get(from).is_some_and(|node| node.address != sender.address);
+            if let Some(sender) = sender.filter(|sender| !(may_be_copy && has_moved(sender))) {
+                known.update(&sender);
+            }
+        });
+        Ok(())
+    }
+
+    /// Keeps the membership file in the data directory current, and forgets the starts of removed nodes.
+    /// Never returns.
+    pub(super) async fn store_members(self: Arc<Self>) {
+        let mut newest = self.identity.members.subscribe();
+        loop {
+            let members = Arc::clone(&newest.borrow_and_update());
+            // Store nothing before the cluster is formed, so that edits of the configuration still take
+            // effect.
+            if members.position.is_some() {
+                let data_dir = self.store.data_dir.clone();
+                let generation = self.identity.generation;
+                let election = Arc::clone(self.voting.store());
+                let stored = os::run_blocking(move || {
+                    election.forget_peers(|peer| members.is_removed(peer))?;
+                    if known_members::load(&data_dir, generation).as_ref() != Some(&members) {
+                        known_members::save(&data_dir, &members, generation)?;
+                    }
+                    anyhow::Ok(())
+                });
+                if let Err(error) = stored.await {
+                    warn!(%error, "failed to store the membership; the next start reads it from the log");
+                }
+            }
+            // The channel cannot close, because its sender lives as long as `self`.
+            let _ = newest.changed().await;
+        }
     }
 }

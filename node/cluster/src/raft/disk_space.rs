@@ -10,47 +10,68 @@ use std::time::Duration;
 
 use rustix::fs::statvfs;
 use statedb::store::applied;
-use support::tasks;
 use tracing::{info, warn};
 
-use super::{RaftNode, checkpoint};
+use super::base::Base;
+use super::checkpoint;
+use super::logged_membership::LoggedMembership;
+use super::state_machine::AppliedState;
+use super::store::Store;
+use crate::liveness::Liveness;
 use crate::os;
 
 /// How often the free space is checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Watches the disk until [`RaftNode::shutdown`].
-pub fn watch(raft: &Arc<RaftNode>) {
-    tasks::spawn_until(&raft.stop, "disk-space", poll_disk_space(Arc::clone(raft)));
+/// Watches the free space of this node, and decides whether the cluster has room for new opens.
+pub(crate) struct DiskSpace {
+    applied: Arc<AppliedState>,
+    store: Arc<Store>,
+    liveness: Arc<Liveness>,
+    membership: LoggedMembership,
 }
 
-async fn poll_disk_space(raft: Arc<RaftNode>) {
-    loop {
-        let (data_dir, state_len) = (raft.storage.data_dir.clone(), raft.read(checkpoint::len_of));
-        let is_short = !os::run_blocking(move || has_space(&data_dir, state_len)).await;
-        match (raft.storage.status.lacks_space.swap(is_short, Ordering::Relaxed), is_short) {
-            (false, true) => warn!(
-                data_dir = %raft.storage.data_dir.display(),
-                "the data directory has no space for new opens; they are not durable until you make space"
-            ),
-            (true, false) => info!("the data directory has space for new opens again"),
-            _ => {}
+impl DiskSpace {
+    pub(super) fn new(base: &Base) -> Self {
+        Self {
+            applied: Arc::clone(&base.applied),
+            store: Arc::clone(&base.store),
+            liveness: Arc::clone(&base.liveness),
+            membership: base.membership.clone(),
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+
+    /// Polls the free space in the data directory. Never returns.
+    pub(super) async fn watch(self: Arc<Self>) {
+        loop {
+            let data_dir = self.store.data_dir.clone();
+            let state_len = self.applied.read(checkpoint::len_of);
+            let is_short = !os::run_blocking(move || has_space(&data_dir, state_len)).await;
+            match (self.store.status.lacks_space.swap(is_short, Ordering::Relaxed), is_short) {
+                (false, true) => warn!(
+                    data_dir = %self.store.data_dir.display(),
+                    "the data directory has no space for new opens; they are not durable until you make space"
+                ),
+                (true, false) => info!("the data directory has space for new opens again"),
+                _ => {}
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Whether new opens may be proposed here: both this node and a quorum have disk space. So one peer with
+    /// a full disk does not block new durable opens in the whole cluster.
+    pub(crate) fn has_space_for_opens(&self) -> bool {
+        let peers = self.liveness.peers();
+        let has_space =
+            |id| peers.iter().all(|peer| peer.node.0 != id || (peer.is_reachable && !peer.lacks_space));
+        !self.store.lacks_space()
+            && (peers.iter().all(|peer| !peer.lacks_space) || self.membership.voters().is_quorum(has_space))
     }
 }
 
-/// Whether new opens may be proposed here: both this node and a quorum have disk space. So one peer with
-/// a full disk does not block new durable opens in the whole cluster.
-pub(crate) fn has_space_for_opens(raft: &RaftNode) -> bool {
-    let peers = raft.liveness.peers();
-    let has_space =
-        |id| peers.iter().all(|peer| peer.node.0 != id || (peer.is_reachable && !peer.lacks_space));
-    !raft.storage.lacks_space()
-        && (peers.iter().all(|peer| !peer.lacks_space) || raft.membership().voters().is_quorum(has_space))
-}
-
-/// Whether a disk has space for the log and for two checkpoints, because the next is written beside the last.
+/// Whether a disk has space for the log and for two checkpoints. A new checkpoint is written before the old
+/// one is removed.
 fn has_space(data_dir: &Path, state_len: u64) -> bool {
     const FOR_LOG: u64 = 128 * 1024 * 1024;
     let Ok(disk) = statvfs(data_dir) else { return false };

@@ -3,6 +3,7 @@
 //! The leader names its successor in its heartbeats, and steps down one heartbeat later. When the leader
 //! lease is over, the successor campaigns before all others ([`crate::liveness`]).
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use proto::pb::raft::v1 as pb;
@@ -10,7 +11,13 @@ use statedb::{NodeId, State};
 use tokio::time::timeout;
 use tonic::Status;
 
-use super::{RaftNode, network};
+use super::base::Base;
+use super::leadership::Leadership;
+use super::logged_membership::LoggedMembership;
+use super::network::{self, Peers};
+use super::state_machine::AppliedState;
+use super::watched::Watched;
+use crate::liveness::Liveness;
 
 /// How long the leader may take to respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -23,69 +30,98 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(4);
 /// steps down, or it gets no votes. A few hundred entries can be sent in that time.
 const ENTRIES_LACKED_MAX: u64 = 200;
 
-/// The best successor of this leader among the wanted nodes: a voter that is neither drained nor stalled,
-/// and has nearly the whole log.
-pub(crate) fn successor(raft: &RaftNode, is_wanted: impl Fn(NodeId) -> bool) -> Option<NodeId> {
-    let newest = raft.read(State::applied)?.index;
-    let heard = raft.liveness.peers().into_iter().filter(|peer| peer.is_reachable && !peer.is_stalled);
-    let voters = raft.membership().voters().ids();
-    let heard = heard.map(|peer| peer.node).filter(|node| voters.contains(&node.0) && is_wanted(*node));
-    let heard: Vec<_> = raft.read(|state| heard.filter(|node| !state.is_drained(*node)).collect());
-    best_successor(heard.into_iter().map(|node| (node, raft.acknowledged_by(node.0))), newest)
+/// Chooses a successor for the leader, and makes the leader step down.
+pub struct HandOver {
+    id: NodeId,
+    watched: Watched,
+    applied: Arc<AppliedState>,
+    peers: Peers,
+    liveness: Arc<Liveness>,
+    leadership: Arc<Leadership>,
+    membership: LoggedMembership,
 }
 
-/// Makes this leader step down in favour of `to`, or of any other node if `to` is `None`.
-pub(super) fn hand_over(raft: &RaftNode, to: Option<NodeId>) -> Result<(), Status> {
-    let refuse = |why: &str| Err(Status::failed_precondition(why));
-    if raft.leading().is_none() {
-        return refuse(&format!("node {} is not the leader", raft.identity.id));
-    }
-    let heard: Vec<_> = raft.peer_client().reachable().collect();
-    match to {
-        Some(to) if to.0 == raft.identity.id => return refuse(&format!("node {to} leads already")),
-        Some(to) if !heard.contains(&to) || !raft.membership().voters().ids().contains(&to.0) => {
-            return refuse(&format!("node {to} is unreachable, or is not a voter of this cluster"));
+impl HandOver {
+    pub(super) fn new(base: &Base) -> Self {
+        Self {
+            id: NodeId(base.identity.id),
+            watched: base.watched.clone(),
+            applied: Arc::clone(&base.applied),
+            peers: base.peers.clone(),
+            liveness: Arc::clone(&base.liveness),
+            leadership: Arc::clone(&base.leadership),
+            membership: base.membership.clone(),
         }
-        _ => {}
     }
-    let to = to.or_else(|| successor(raft, |_| true));
-    // The peers need a quorum of their own, because this node abstains from the next election.
-    if !raft.liveness.others_form_quorum() {
-        return refuse(
-            "the other nodes have no majority without this leader: start the nodes that do not answer first",
-        );
-    }
-    raft.liveness.hand_over(to);
-    Ok(())
-}
 
-/// Makes another node the leader. Returns the old leader and the new one.
-///
-/// # Errors
-///
-/// If there is no leader, if the named node cannot lead now, or if no other node is elected.
-pub async fn transfer(raft: &RaftNode, to: Option<NodeId>) -> Result<(NodeId, NodeId), Status> {
-    let no_leader = || Status::unavailable("no leader is known");
-    let before = raft.leader().ok_or_else(no_leader)?;
-    if before.0 == raft.identity.id {
-        hand_over(raft, to)?;
-    } else {
-        let mut leader = raft.peers.control(before.0).ok_or_else(no_leader)?;
-        let request = pb::HandOverRequest { envelope: Some(leader.envelope), to: to.map(|to| to.0) };
-        let response = network::within(RESPONSE_TIMEOUT, leader.client.hand_over(request)).await;
-        response.map_err(|status| Status::failed_precondition(status.message()))?;
+    /// The best successor of this leader among the wanted nodes: a voter that is neither drained nor stalled,
+    /// and has nearly the whole log.
+    pub(crate) fn successor(&self, is_wanted: impl Fn(NodeId) -> bool) -> Option<NodeId> {
+        let newest = self.applied.read(State::applied)?.index;
+        let heard = self.liveness.peers().into_iter().filter(|peer| peer.is_reachable && !peer.is_stalled);
+        let voters = self.membership.voters().ids();
+        let heard = heard.map(|peer| peer.node).filter(|node| voters.contains(&node.0) && is_wanted(*node));
+        let heard: Vec<_> =
+            self.applied.read(|state| heard.filter(|node| !state.is_drained(*node)).collect());
+        best_successor(
+            heard.into_iter().map(|node| (node, self.peers.acknowledged_by(node.0, &self.applied))),
+            newest,
+        )
     }
-    let elected = raft.watched.until_leader(|leader| leader != before);
-    let leader = timeout(ELECTION_TIMEOUT, elected).await.map_err(|_| {
-        Status::unavailable(format!(
-            "no other node was elected within {ELECTION_TIMEOUT:?}; with a long leader_lease_ms it takes longer: see `holdfast status`"
-        ))
-    })?;
-    Ok((before, leader))
+
+    /// Makes this leader step down in favour of `to`, or of any other node if `to` is `None`.
+    pub(super) fn step_down(&self, to: Option<NodeId>) -> Result<(), Status> {
+        let refuse = |why: &str| Err(Status::failed_precondition(why));
+        if self.leadership.leading().is_none() {
+            return refuse(&format!("node {} is not the leader", self.id.0));
+        }
+        let heard: Vec<_> = self.liveness.reachable_peers().collect();
+        match to {
+            Some(to) if to == self.id => return refuse(&format!("node {to} leads already")),
+            Some(to) if !heard.contains(&to) || !self.membership.voters().ids().contains(&to.0) => {
+                return refuse(&format!("node {to} is unreachable, or is not a voter of this cluster"));
+            }
+            _ => {}
+        }
+        let to = to.or_else(|| self.successor(|_| true));
+        // The peers need a quorum of their own, because this node abstains from the next election.
+        if !self.liveness.others_form_quorum() {
+            return refuse(
+                "the other nodes have no majority without this leader: start the nodes that do not answer first",
+            );
+        }
+        self.liveness.hand_over(to);
+        Ok(())
+    }
+
+    /// Makes another node the leader. Returns the old leader and the new one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if there is no leader, if the named node cannot lead now, or if no other node is elected.
+    pub async fn transfer(&self, to: Option<NodeId>) -> Result<(NodeId, NodeId), Status> {
+        let no_leader = || Status::unavailable("no leader is known");
+        let before = self.leadership.leader().ok_or_else(no_leader)?;
+        if before == self.id {
+            self.step_down(to)?;
+        } else {
+            let mut leader = self.peers.control(before.0).ok_or_else(no_leader)?;
+            let request = pb::HandOverRequest { envelope: Some(leader.envelope), to: to.map(|to| to.0) };
+            let response = network::within(RESPONSE_TIMEOUT, leader.client.hand_over(request)).await;
+            response.map_err(|status| Status::failed_precondition(status.message()))?;
+        }
+        let elected = self.watched.until_leader(|leader| leader != before);
+        let leader = timeout(ELECTION_TIMEOUT, elected).await.map_err(|_| {
+            Status::unavailable(format!(
+                "no other node was elected within {ELECTION_TIMEOUT:?}; with a long leader_lease_ms it takes longer: see `holdfast status`"
+            ))
+        })?;
+        Ok((before, leader))
+    }
 }
 
 /// The node whose log lags least behind `newest`. `nodes` gives the newest entry that each node has
-/// acknowledged. `None` if every node lags by more than [`ENTRIES_LACKED_MAX`].
+/// acknowledged. Returns `None` if every node lags by more than [`ENTRIES_LACKED_MAX`].
 fn best_successor(nodes: impl Iterator<Item = (NodeId, Option<u64>)>, newest: u64) -> Option<NodeId> {
     let lacks = |acknowledged: Option<u64>| Some(newest.saturating_sub(acknowledged?));
     let lacking = nodes.filter_map(|(node, acknowledged)| Some((lacks(acknowledged)?, node)));

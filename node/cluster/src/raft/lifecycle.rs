@@ -1,6 +1,5 @@
 //! Starts and stops a node: its stores, openraft, the liveness thread, and its tasks.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -10,38 +9,37 @@ use std::time::Duration;
 use anyhow::{Context, anyhow};
 use futures::future::BoxFuture;
 use openraft::SnapshotPolicy;
-use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
-use parking_lot::Mutex;
-use prometheus_client::metrics::counter::Counter;
-use proto::pb::raft::v1::StateDigest;
-use statedb::store::StoreError;
 use statedb::store::applied::AppliedStore;
 use statedb::store::election::{self, ElectionStore};
-use statedb::store::log;
 use statedb::store::tail::{LeftTail, Tail, Writer};
-use statedb::{ClusterVersion, Limits, LogId, Millis, NodeId, Owner, RemediationLimit, SettingsChange};
-use support::metrics::latencies;
+use statedb::store::{StoreError, log};
+use statedb::{ClusterVersion, Limits, LogId, Millis, NodeId, RemediationLimit, SettingsChange};
 use support::tasks::{self, spawn_until};
-use tokio::sync::{oneshot, watch};
-use tokio_util::sync::CancellationToken;
-use tracing::{debug, warn};
+use tokio::sync::oneshot;
+use tracing::warn;
 
-use super::bounds::Known;
+use super::base::Base;
 use super::convert::{self, encode_payload};
+use super::leadership::Leadership;
 use super::log_storage::LogStorage;
+use super::logged_membership::LoggedMembership;
+use super::message_checks::MessageChecks;
 use super::network::Peers;
-use super::node::{Canaries, Proposals, RaftNode, Storage, Watched};
-use super::purge::{self, LogLimits};
+use super::node::RaftNode;
+use super::purge::{LogLimits, Purger};
+use super::recovery::{self, Recoverer};
+use super::start_error::StartError;
 use super::state_machine::{Observer, Raft, StateMachine};
+use super::store::Store;
 use super::types::{Payload, TypeConfig};
 use super::voting::Voting;
-use super::{canary, discovery, membership, recovery, settings_changes};
+use super::watched::Watched;
 use crate::config::{Peer, TimingConfig};
 use crate::generation::{Entry, Generation, StoredGeneration};
 use crate::identity::{Identity, checksum};
 use crate::known_members::{self, KnownMembers};
-use crate::liveness::{Consensus, Leading, Liveness, Stalls};
+use crate::liveness::Liveness;
 use crate::members::{Members, Standing};
 use crate::net::transport::Transport;
 use crate::os::{self, LogStore};
@@ -50,8 +48,8 @@ use crate::settings::{CurrentTimeouts, Timeouts};
 use crate::state_digest;
 use crate::voters::Voters;
 
-/// How long a peer may take to respond to a vote request, unless its disk may take longer. If an election
-/// stalls, another node campaigns without waiting for this timeout.
+/// How long a peer may take to respond to a vote request, unless `disk_sync_max` calls for a longer time. If
+/// an election stalls, another node campaigns without waiting for this timeout.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a peer may take to open a connection, or to acknowledge data. This allows for a busy peer. A dead
@@ -59,7 +57,7 @@ const VOTE_TIMEOUT: Duration = Duration::from_secs(2);
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How often openraft sends its own heartbeats. If no quorum has responded for [`VOTE_TIMEOUT`], it accepts
-/// no proposal until the next one.
+/// no proposal until its next heartbeat.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The maximum number of entries in one message. A message also has a limit in bytes.
@@ -70,7 +68,7 @@ const REPLICATE_ENTRIES_MAX: u64 = 512;
 pub struct RaftNodeConfig {
     /// The id of this node, one of `nodes`.
     pub id: NodeId,
-    /// The nodes until the cluster has a membership.
+    /// The configured nodes, which are used until the cluster has a membership.
     pub nodes: Vec<Peer>,
     /// How the connections to the other nodes are protected.
     pub transport: Transport,
@@ -87,7 +85,7 @@ pub struct RaftNodeConfig {
     pub lease: Arc<ServiceLease>,
     /// The name of the cluster, the same on all nodes.
     pub cluster_name: String,
-    /// The id of the cluster. With it, this node forms no new cluster.
+    /// The id of the cluster. If it is set, this node never forms a new cluster.
     pub cluster_id: Option<u64>,
     /// The limits of the state until the cluster has settings.
     pub limits: Limits,
@@ -99,41 +97,10 @@ pub struct RaftNodeConfig {
     pub observers: Vec<Arc<dyn Observer>>,
 }
 
-/// Why a node cannot start.
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    /// A store has failed, or its bytes are damaged.
-    #[error(transparent)]
-    Store(#[from] StoreError),
-    /// The stored state is from a newer release or another cluster, is incomplete, or ends before the log
-    /// begins.
-    #[error(transparent)]
-    State(anyhow::Error),
-    /// The membership does not have this node.
-    #[error(
-        "node {0} was removed from the cluster, or the data directory is another node's: if `holdfast nodes` on another node lists this id, empty the data directory; otherwise correct [node] id, or disable this service"
-    )]
-    NoMember(u64),
-    /// Any other failure, which the next start may not have.
-    #[error(transparent)]
-    Other(#[from] anyhow::Error),
-}
-
-impl StartError {
-    /// Whether the next start will fail too, unless an operator acts.
-    #[must_use]
-    pub fn is_lasting(&self) -> bool {
-        match self {
-            Self::Store(error) => matches!(error, StoreError::Damaged { .. }),
-            Self::State(_) | Self::NoMember(_) => true,
-            Self::Other(_) => false,
-        }
-    }
-}
-
 impl RaftNodeConfig {
     async fn identity(&self, generation: Generation) -> Result<Identity, StartError> {
-        let (id, data_dir) = (self.id.0, self.data_dir.clone());
+        let id = self.id.0;
+        let data_dir = self.data_dir.clone();
         let own = self.nodes.iter().find(|node| node.id == id).ok_or(StartError::NoMember(id))?;
         let stored = os::run_blocking(move || known_members::load(&data_dir, generation)).await;
         let members = stored.unwrap_or_else(|| Members::of_file(self.cluster_id.unwrap_or(0), &self.nodes));
@@ -148,7 +115,7 @@ impl RaftNodeConfig {
         })
     }
 
-    /// Checks that a stored membership is of the configured cluster, and has this node.
+    /// Checks that a stored membership belongs to the configured cluster, and includes this node.
     fn check(&self, members: &Members) -> Result<(), StartError> {
         if members.cluster_id != 0 && self.cluster_id.is_some_and(|id| id != members.cluster_id) {
             return Err(StartError::State(anyhow!(
@@ -208,9 +175,10 @@ impl RaftNode {
     ///
     /// # Errors
     ///
-    /// If the data directory is in use, damaged, or cannot be written.
+    /// Fails if the data directory is in use, damaged, or cannot be written.
     pub fn start(config: RaftNodeConfig) -> BoxFuture<'static, Result<Arc<Self>, StartError>> {
-        // Otherwise each crate that calls this would compile all of openraft's generic code again.
+        // The future is boxed, because each calling crate would otherwise compile openraft's generic code
+        // again.
         Box::pin(Self::load_and_start(config))
     }
 
@@ -222,9 +190,9 @@ impl RaftNode {
         // an SMB service that has survived a restart of the sidecar keeps its lease.
         let liveness = Liveness::start(identity.clone(), &config.transport, Arc::clone(&config.lease));
         let liveness = Arc::new(liveness.context("cannot start the liveness thread")?);
-        let (log, state_machine, voting, tail) = {
-            let (RaftNodeConfig { data_dir, memory_dir, limits, observers, .. }, identity) =
-                (config.clone(), identity.clone());
+        let OpenedStores { log, state_machine, voting, tail } = {
+            let RaftNodeConfig { data_dir, memory_dir, limits, observers, .. } = config.clone();
+            let identity = identity.clone();
             os::run_blocking(move || open(data_dir, memory_dir, limits, &identity, observers)).await?
         };
         config.enter(stored, &identity.members.now(), &log, &voting).await?;
@@ -232,11 +200,12 @@ impl RaftNode {
         let peers = Peers::new(&identity, &config.transport, PEER_TIMEOUT, election(), Arc::clone(&liveness));
         recovery::settle_votes(identity.id, &voting, &peers).await?;
 
-        let (applied, log) = (state_machine.shared(), Arc::new(log));
+        let applied = state_machine.shared();
+        let log = Arc::new(log);
         let weak_log = Arc::downgrade(&log);
         let log_storage =
             LogStorage::new(log, state_machine.clone(), election(), tail, peers.activity().clone()).await?;
-        let storage = Storage {
+        let store = Store {
             data_dir: config.data_dir.clone(),
             first_limits: config.limits,
             status: state_machine.status(),
@@ -248,149 +217,89 @@ impl RaftNode {
         let openraft =
             start_openraft(&config, &identity, peers.clone(), log_storage, state_machine.clone()).await?;
 
-        let watched = watch_metrics(&openraft, identity.members.clone(), Arc::clone(&liveness));
-        let proposals = Proposals { clock: Mutex::default(), newest_barrier: 0.into(), commits: latencies() };
-        let stop = CancellationToken::new();
-        let node = Arc::new(Self {
-            canaries: Canaries::default(),
-            unchanged: Mutex::default(),
+        let watched = Watched::start(&openraft, identity.members.clone(), Arc::clone(&liveness));
+        let voting = Arc::new(voting);
+        let node = Arc::new(Self::assemble(Base {
+            leadership: Arc::new(Leadership::new(config.id, &watched, &voting, &applied, &liveness)),
+            membership: LoggedMembership { watched: watched.clone(), identity: identity.clone() },
+            checks: MessageChecks {
+                identity: identity.clone(),
+                watched: watched.clone(),
+                voting: Arc::clone(&voting),
+                applied: Arc::clone(&applied),
+            },
+            store: Arc::new(store),
             identity,
             openraft,
             watched,
             applied,
-            storage,
-            proposals,
             peers,
             voting,
             liveness,
-            stop,
-        });
-        start_tasks(&node, &config, remediation, state_machine);
+        }));
+        node.start_tasks(&config, remediation, state_machine);
         Ok(node)
+    }
+
+    /// Starts the node's tasks. They keep running if Raft fails, so that `Health::failed` reports the cause.
+    fn start_tasks(
+        self: &Arc<Self>,
+        config: &RaftNodeConfig,
+        remediation: RemediationLimit,
+        state_machine: StateMachine,
+    ) {
+        let Self { base, stop, .. } = &**self;
+        base.liveness.participate(Arc::<Self>::downgrade(self));
+        tasks::spawn_lasting("progress", base.liveness.report_progress());
+        let first = SettingsChange::Set {
+            timing: config.timing.into(),
+            limits: config.limits,
+            observes: config.observes,
+            remediation,
+        };
+        spawn_until(stop, "settings", Arc::clone(&self.settings_changes).propose_settings(first));
+        spawn_until(stop, "recovery", Recoverer::new(base, &self.elections, &self.snapshots).participate());
+        spawn_until(stop, "compare-starts", Arc::clone(&self.starts).compare_starts());
+        spawn_until(stop, "early-acknowledgement", Arc::clone(&self.early_acknowledgement).run());
+        spawn_until(stop, "stalled-elections", Arc::clone(&self.elections).end_stalled_elections());
+        spawn_until(stop, "purge-log", Purger::new(base, config.log_limits, state_machine).keep_log_short());
+        spawn_until(stop, "membership", Arc::clone(&self.membership_changes).advance_membership());
+        spawn_until(stop, "discovery", Arc::clone(&self.discovery).discover(config.nodes.clone()));
+        spawn_until(stop, "store-members", Arc::clone(&self.discovery).store_members());
+        // Only the first generation is formed here. A forced node begins each later generation.
+        let is_first = self.is_of_first_generation();
+        if is_first && base.identity.nodes().first() == Some(&config.id.0) && self.formation.may_form() {
+            let form = Arc::clone(&self.formation).form_cluster();
+            tasks::spawn("form-cluster", stop.clone().run_until_cancelled_owned(form));
+        }
+    }
+
+    /// Watches the free space in the data directory until [`Self::shutdown`].
+    pub fn watch_disk_space(&self) {
+        spawn_until(&self.stop, "disk-space", Arc::clone(&self.disk_space).watch());
     }
 
     /// Whether no quorum was ever forced in this cluster, as far as this node knows.
     pub fn is_of_first_generation(&self) -> bool {
-        self.identity.generation == Generation::default()
+        self.base.identity.generation == Generation::default()
     }
 
     /// Stops Raft on this node. Proposals in progress fail with
     /// [`ShuttingDown`](super::ProposeError::ShuttingDown) or [`Unknown`](super::ProposeError::Unknown).
     pub async fn shutdown(&self) {
         self.stop.cancel();
-        if let Err(error) = self.openraft.shutdown().await {
+        if let Err(error) = self.base.openraft.shutdown().await {
             return warn!(%error, "Raft did not stop cleanly");
         }
         // From now on this node neither votes nor acknowledges, so a later crash of the machine loses
         // nothing.
         let stopped = async {
-            recovery::stop_early_acknowledgements(self).await?;
-            self.voting.write(ElectionStore::stop).await
+            self.early_acknowledgement.stop().await?;
+            self.base.voting.write(ElectionStore::stop).await
         };
         if let Err(error) = stopped.await {
             warn!(%error, "failed to sync the last votes and entries at shutdown");
         }
-    }
-}
-
-/// Starts the node's tasks. They keep running if Raft fails, so that `health::failed` reports the cause.
-fn start_tasks(
-    raft: &Arc<RaftNode>,
-    config: &RaftNodeConfig,
-    remediation: RemediationLimit,
-    state_machine: StateMachine,
-) {
-    let node = || Arc::clone(raft);
-    raft.liveness.participate(Arc::<RaftNode>::downgrade(raft));
-    tasks::spawn_lasting("progress", raft.liveness.report_progress());
-    let first = SettingsChange::Set {
-        timing: config.timing.into(),
-        limits: config.limits,
-        observes: config.observes,
-        remediation,
-    };
-    spawn_until(&raft.stop, "settings", settings_changes::propose_settings(node(), first));
-    spawn_until(&raft.stop, "recovery", recovery::participate(node()));
-    spawn_until(&raft.stop, "compare-starts", recovery::starts::compare_starts(node()));
-    spawn_until(&raft.stop, "early-acknowledgement", recovery::acknowledge_early(node()));
-    spawn_until(&raft.stop, "stalled-elections", recovery::end_stalled_elections(node()));
-    spawn_until(&raft.stop, "purge-log", purge::keep_log_short(node(), config.log_limits, state_machine));
-    spawn_until(&raft.stop, "membership", membership::advance_membership(node()));
-    spawn_until(&raft.stop, "discovery", discovery::discover(node(), config.nodes.clone()));
-    spawn_until(&raft.stop, "store-members", discovery::store_members(node()));
-    // Only the first generation is formed here. A forced node begins each later generation.
-    let is_first = raft.is_of_first_generation();
-    if is_first && raft.identity.nodes().first() == Some(&config.id.0) && raft.may_form() {
-        let form = recovery::form_cluster(node());
-        tasks::spawn("form-cluster", raft.stop.clone().run_until_cancelled_owned(form));
-    }
-}
-
-impl Consensus for RaftNode {
-    fn leading(&self) -> Option<Leading> {
-        Self::leading(self)
-    }
-
-    fn term(&self) -> u64 {
-        self.watched.vote().leader_id.term
-    }
-
-    fn accepts_term(&self, term: u64) -> bool {
-        Known::from(&self.watched.vote()).check_term("Heartbeat", "leads_in", term).is_ok()
-    }
-
-    fn state_is_intact(&self) -> bool {
-        self.voting.state_is_intact()
-    }
-
-    fn votes(&self) -> bool {
-        self.voting.is_allowed()
-    }
-
-    fn voters(&self) -> Voters {
-        self.membership().voters()
-    }
-
-    fn regular_nodes(&self) -> BTreeSet<u64> {
-        self.membership().members().regular()
-    }
-
-    fn may_campaign(&self) -> bool {
-        self.membership().may_campaign()
-    }
-
-    fn last_position(&self) -> Option<LogId> {
-        *self.storage.last_position.lock()
-    }
-
-    fn sync_time(&self) -> Duration {
-        self.storage.sync_time()
-    }
-
-    fn stalls(&self) -> Stalls {
-        canary::stalls(self)
-    }
-
-    fn lacks_space(&self) -> bool {
-        self.storage.lacks_space()
-    }
-
-    fn state_digest(&self) -> Option<StateDigest> {
-        self.applied.digests.digest()
-    }
-
-    fn is_up(&self, owner: Owner) -> bool {
-        self.applied.is_up(owner)
-    }
-
-    fn campaign(self: Arc<Self>) {
-        tasks::spawn("campaign", async move {
-            if !recovery::may_elect(&self, self.last_position()) {
-                debug!("not campaigning: a peer has newer entries, which this node may have lost");
-            } else if let Err(error) = self.openraft.trigger().elect(false).await {
-                debug!(%error, "failed to campaign");
-            }
-        });
     }
 }
 
@@ -419,49 +328,12 @@ async fn start_openraft(
     Ok(raft)
 }
 
-/// Starts a task that publishes the leader, the membership, and the reason if Raft fails. The metrics change
-/// several times for each entry, so this is the only task that watches every change.
-fn watch_metrics(raft: &Raft, members: KnownMembers, liveness: Arc<Liveness>) -> Watched {
-    let (leader, failure) = (watch::Sender::new(None), watch::Sender::new(None));
-    let (mut metrics, leader_changes) = (raft.metrics(), Counter::default());
-    let watched = Watched {
-        metrics: metrics.clone(),
-        leader: leader.subscribe(),
-        leader_changes: leader_changes.clone(),
-        failure: failure.subscribe(),
-    };
-    tasks::spawn_lasting("raft-metrics", async move {
-        loop {
-            let (newest, fatal) = {
-                let metrics = metrics.borrow_watched();
-                membership::adopt_committed(&members, &metrics.committed_membership_config);
-                let fatal = match &metrics.running_state {
-                    Err(Fatal::Stopped) | Ok(()) => None,
-                    Err(fatal) => Some(fatal.to_string()),
-                };
-                (metrics.current_leader.map(NodeId), fatal)
-            };
-            if leader.send_if_modified(|known| std::mem::replace(known, newest) != newest) {
-                // A new leader sends heartbeats at once.
-                liveness.look();
-                if newest.is_some() {
-                    leader_changes.inc();
-                }
-            }
-            if fatal.is_some() {
-                failure.send_replace(fatal);
-            }
-            if metrics.changed().await.is_err() {
-                // openraft is not supervised: after a panic, its last metrics still say "running".
-                if metrics.borrow_watched().running_state.is_ok() {
-                    failure.send_replace(Some("Raft has panicked; this is a bug in Holdfast".to_owned()));
-                }
-                // Keep the senders alive until the node is dropped.
-                return failure.closed().await;
-            }
-        }
-    });
-    watched
+/// Everything that a node loads from its files at startup.
+pub(super) struct OpenedStores {
+    pub(super) log: LogStore,
+    pub(super) state_machine: StateMachine,
+    pub(super) voting: Voting,
+    pub(super) tail: Option<Tail>,
 }
 
 /// Opens the stores in the data directory, and the tail of the log in `memory_dir`.
@@ -471,10 +343,10 @@ pub(super) fn open(
     limits: Limits,
     identity: &Identity,
     observers: Vec<Arc<dyn Observer>>,
-) -> Result<(LogStore, StateMachine, Voting, Option<Tail>), StartError> {
+) -> Result<OpenedStores, StartError> {
     std::fs::create_dir_all(&data_dir).context(cannot("create the data directory", &data_dir))?;
     make_private(&data_dir);
-    // Release 0.1.0 has kept 64 MiB in this file.
+    // Release 0.1.0 reserved 64 MiB of disk space in this file, which is no longer needed.
     let _ = std::fs::remove_file(data_dir.join("reserve"));
     state_digest::check(&data_dir)?;
     // Open the log first: if another process uses the directory, the log gives the clearest error.
@@ -497,7 +369,7 @@ pub(super) fn open(
     let voting = recovery::voting_at_start(election, identity.peers());
     let writer = Writer { boot, nonce: voting.store().start().nonce() };
     let tail = unless_full(left.map(|left| left.replace(writer)))?;
-    Ok((log, state_machine, voting, tail))
+    Ok(OpenedStores { log, state_machine, voting, tail })
 }
 
 /// Removes all permissions of group and others, even from an existing directory. The log contains user names,

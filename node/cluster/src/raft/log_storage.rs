@@ -50,10 +50,10 @@ pub(super) struct LogStorage {
     pub(super) last: Arc<Mutex<Option<statedb::LogId>>>,
     recent: Arc<Mutex<Recent>>,
     pub(super) sync_times: Arc<SyncTimes>,
-    /// Its checkpoint must cover an entry before the log purges it.
+    /// The state machine. Its checkpoint must include an entry before the log may purge that entry.
     applied: StateMachine,
     pub(super) election: Arc<ElectionStore>,
-    /// The newest changes, in memory. `None` if entries always wait for the disk.
+    /// The newest changes, in memory. The value is `None` if entries always wait for the disk.
     tail: Option<Arc<Tail>>,
     pub(super) acknowledgements: Arc<Acknowledgements>,
     activity: Activity,
@@ -75,7 +75,9 @@ impl LogStorage {
         sync(&store).await?;
         let acknowledgements = Arc::new(Acknowledgements::new(next_index(last), tail.is_some()));
         let last = Arc::new(Mutex::new(last));
-        let (recent, sync_times, tail) = (Arc::default(), Arc::default(), tail.map(Arc::new));
+        let recent = Arc::default();
+        let sync_times = Arc::default();
+        let tail = tail.map(Arc::new);
         let sync_asked_at = Instant::now();
         Ok(Self {
             store,
@@ -152,26 +154,53 @@ impl LogStorage {
             && !entries.iter().any(|entry| acknowledge::always_waits_for_disk(&entry.payload))
     }
 
-    /// A new membership may make this machine the whole quorum. After a crash it could then recover from no
-    /// other node, so its disk must say beforehand that it has all entries.
+    /// Turns early acknowledgement off before a membership entry is appended. The new membership may make
+    /// this node the only voter, and a sole voter cannot recover lost entries from a peer. So the node first
+    /// syncs its log, and records on disk that the log is complete.
     async fn stop_early_acknowledgement(&self) -> Result<(), StoreError> {
         if self.election.acknowledges_early() {
             sync(&self.store).await?;
             let election = Arc::clone(&self.election);
             os::run_blocking(move || election.acknowledge_early(false)).await?;
         }
-        // This comes last, because `acknowledge_early` would undo it while the flag on disk is set. No entry
-        // has been appended since the sync.
+        // This comes last, because `EarlyAcknowledgement::run` would undo it while the flag on disk is set.
+        // No entry has been appended since the sync.
         self.acknowledgements.set_early(false);
         Ok(())
     }
 
-    /// The canaries of an idle cluster share a later sync. A power failure that takes them only postpones
-    /// deadlines.
+    /// Whether an append may skip its sync. An idle cluster appends only canaries, which a later sync covers.
+    /// Losing them in a power failure merely postpones deadlines.
     fn may_omit_sync(&self) -> bool {
         self.activity.is_idle()
             && self.sync_asked_at.elapsed() < IDLE_CHECK_INTERVAL
             && self.acknowledgements.is_at_rest()
+    }
+
+    /// Builds the callback that runs when the append with the number `append` is synced. `kept` is the number
+    /// that [`Self::keep`] returned for the same entries.
+    fn on_append_synced(&self, append: u64, kept: Option<u64>, waits_for_disk: bool) -> OnSynced {
+        let stores = self.applied.status();
+        let acknowledgements = Arc::clone(&self.acknowledgements);
+        let tail = self.tail.clone();
+        let sync_times = Arc::clone(&self.sync_times);
+        let appended_at = Instant::now();
+        Box::new(move |result| {
+            match result {
+                // A waiting request also waits for the preceding sync, so measure from the append.
+                Ok(_) if waits_for_disk => sync_times.add(appended_at.elapsed()),
+                Ok(took) => sync_times.add(took),
+                Err(error) => {
+                    // Record the failure here: appends that were acknowledged early cannot report it.
+                    let _ = stores.fail(error.clone());
+                    return acknowledgements.failed(|| std::io::Error::other(error.clone()));
+                }
+            }
+            if let (Some(tail), Some(kept)) = (tail, kept) {
+                tail.synced(kept);
+            }
+            acknowledgements.synced(append);
+        })
     }
 
     /// Records a fatal failure of a store, so that it can be reported as the reason for the exit.
@@ -286,25 +315,7 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
         self.sync_asked_at = Instant::now();
         let len = stored.iter().map(|entry| entry.payload.len()).sum();
         let (append, waits_for_disk) = self.acknowledgements.append(next, len, may_be_early, callback);
-        let (stores, acknowledgements) = (self.applied.status(), Arc::clone(&self.acknowledgements));
-        let (tail, sync_times, appended_at) =
-            (self.tail.clone(), Arc::clone(&self.sync_times), Instant::now());
-        let on_synced: OnSynced = Box::new(move |result| {
-            match result {
-                // A waiting request also waits for the preceding sync, so measure from the append.
-                Ok(_) if waits_for_disk => sync_times.add(appended_at.elapsed()),
-                Ok(took) => sync_times.add(took),
-                Err(error) => {
-                    // Record the failure here: appends that were acknowledged early cannot report it.
-                    let _ = stores.fail(error.clone());
-                    return acknowledgements.failed(|| std::io::Error::other(error.clone()));
-                }
-            }
-            if let (Some(tail), Some(kept)) = (tail, kept) {
-                tail.synced(kept);
-            }
-            acknowledgements.synced(append);
-        });
+        let on_synced = self.on_append_synced(append, kept, waits_for_disk);
         self.sync_times.awaited.inc_by(waits_for_disk.into());
         let written = match waits_for_disk {
             true => self.store.append(stored, on_synced),

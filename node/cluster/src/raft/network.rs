@@ -43,7 +43,7 @@ use super::convert;
 use super::forwarder::Forwarder;
 use super::replication_stream::ReplicationStream;
 use super::retention::Retention;
-use super::state_machine::SnapshotState;
+use super::state_machine::{AppliedState, SnapshotState};
 use super::types::{LogId, Node, TypeConfig, Vote};
 use crate::history::ReplicatedHistory;
 use crate::identity::Identity;
@@ -112,15 +112,22 @@ impl Envelopes {
 /// The newest entry that a peer has acknowledged to this node, and the term in which this node led at that
 /// time.
 #[derive(Clone, Debug, Default)]
-struct Acknowledged(Arc<Mutex<(u64, Option<LogId>)>>);
+struct Acknowledged(Arc<Mutex<Acknowledgement>>);
+
+/// Acknowledgements are ordered by the term first, so the order of the fields matters.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Acknowledgement {
+    term: u64,
+    upto: Option<LogId>,
+}
 
 impl Acknowledged {
-    fn newest(&self) -> (u64, Option<LogId>) {
+    fn newest(&self) -> Acknowledgement {
         *self.0.lock()
     }
 
     fn forget(&self) {
-        *self.0.lock() = (0, None);
+        *self.0.lock() = Acknowledgement::default();
     }
 
     /// Records a follower's response to the leader of `term`. Fails if the follower has lost an entry that it
@@ -135,11 +142,11 @@ impl Acknowledged {
         match &answer {
             Ok(upto) => {
                 let mut newest = self.0.lock();
-                *newest = (*newest).max((term, *upto));
+                *newest = (*newest).max(Acknowledgement { term, upto: *upto });
             }
             Err(StreamAppendError::Conflict(expected)) => {
-                let (of_term, newest) = self.newest();
-                if of_term == term && newest.is_some_and(|newest| expected.index <= newest.index) {
+                let newest = self.newest();
+                if newest.term == term && newest.upto.is_some_and(|upto| expected.index <= upto.index) {
                     error!(
                         node_id = peer, %expected,
                         "a node has lost entries that it had acknowledged, and gets no more until it is \
@@ -179,7 +186,7 @@ impl Peers {
         Self { shared: Arc::new(shared) }
     }
 
-    /// The connections to the current address of a peer. `None` for a node that is not a peer.
+    /// The connections to the current address of a peer. Returns `None` for a node that is not a peer.
     fn connections(&self, peer: u64) -> Option<Arc<Connections>> {
         let Shared { transport, envelopes, connections, runtime, silence_max, .. } = &*self.shared;
         let members = envelopes.identity.members.now();
@@ -187,8 +194,10 @@ impl Peers {
         connections.retain(|id, known| members.get(*id).is_some_and(|node| node.address == known.address));
         if !connections.contains_key(&peer) && peer != envelopes.identity.id {
             let _runtime = runtime.enter();
-            let (address, envelopes) = (members.get(peer)?.address.clone(), envelopes.clone());
-            let (bulk, control) = (self.channel(peer, &address)?, self.channel(peer, &address)?);
+            let address = members.get(peer)?.address.clone();
+            let envelopes = envelopes.clone();
+            let bulk = self.channel(peer, &address)?;
+            let control = self.channel(peer, &address)?;
             let hello = move || hello(envelopes.to(peer), pb::PeerStream::Proposals);
             let forwarder = Forwarder::start(transport.clone(), address.clone(), hello, *silence_max);
             connections.insert(peer, Arc::new(Connections { address, bulk, control, forwarder }));
@@ -196,7 +205,7 @@ impl Peers {
         connections.get(&peer).cloned()
     }
 
-    /// `None` if the address is invalid.
+    /// Creates a gRPC channel that connects on first use. Returns `None` if the address is invalid.
     fn channel(&self, peer: u64, address: &str) -> Option<Channel> {
         let endpoint = endpoint(address, self.shared.silence_max).ok()?;
         Some(self.shared.transport.channel(&endpoint, address, Some(peer)))
@@ -217,17 +226,19 @@ impl Peers {
         self.shared.envelopes.identity.peers().into_iter()
     }
 
-    /// A client for small, urgent messages. `None` for a node that is not a peer.
+    /// A client for small, urgent messages. Returns `None` for a node that is not a peer.
     pub(super) fn control(&self, peer: u64) -> Option<Peer> {
         Some(self.peer(peer, self.connections(peer)?.control.clone()))
     }
 
-    /// A client with a connection of its own, to another address than the known one.
+    /// Returns a client that opens its own connection to `address`, instead of using the peer's known
+    /// address.
     pub(super) fn at(&self, peer: u64, address: &str) -> Option<Peer> {
         Some(self.peer(peer, self.channel(peer, address)?))
     }
 
-    /// Like [`Self::at`], but the node `answerer` must answer there. With `None`, any node may.
+    /// Like [`Self::at`], but the server must present the certificate of the node `answerer`. If `answerer`
+    /// is `None`, any node's certificate is accepted.
     pub(super) fn answered_by(&self, peer: u64, address: &str, answerer: Option<u64>) -> Option<Peer> {
         let endpoint = Endpoint::from_shared(format!("http://{address}")).ok()?;
         Some(self.peer(peer, self.shared.transport.channel(&endpoint, address, answerer)))
@@ -238,7 +249,7 @@ impl Peers {
         &self.shared.envelopes.identity.members.own().address
     }
 
-    /// The forwarder for proposals to a peer. `None` for a node that is not a peer.
+    /// The forwarder for proposals to a peer. Returns `None` for a node that is not a peer.
     pub(super) fn forwarder(&self, peer: u64) -> Option<Forwarder> {
         Some(self.connections(peer)?.forwarder.clone())
     }
@@ -258,14 +269,18 @@ impl Peers {
         peer_stream::open(transport, &known.address, hello(envelopes.to(peer), purpose), *silence_max).await
     }
 
-    /// A client for large messages. `None` for a node that is not a peer.
+    /// A client for large messages. Returns `None` for a node that is not a peer.
     pub(super) fn bulk(&self, peer: u64) -> Option<Peer> {
         Some(self.peer(peer, self.connections(peer)?.bulk.clone()))
     }
 
-    /// The newest entry that a peer has acknowledged to this node, as far as this process remembers.
-    pub(super) fn acknowledged_by(&self, peer: u64) -> Option<u64> {
-        self.shared.acknowledged.lock().get(&peer)?.newest().1.map(|newest| newest.index)
+    /// The index of the newest committed entry that a peer has acknowledged while this process was the
+    /// leader.
+    pub(super) fn acknowledged_by(&self, peer: u64, state: &AppliedState) -> Option<u64> {
+        // The result is capped at the applied index, because another leader may since have replaced
+        // uncommitted entries.
+        let applied = state.read(statedb::State::applied)?.index;
+        self.shared.acknowledged.lock().get(&peer)?.newest().upto.map(|newest| newest.index.min(applied))
     }
 
     /// Discards what all peers have acknowledged, because this node has to be rebuilt. The cluster may have
@@ -354,7 +369,8 @@ fn note<T>(node_id: u64, is_reached: &mut bool, attempt: &Result<T, PeerStreamEr
     *is_reached = attempt.is_ok();
 }
 
-/// The error for a learner whose addition is not committed yet, or whose removal is.
+/// The error for a node that is not in the committed membership, because it is still being added or was
+/// removed.
 fn no_peer() -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::from_string("the node is not a member of the cluster"))
 }
@@ -367,6 +383,11 @@ fn back_off(error: impl std::error::Error + 'static) -> RPCError<TypeConfig> {
 /// The response to an invalid request.
 pub(super) fn invalid(error: proto::WireError) -> Status {
     Status::invalid_argument(error.to_string())
+}
+
+/// The response to a request that arrives after openraft has stopped.
+pub(super) fn stopped(error: impl std::fmt::Display) -> Status {
+    Status::unavailable(format!("the node is stopping: {error}"))
 }
 
 /// The error for a failed call. After `Unreachable`, openraft waits before it retries.
@@ -429,17 +450,20 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
             // after its end.
             let mut input = input.fuse();
             let Some(first) = input.next().await else { return Ok(futures::stream::empty().boxed()) };
-            let (target, term) = (self.target, first.vote.leader_id.term);
+            let target = self.target;
+            let term = first.vote.leader_id.term;
             let input = futures::stream::iter([first]).chain(input);
             let hello = hello(self.peers.shared.envelopes.to(target), pb::PeerStream::Entries);
             let address = self.peers.connections(target).ok_or_else(no_peer)?.address.clone();
-            let (transport, timeout) = (self.peers.shared.transport.clone(), self.silence_max);
+            let transport = self.peers.shared.transport.clone();
+            let timeout = self.silence_max;
             let connect =
                 move || async move { peer_stream::open(&transport, &address, hello, timeout).await };
             let results = self.peer_stream.append(connect, input, self.peers.activity().clone()).await;
             note(target, &mut self.is_reached, &results);
             let results = results.map_err(back_off)?;
-            let (acknowledged, retention) = (&self.acknowledged, self.peers.retention());
+            let acknowledged = &self.acknowledged;
+            let retention = self.peers.retention();
             let checked = results.map(move |answer| {
                 let answer = answer.map_err(back_off)?;
                 match acknowledged.check(target, term, answer)? {
@@ -581,7 +605,8 @@ fn snapshot_chunks(
 
 /// As many records as fit into one message of a snapshot.
 fn next_chunk<M: Message>(records: &mut impl Iterator<Item = M>) -> Vec<M> {
-    let (mut chunk, mut len) = (Vec::new(), 0);
+    let mut chunk = Vec::new();
+    let mut len = 0;
     while len < SNAPSHOT_CHUNK_LEN
         && let Some(record) = records.next()
     {
@@ -611,7 +636,8 @@ mod tests {
     fn peers(others: impl IntoIterator<Item = (u64, String)>) -> (tempfile::TempDir, Peers) {
         let dir = tempfile::tempdir().unwrap();
         let election = ElectionStore::open(dir.path(), 0, 0, &LogState::default(), false).unwrap();
-        let (identity, lease) = (identity_among(others), Arc::new(ServiceLease::default()));
+        let identity = identity_among(others);
+        let lease = Arc::new(ServiceLease::default());
         let silence_max = identity.timeouts.now().leader_lease();
         let liveness = Arc::new(Liveness::start(identity.clone(), &Transport::PlainText, lease).unwrap());
         (dir, Peers::new(&identity, &Transport::PlainText, silence_max, Arc::new(election), liveness))
@@ -620,8 +646,9 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_stream_of_requests_is_not_polled_after_its_end() {
         let cluster = Cluster::new().await;
-        let (leader, follower) = (cluster.leader().await, cluster.follower().await);
-        let mut connection = cluster.node(leader).peers.connection(follower);
+        let leader = cluster.leader().await;
+        let follower = cluster.follower().await;
+        let mut connection = cluster.node(leader).base.peers.connection(follower);
         // Panics when it is polled after its end, as openraft's streams do.
         let ended =
             || futures::stream::unfold((), |()| async { None::<(AppendEntriesRequest<TypeConfig>, ())> });
@@ -640,18 +667,21 @@ mod tests {
 
     impl<'a> ToFollower<'a> {
         async fn new(cluster: &'a Cluster) -> Self {
-            let (leader, follower) = (cluster.node(cluster.leader().await), cluster.follower().await);
+            let leader = cluster.node(cluster.leader().await);
+            let follower = cluster.follower().await;
             let (newest, _) = leader.propose_until_answered(Command::Barrier).await.unwrap();
-            let (connection, follower) = (leader.peers.connection(follower), cluster.node(follower));
+            let connection = leader.base.peers.connection(follower);
+            let follower = cluster.node(follower);
             follower.applied_through(newest.index).await;
-            // A busy machine must not end the wait for a response.
+            // Use a long timeout, so that the test does not fail on a busy machine.
             let connection = PeerConnection { silence_max: Duration::from_secs(30), ..connection };
             Self { leader, follower, newest, connection }
         }
 
         /// Sends a request without entries. Returns the error, if there is one.
         async fn heartbeat(&mut self) -> Result<(), String> {
-            let (vote, prev_log_id) = (self.leader.watched.vote(), Some(convert::log_id(self.newest)));
+            let vote = self.leader.base.watched.vote();
+            let prev_log_id = Some(convert::log_id(self.newest));
             let request =
                 AppendEntriesRequest { vote, prev_log_id, entries: Vec::new(), leader_commit: None };
             let option = RPCOption::new(self.connection.silence_max);
@@ -664,9 +694,9 @@ mod tests {
     async fn the_stream_of_a_follower_ends_if_it_keeps_the_log_from_being_purged() {
         let cluster = Cluster::new().await;
         let mut to = ToFollower::new(&cluster).await;
-        to.leader.peers.retention().give_up(to.newest.index);
+        to.leader.base.peers.retention().give_up(to.newest.index);
         to.heartbeat().await.unwrap();
-        to.leader.peers.retention().give_up(to.newest.index + 1);
+        to.leader.base.peers.retention().give_up(to.newest.index + 1);
         assert!(to.heartbeat().await.unwrap_err().contains("too far behind"));
     }
 
@@ -677,15 +707,15 @@ mod tests {
         let mut to = ToFollower::new(&cluster).await;
         to.heartbeat().await.unwrap();
         let _not_rebuilt = cluster.hold_snapshots().await;
-        to.follower.voting.forget(Start::NONE).await.unwrap();
+        to.follower.base.voting.forget(Start::NONE).await.unwrap();
         let error = to.heartbeat().await.unwrap_err();
         assert!(error.contains("closed the connection"), "{error}");
     }
 
     #[test]
     fn a_follower_that_has_lost_acknowledged_entries_is_refused() {
-        let (entry, acknowledged) =
-            (|term, index| convert::log_id(LogId { term, index }), Acknowledged::default());
+        let entry = |term, index| convert::log_id(LogId { term, index });
+        let acknowledged = Acknowledged::default();
         let conflict = |index| Err(StreamAppendError::Conflict(entry(3, index)));
         acknowledged.check(2, 4, Ok(Some(entry(3, 9)))).unwrap().unwrap();
         acknowledged.check(2, 4, conflict(10)).unwrap().unwrap_err();

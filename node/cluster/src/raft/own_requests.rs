@@ -21,8 +21,8 @@ pub(super) type Responder = oneshot::Sender<(LogId, Outcome)>;
 pub(super) struct OwnRequests(Mutex<BTreeMap<Key, Responder>>);
 
 impl OwnRequests {
-    /// Waits until the entry of a command is applied here. Waits forever if the command is no request of an
-    /// SMB service, or if this node gets a snapshot instead of the entry.
+    /// Waits until the entry of a command is applied here. Waits forever if the command is not a request of
+    /// an SMB service, or if this node gets a snapshot instead of the entry.
     pub(super) async fn decided(&self, command: &Command) -> (LogId, Outcome) {
         let Some(key) = key(command) else { return std::future::pending().await };
         let (responder, responded) = oneshot::channel();

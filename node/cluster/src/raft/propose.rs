@@ -6,13 +6,24 @@ use std::time::{Duration, Instant};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::ClientWriteError;
 use openraft::raft::responder::ProgressResponder;
+use prometheus_client::metrics::histogram::Histogram;
+use prometheus_client::registry::Registry;
 use proto::pb::raft::v1 as pb;
 use statedb::{Command, LogId, NodeId, Outcome};
+use support::metrics::latencies;
 use tracing::warn;
 
+use super::base::Base;
 use super::forwarder::ForwardError;
-use super::{COMMAND_LEN_MAX, RaftNode, convert};
+use super::leadership::Leadership;
+use super::logged_membership::LoggedMembership;
+use super::network::Peers;
+use super::state_machine::{AppliedState, Raft};
+use super::watched::Watched;
+use super::{COMMAND_LEN_MAX, convert};
+use crate::liveness::Liveness;
 use crate::os::unix_ms;
+use crate::settings::CurrentTimeouts;
 
 /// After this time without a response, the outcome of a proposal is unknown.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -43,7 +54,7 @@ pub enum ProposeError {
     /// The command was refused before it was proposed, and will be refused again.
     #[error("the command cannot be proposed: {reason}")]
     Refused {
-        /// Why.
+        /// The reason for the refusal.
         reason: String,
     },
     /// This node is shutting down, or has failed.
@@ -51,7 +62,37 @@ pub enum ProposeError {
     ShuttingDown,
 }
 
-impl RaftNode {
+/// Gets commands into the log: appends them if this node leads, and forwards them to the leader otherwise.
+pub(crate) struct Proposals {
+    id: NodeId,
+    timeouts: CurrentTimeouts,
+    openraft: Raft,
+    watched: Watched,
+    applied: Arc<AppliedState>,
+    peers: Peers,
+    liveness: Arc<Liveness>,
+    leadership: Arc<Leadership>,
+    membership: LoggedMembership,
+    /// The commit latency of the requests from this node's SMB service.
+    commits: Histogram,
+}
+
+impl Proposals {
+    pub(super) fn new(base: &Base) -> Self {
+        Self {
+            id: NodeId(base.identity.id),
+            timeouts: base.identity.timeouts.clone(),
+            openraft: base.openraft.clone(),
+            watched: base.watched.clone(),
+            applied: Arc::clone(&base.applied),
+            peers: base.peers.clone(),
+            liveness: Arc::clone(&base.liveness),
+            leadership: Arc::clone(&base.leadership),
+            membership: base.membership.clone(),
+            commits: latencies(),
+        }
+    }
+
     /// Proposes a command through the leader, and waits for its outcome. Waits for a leader at most two
     /// seconds or two leader leases, whichever is longer. Waits two more seconds for the outcome.
     ///
@@ -59,149 +100,167 @@ impl RaftNode {
     ///
     /// See [`ProposeError`]. After [`ProposeError::Unknown`], the same command may be proposed again: a
     /// request with a sequence is idempotent.
-    pub async fn propose(&self, command: Command) -> Answer {
-        let deadline = Instant::now() + PROPOSE_TIMEOUT.max(2 * self.timeouts().now().leader_lease());
+    pub(crate) async fn propose(&self, command: Command) -> Answer {
+        let deadline = Instant::now() + PROPOSE_TIMEOUT.max(2 * self.timeouts.now().leader_lease());
         let definite = |answer| match answer {
             Err(ProposeError::NotLeader { .. }) if Instant::now() < deadline => None,
             Err(ProposeError::NotLeader { .. }) => Some(Err(ProposeError::NoLeader)),
             answered => Some(answered),
         };
-        propose_until(self, || command.clone(), definite).await
+        self.propose_until(|| command.clone(), definite).await
     }
 
-    /// Retries a proposal until it has an outcome. `None` if this node is shutting down.
-    pub async fn propose_until_answered(&self, command: Command) -> Option<(LogId, Outcome)> {
+    /// Retries a proposal until it has an outcome. Returns `None` if this node is shutting down.
+    pub(crate) async fn propose_until_answered(&self, command: Command) -> Option<(LogId, Outcome)> {
         let definite = |answer| match answer {
             Ok(answer) => Some(Some(answer)),
             Err(ProposeError::ShuttingDown) => Some(None),
             Err(_) => None,
         };
-        propose_until(self, || command.clone(), definite).await
+        self.propose_until(|| command.clone(), definite).await
     }
-}
 
-/// Retries a proposal, however long it takes, until `definite` returns a result for its response.
-/// `command` is called for each attempt.
-pub(crate) async fn propose_until<T>(
-    raft: &RaftNode,
-    command: impl Fn() -> Command,
-    definite: impl Fn(Answer) -> Option<T>,
-) -> T {
-    let mut newest_leader = raft.watched.leader.clone();
-    loop {
-        let leader = *newest_leader.borrow_and_update();
-        if let Some(result) = definite(propose_to(raft, leader, command()).await) {
-            return result;
+    /// Retries a proposal, however long it takes, until `definite` returns a result for its response.
+    /// `command` is called for each attempt.
+    pub(crate) async fn propose_until<T>(
+        &self,
+        command: impl Fn() -> Command,
+        definite: impl Fn(Answer) -> Option<T>,
+    ) -> T {
+        let mut newest_leader = self.watched.leader.clone();
+        loop {
+            let leader = *newest_leader.borrow_and_update();
+            if let Some(result) = definite(self.propose_to(leader, command()).await) {
+                return result;
+            }
+            // Also retry without a leader change: the leader may have been unready, unreachable or slow.
+            let _ = tokio::time::timeout(RETRY_INTERVAL, newest_leader.changed()).await;
         }
-        // Also retry without a leader change: the leader may have been unready, unreachable or slow.
-        let _ = tokio::time::timeout(RETRY_INTERVAL, newest_leader.changed()).await;
     }
-}
 
-async fn propose_to(raft: &RaftNode, leader: Option<NodeId>, command: Command) -> Answer {
-    match leader {
-        _ if raft.watched.metrics.borrow_watched().running_state.is_err() => Err(ProposeError::ShuttingDown),
-        _ if holds_back(raft, &command) => Err(ProposeError::NotLeader { leader: None }),
-        Some(leader) if leader.0 == raft.identity.id => as_leader(raft, command).await,
-        Some(leader) => tokio::select! {
-            biased;
-            // This node usually applies the entry before the leader's response arrives.
-            decided = raft.applied.own_requests.decided(&command) => Ok(decided),
-            answer = propose_remote(raft, leader, &command) => answer,
-            // A leader that hangs may never respond.
-            _ = raft.watched.until_leader(|newest| newest != leader) => Err(ProposeError::Unknown),
-        },
-        None => Err(ProposeError::NotLeader { leader: None }),
-    }
-}
-
-/// Whether a command must wait, to prevent split brain with a node that was forced to serve alone.
-fn holds_back(raft: &RaftNode, command: &Command) -> bool {
-    !raft.liveness.has_listened()
-        || (matches!(command, Command::RegisterNode { .. } | Command::ChangeDatabases(_))
-            && raft.membership().is_forced()
-            && raft.membership().is_learner())
-}
-
-/// Proposes a command as the leader, and waits for its outcome.
-///
-/// # Errors
-///
-/// [`ProposeError::NotLeader`] if this node does not lead; never [`ProposeError::NoLeader`].
-pub(crate) async fn as_leader(raft: &RaftNode, command: Command) -> Answer {
-    propose_leading(raft, None, command).await
-}
-
-/// Proposes a command only if this node leads in `term`. Use this for a decision that is based on what
-/// this node has observed as the leader of that term.
-///
-/// # Errors
-///
-/// [`ProposeError::NotLeader`] if this node is not, or is no longer, the leader of `term`; never
-/// [`ProposeError::NoLeader`].
-pub(crate) async fn in_term(raft: &RaftNode, term: u64, command: Command) -> Answer {
-    propose_leading(raft, Some(term), command).await
-}
-
-async fn propose_leading(raft: &RaftNode, term: Option<u64>, command: Command) -> Answer {
-    let not_leader = || ProposeError::NotLeader { leader: raft.leader() };
-    // All replicas must apply commands with the same limits, so the first command of a cluster sets them.
-    if !raft.identity.timeouts.are_agreed() && !matches!(command, Command::ChangeSettings(_)) {
-        return Err(not_leader());
-    }
-    let leads = raft.leading().filter(|_| !raft.liveness.is_aside() && raft.liveness.has_listened());
-    let leading = leads.filter(|it| term.is_none_or(|term| it.term == term)).ok_or_else(not_leader)?;
-    let proposed = convert::proposed(raft.proposals.stamp(leading, &raft.applied), unix_ms(), command);
-    let len = proposed.encoded.len();
-    if len > COMMAND_LEN_MAX {
-        let reason = format!("it has {len} bytes, more than {COMMAND_LEN_MAX}");
-        return Err(ProposeError::Refused { reason });
-    }
-    let (responder, answer) = ProgressResponder::complete_only();
-    // The timestamp is valid only in this term, so the write is bound to the term ([`super::clock`]).
-    let write = raft.openraft.write(Arc::new(proposed)).responder(responder).with_leader(leading.term);
-    write.await.map_err(|_| ProposeError::ShuttingDown)?;
-    match tokio::time::timeout(PROPOSE_TIMEOUT, answer).await {
-        Ok(Ok(Ok(response))) => {
-            let outcome = response.data.ok_or(ProposeError::Unknown)?;
-            Ok((convert::state_log_id(&response.log_id), outcome))
+    async fn propose_to(&self, leader: Option<NodeId>, command: Command) -> Answer {
+        match leader {
+            _ if self.watched.metrics.borrow_watched().running_state.is_err() => {
+                Err(ProposeError::ShuttingDown)
+            }
+            _ if self.holds_back(&command) => Err(ProposeError::NotLeader { leader: None }),
+            Some(leader) if leader == self.id => self.as_leader(command).await,
+            Some(leader) => tokio::select! {
+                biased;
+                // This node usually applies the entry before the leader's response arrives.
+                decided = self.applied.own_requests.decided(&command) => Ok(decided),
+                answer = self.propose_remote(leader, &command) => answer,
+                // A leader that hangs may never respond.
+                _ = self.watched.until_leader(|newest| newest != leader) => Err(ProposeError::Unknown),
+            },
+            None => Err(ProposeError::NotLeader { leader: None }),
         }
-        Ok(Ok(Err(ClientWriteError::ForwardToLeader(_) | ClientWriteError::PreconditionFailed(_)))) => {
-            Err(not_leader())
-        }
-        // The entry may have been replaced by a new leader, Raft has stopped, or there was no quorum in
-        // time.
-        Ok(Ok(Err(_)) | Err(_)) | Err(_) => Err(ProposeError::Unknown),
     }
-}
 
-async fn propose_remote(raft: &RaftNode, leader: NodeId, command: &Command) -> Answer {
-    use pb::propose_response::Result as PbResult;
-    let nobody = || ProposeError::NotLeader { leader: None };
-    let forwarder = raft.peers.forwarder(leader.0).ok_or_else(nobody)?;
-    // Appending to the log also ends the idleness, but a faulty link may keep this request from the log.
-    if matches!(command, Command::FromSmbServer { .. }) {
-        raft.peers.activity().note();
+    /// Whether a command must wait, to prevent split brain with a node that was forced to serve alone.
+    fn holds_back(&self, command: &Command) -> bool {
+        !self.liveness.has_listened()
+            || (matches!(command, Command::RegisterNode { .. } | Command::ChangeDatabases(_))
+                && self.membership.is_forced()
+                && self.membership.is_learner())
     }
-    let padding = if *command == Command::Canary { raft.peers.activity().padding() } else { Vec::new() };
-    let response = tokio::time::timeout(PROPOSE_TIMEOUT, forwarder.propose(command.into(), padding)).await;
-    let result = match response {
-        Ok(Ok(response)) => response.result,
-        Ok(Err(ForwardError::NotSent)) => return Err(nobody()),
-        Ok(Err(ForwardError::Lost)) | Err(_) => return Err(ProposeError::Unknown),
-    };
-    match result {
-        Some(PbResult::Applied(pb::Applied { log_id: Some(log_id), outcome: Some(outcome) })) => {
-            let outcome = outcome.try_into().map_err(|error| {
-                warn!(%error, node_id = %leader, "invalid response from the leader");
-                ProposeError::Unknown
-            })?;
-            Ok((log_id.into(), outcome))
+
+    /// Proposes a command as the leader, and waits for its outcome.
+    ///
+    /// # Errors
+    ///
+    /// [`ProposeError::NotLeader`] if this node does not lead; never [`ProposeError::NoLeader`].
+    pub(crate) async fn as_leader(&self, command: Command) -> Answer {
+        self.propose_leading(None, command).await
+    }
+
+    /// Proposes a command only if this node leads in `term`. Use this for a decision that is based on what
+    /// this node has observed as the leader of that term.
+    ///
+    /// # Errors
+    ///
+    /// [`ProposeError::NotLeader`] if this node is not, or is no longer, the leader of `term`; never
+    /// [`ProposeError::NoLeader`].
+    pub(crate) async fn in_term(&self, term: u64, command: Command) -> Answer {
+        self.propose_leading(Some(term), command).await
+    }
+
+    async fn propose_leading(&self, term: Option<u64>, command: Command) -> Answer {
+        let not_leader = || ProposeError::NotLeader { leader: self.leadership.leader() };
+        // All replicas must apply commands with the same limits, so the first command of a cluster sets them.
+        if !self.timeouts.are_agreed() && !matches!(command, Command::ChangeSettings(_)) {
+            return Err(not_leader());
         }
-        Some(PbResult::NotLeader(not_leader)) => {
-            Err(ProposeError::NotLeader { leader: not_leader.leader.map(NodeId) })
+        let leads = self
+            .leadership
+            .leading()
+            .filter(|_| !self.liveness.has_stepped_down() && self.liveness.has_listened());
+        let leading =
+            leads.filter(|leading| term.is_none_or(|term| leading.term == term)).ok_or_else(not_leader)?;
+        let proposed = convert::proposed(self.leadership.stamp(leading), unix_ms(), command);
+        let len = proposed.encoded.len();
+        if len > COMMAND_LEN_MAX {
+            let reason = format!("it has {len} bytes, more than {COMMAND_LEN_MAX}");
+            return Err(ProposeError::Refused { reason });
         }
-        Some(PbResult::Refused(refused)) => Err(ProposeError::Refused { reason: refused.reason }),
-        Some(PbResult::Applied(_) | PbResult::Unknown(_)) | None => Err(ProposeError::Unknown),
+        let (responder, answer) = ProgressResponder::complete_only();
+        // The timestamp is valid only in this term, so the write is bound to the term ([`super::clock`]).
+        let write = self.openraft.write(Arc::new(proposed)).responder(responder).with_leader(leading.term);
+        write.await.map_err(|_| ProposeError::ShuttingDown)?;
+        match tokio::time::timeout(PROPOSE_TIMEOUT, answer).await {
+            Ok(Ok(Ok(response))) => {
+                let outcome = response.data.ok_or(ProposeError::Unknown)?;
+                Ok((convert::state_log_id(&response.log_id), outcome))
+            }
+            Ok(Ok(Err(ClientWriteError::ForwardToLeader(_) | ClientWriteError::PreconditionFailed(_)))) => {
+                Err(not_leader())
+            }
+            // The entry may have been replaced by a new leader, Raft has stopped, or there was no quorum in
+            // time.
+            Ok(Ok(Err(_)) | Err(_)) | Err(_) => Err(ProposeError::Unknown),
+        }
+    }
+
+    async fn propose_remote(&self, leader: NodeId, command: &Command) -> Answer {
+        use pb::propose_response::Result as PbResult;
+        let nobody = || ProposeError::NotLeader { leader: None };
+        let forwarder = self.peers.forwarder(leader.0).ok_or_else(nobody)?;
+        // Mark the cluster as active now. Appending the entry would do so too, but over a faulty link the
+        // request may never reach the log.
+        if matches!(command, Command::FromSmbServer { .. }) {
+            self.peers.activity().note();
+        }
+        let padding = if *command == Command::Canary { self.peers.activity().padding() } else { Vec::new() };
+        let response =
+            tokio::time::timeout(PROPOSE_TIMEOUT, forwarder.propose(command.into(), padding)).await;
+        let result = match response {
+            Ok(Ok(response)) => response.result,
+            Ok(Err(ForwardError::NotSent)) => return Err(nobody()),
+            Ok(Err(ForwardError::Lost)) | Err(_) => return Err(ProposeError::Unknown),
+        };
+        match result {
+            Some(PbResult::Applied(pb::Applied { log_id: Some(log_id), outcome: Some(outcome) })) => {
+                let outcome = outcome.try_into().map_err(|error| {
+                    warn!(%error, node_id = %leader, "invalid response from the leader");
+                    ProposeError::Unknown
+                })?;
+                Ok((log_id.into(), outcome))
+            }
+            Some(PbResult::NotLeader(not_leader)) => {
+                Err(ProposeError::NotLeader { leader: not_leader.leader.map(NodeId) })
+            }
+            Some(PbResult::Refused(refused)) => Err(ProposeError::Refused { reason: refused.reason }),
+            Some(PbResult::Applied(_) | PbResult::Unknown(_)) | None => Err(ProposeError::Unknown),
+        }
+    }
+
+    /// Records how long a request of the SMB service took to commit.
+    pub(crate) fn note_commit(&self, took: Duration) {
+        self.commits.observe(took.as_secs_f64());
+    }
+
+    pub(super) fn register_metrics(&self, registry: &mut Registry) {
+        let help = "How long a request of this node's SMB service takes until the cluster has decided it";
+        registry.register("commit_seconds", help, self.commits.clone());
     }
 }

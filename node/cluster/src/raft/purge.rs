@@ -17,10 +17,14 @@ use anyhow::Context;
 use openraft::async_runtime::watch::WatchReceiver;
 use tracing::{debug, warn};
 
-use super::RaftNode;
+use super::base::Base;
 use super::checkpoint;
-use super::state_machine::StateMachine;
+use super::network::Peers;
+use super::state_machine::{AppliedState, Raft, StateMachine};
+use super::store::Store;
 use super::types::LogId;
+use super::watched::Watched;
+use crate::liveness::Liveness;
 
 /// How often the size is checked. A fast disk can write about 50 MiB in this time.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -31,11 +35,12 @@ const COMPLETION_TIMEOUT: Duration = Duration::from_secs(2);
 /// A checkpoint of a state up to this size in bytes costs little more than its syncs.
 const SMALL_STATE_LEN: u64 = 4 * 1024 * 1024;
 
-/// With so many entries the log is purged however large the state is, because a restart replays them.
+/// Once the log has this many entries, it is purged regardless of the size of the state, because a restart
+/// has to replay them all.
 const REPLAYED_MAX: u64 = 100_000;
 
-/// The size limits of the log beside a small state. The log can exceed a limit by the entries that are
-/// appended while the state is stored, plus one file of 16 MiB.
+/// The size limits of the log, which apply while the state is small. The log can exceed a limit by the
+/// entries that are appended while the state is stored, plus one file of 16 MiB.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogLimits {
     /// How many entries stay after a purge, so that a follower needs no snapshot after a short outage.
@@ -49,8 +54,8 @@ pub struct LogLimits {
 }
 
 impl LogLimits {
-    /// An open of Samba takes about 1 KiB. So the log beside a small state has about 20 MiB, and a
-    /// peer may be four minutes behind while there are a thousand changes a second.
+    /// An open of Samba takes about 1 KiB. So with a small state, the log grows to about 20 MiB, and a peer
+    /// may be four minutes behind while there are a thousand changes a second.
     pub const DEFAULT: Self =
         Self { kept_entries: 10_000, len: 64 * 1024 * 1024, len_for_peers: 256 * 1024 * 1024 };
 
@@ -83,83 +88,108 @@ struct Size {
     len: u64,
 }
 
-/// Purges the log whenever it is too long. Never returns.
-pub(super) async fn keep_log_short(raft: Arc<RaftNode>, limits: LogLimits, state_machine: StateMachine) {
-    let error = loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        if let Err(error) = purge_if_due(&raft, &limits, &state_machine).await {
-            break error;
+/// The task that writes checkpoints and purges the log.
+pub(super) struct Purger {
+    openraft: Raft,
+    watched: Watched,
+    applied: Arc<AppliedState>,
+    store: Arc<Store>,
+    peers: Peers,
+    liveness: Arc<Liveness>,
+    limits: LogLimits,
+    state_machine: StateMachine,
+}
+
+impl Purger {
+    pub(super) fn new(base: &Base, limits: LogLimits, state_machine: StateMachine) -> Self {
+        Self {
+            openraft: base.openraft.clone(),
+            watched: base.watched.clone(),
+            applied: Arc::clone(&base.applied),
+            store: Arc::clone(&base.store),
+            peers: base.peers.clone(),
+            liveness: Arc::clone(&base.liveness),
+            limits,
+            state_machine,
         }
-    };
-    debug!(%error, "stopped purging the log");
-    // `health::failed` reports the cause.
-    std::future::pending().await
-}
-
-/// Each error of this function also stops Raft.
-async fn purge_if_due(
-    raft: &RaftNode,
-    limits: &LogLimits,
-    state_machine: &StateMachine,
-) -> anyhow::Result<()> {
-    state_machine.store_settings().await?;
-    let (state, len) = {
-        let log = raft.storage.log.upgrade().context("the log is closed")?;
-        (log.state()?, log.size_on_disk()?)
-    };
-    let [purged, last] = [state.purged, state.last].map(|position| position.map_or(0, |at| at.index));
-    let needed = needed_after(raft, purged).map_or(0, |index| last.saturating_sub(index));
-    let size = Size { entries: last - purged, len };
-    // A long log must not take the space of the next checkpoint.
-    let state_len = if raft.storage.lacks_space() { 0 } else { raft.read(checkpoint::len_of) };
-    let Some(kept) = limits.entries_to_keep(size, state_len, needed) else {
-        return Ok(());
-    };
-    // Entries that are not applied yet cannot be purged.
-    let applied = index(&raft.watched.metrics.borrow_watched().last_applied).unwrap_or_default();
-    let upto = applied.min(last - kept);
-    if upto <= purged {
-        return Ok(());
     }
 
-    // Otherwise the purge would have to write the checkpoint, and would block Raft.
-    state_machine.store_through(upto).await?;
-    // A timeout is not an error: the next round retries.
-    let wait = || raft.openraft.wait(Some(COMPLETION_TIMEOUT));
-    raft.openraft.trigger().snapshot().await?;
-    if wait().metrics(|now| index(&now.snapshot) >= Some(upto), "snapshot").await.is_ok() {
-        raft.openraft.trigger().purge_log(upto).await?;
-        if kept < needed {
-            let behind = matching(raft).filter(|(_, index)| *index < upto);
-            warn!(
-                node_ids = ?behind.map(|(id, _)| id).collect::<Vec<_>>(),
-                behind = needed,
-                "a follower lags behind the purged log, and gets a snapshot; if this happens again, \
-                 check its disk and its network"
-            );
-            raft.peers.retention().give_up(upto);
+    /// Purges the log whenever it is too long. Never returns.
+    pub(super) async fn keep_log_short(self) {
+        let error = loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            if let Err(error) = self.purge_if_due().await {
+                break error;
+            }
+        };
+        debug!(%error, "stopped purging the log");
+        // `Health::failed` reports the cause.
+        std::future::pending().await
+    }
+
+    /// Purges the log if it is too long. Any error returned here has also stopped Raft.
+    async fn purge_if_due(&self) -> anyhow::Result<()> {
+        self.state_machine.store_settings().await?;
+        let (state, len) = {
+            let log = self.store.log.upgrade().context("the log is closed")?;
+            (log.state()?, log.size_on_disk()?)
+        };
+        let [purged, last] = [state.purged, state.last].map(|position| position.map_or(0, |at| at.index));
+        let needed = self.needed_after(purged).map_or(0, |index| last.saturating_sub(index));
+        let size = Size { entries: last - purged, len };
+        // When space is short, purge as if the state were small, so that the log leaves room for the next
+        // checkpoint.
+        let state_len = if self.store.lacks_space() { 0 } else { self.applied.read(checkpoint::len_of) };
+        let Some(kept) = self.limits.entries_to_keep(size, state_len, needed) else {
+            return Ok(());
+        };
+        // Entries that are not applied yet cannot be purged.
+        let applied = index(&self.watched.metrics.borrow_watched().last_applied).unwrap_or_default();
+        let upto = applied.min(last - kept);
+        if upto <= purged {
+            return Ok(());
         }
-        let _ = wait().metrics(|now| index(&now.purged) >= Some(upto), "purged").await;
-    }
-    Ok(())
-}
 
-/// The lowest index up to which a reachable follower has replicated. `None` if there is no such follower.
-/// A follower that needs purged entries is ignored, except while it is receiving a snapshot.
-fn needed_after(raft: &RaftNode, purged: u64) -> Option<u64> {
-    if raft.peers.retention().is_sending_snapshot() {
-        return Some(purged);
+        // Write the checkpoint first. Otherwise the purge itself would have to write it, and would block Raft
+        // meanwhile.
+        self.state_machine.store_through(upto).await?;
+        // A timeout is not an error: the next round retries.
+        let wait = || self.openraft.wait(Some(COMPLETION_TIMEOUT));
+        self.openraft.trigger().snapshot().await?;
+        if wait().metrics(|now| index(&now.snapshot) >= Some(upto), "snapshot").await.is_ok() {
+            self.openraft.trigger().purge_log(upto).await?;
+            if kept < needed {
+                let behind = self.matching().filter(|(_, index)| *index < upto);
+                warn!(
+                    node_ids = ?behind.map(|(id, _)| id).collect::<Vec<_>>(),
+                    behind = needed,
+                    "a follower lags behind the purged log, and gets a snapshot; if this happens again, \
+                     check its disk and its network"
+                );
+                self.peers.retention().give_up(upto);
+            }
+            let _ = wait().metrics(|now| index(&now.purged) >= Some(upto), "purged").await;
+        }
+        Ok(())
     }
-    matching(raft).map(|(_, index)| index).filter(|index| *index >= purged).min()
-}
 
-/// The reachable followers of this leader, each with its match index.
-fn matching(raft: &RaftNode) -> impl Iterator<Item = (u64, u64)> {
-    let heard = raft.liveness.peers().into_iter().filter(|peer| peer.is_reachable);
-    heard.filter_map(|peer| {
-        let metrics = raft.watched.metrics.borrow_watched();
-        Some((peer.node.0, index(metrics.replication.as_ref()?.get(&peer.node.0)?)?))
-    })
+    /// The lowest index up to which a reachable follower has replicated. Returns `None` if there is no such
+    /// follower. A follower that needs purged entries is ignored, except while it is receiving a snapshot.
+    fn needed_after(&self, purged: u64) -> Option<u64> {
+        if self.peers.retention().is_sending_snapshot() {
+            return Some(purged);
+        }
+        self.matching().map(|(_, index)| index).filter(|index| *index >= purged).min()
+    }
+
+    /// The reachable followers of this leader, each with its match index.
+    fn matching(&self) -> impl Iterator<Item = (u64, u64)> {
+        let heard = self.liveness.peers().into_iter().filter(|peer| peer.is_reachable);
+        heard.filter_map(|peer| {
+            let metrics = self.watched.metrics.borrow_watched();
+            Some((peer.node.0, index(metrics.replication.as_ref()?.get(&peer.node.0)?)?))
+        })
+    }
 }
 
 fn index(log_id: &Option<LogId>) -> Option<u64> {

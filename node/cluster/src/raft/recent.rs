@@ -18,8 +18,15 @@ const LEN_MAX: usize = 4 * 1024 * 1024;
 /// The newest entries.
 #[derive(Debug, Default)]
 pub(super) struct Recent {
-    /// The entries and the lengths of their payloads.
-    entries: VecDeque<(Entry, usize)>,
+    entries: VecDeque<Cached>,
+    /// The total size of the cached payloads, in bytes.
+    len: usize,
+}
+
+#[derive(Debug)]
+struct Cached {
+    entry: Entry,
+    /// The size of the encoded payload, in bytes.
     len: usize,
 }
 
@@ -32,7 +39,7 @@ impl Recent {
             }
             let len = encode_payload(&entry.payload).len();
             self.len += len;
-            self.entries.push_back((entry, len));
+            self.entries.push_back(Cached { entry, len });
             while self.entries.len() > ENTRIES_MAX || self.len > LEN_MAX {
                 self.forget_first();
             }
@@ -41,7 +48,9 @@ impl Recent {
 
     /// Removes every entry after `keep`, or all if it is `None`.
     pub(super) fn truncate_after(&mut self, keep: Option<u64>) {
-        while let Some((_, len)) = self.entries.pop_back_if(|(last, _)| Some(last.log_id.index) > keep) {
+        while let Some(Cached { len, .. }) =
+            self.entries.pop_back_if(|last| Some(last.entry.log_id.index) > keep)
+        {
             self.len -= len;
         }
     }
@@ -62,7 +71,7 @@ impl Recent {
         }
         let mut read = Vec::new();
         let mut read_len = 0;
-        for (entry, len) in self.entries.range(skipped..) {
+        for Cached { entry, len } in self.entries.range(skipped..) {
             read_len += len;
             if entry.log_id.index >= range.end || (read_len > len_max && !read.is_empty()) {
                 break;
@@ -73,16 +82,16 @@ impl Recent {
     }
 
     fn begin(&self) -> Option<u64> {
-        self.entries.front().map(|(entry, _)| entry.log_id.index)
+        self.entries.front().map(|cached| cached.entry.log_id.index)
     }
 
     /// The index after the last cached entry.
     fn end(&self) -> Option<u64> {
-        self.entries.back().map(|(entry, _)| entry.log_id.index + 1)
+        self.entries.back().map(|cached| cached.entry.log_id.index + 1)
     }
 
     fn forget_first(&mut self) {
-        if let Some((_, len)) = self.entries.pop_front() {
+        if let Some(Cached { len, .. }) = self.entries.pop_front() {
             self.len -= len;
         }
     }
@@ -109,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_that_are_removed_from_the_log_are_removed_here() {
+    fn entries_that_leave_the_log_also_leave_the_cache() {
         let mut recent = Recent::default();
         assert_eq!(recent.read(0..10, usize::MAX), None);
         recent.append((5..10).map(entry).collect());
@@ -140,7 +149,7 @@ mod tests {
         assert_eq!(recent.entries.len(), ENTRIES_MAX);
         assert_eq!(recent.begin(), Some(10));
         assert_eq!(indexes(recent.read(20..30, 0)), Some(vec![20]), "the first one always");
-        let two = recent.entries[10].1 + recent.entries[11].1;
+        let two = recent.entries[10].len + recent.entries[11].len;
         assert_eq!(indexes(recent.read(20..30, two)), Some(vec![20, 21]));
     }
 }

@@ -47,8 +47,8 @@ impl ReplicationStream {
     ///
     /// # Errors
     ///
-    /// If there is no peer stream, and `connect` fails. If this future is dropped earlier, the next call
-    /// continues the attempt.
+    /// Fails if there is no peer stream, and `connect` fails. If this future is dropped earlier, the next
+    /// call continues the attempt.
     pub(super) async fn append<S, F: Future<Output = Connected> + Send + 'static>(
         &mut self,
         connect: impl FnOnce() -> F,

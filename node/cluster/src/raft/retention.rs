@@ -1,6 +1,7 @@
 //! Which log entries the peers still need.
 //!
-//! Limit: a peer needs another snapshot if the log outgrows both 256 MiB and the state during the first one.
+//! There is a known limit. If the log grows beyond both 256 MiB and the size of the state while a peer
+//! receives a snapshot, the peer needs a second snapshot.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// Tracks which entries the peers need. The peer connections and the purge task share it.
 #[derive(Debug, Default)]
 pub(super) struct Retention {
-    /// Has one more reference for each peer that is receiving a snapshot.
+    /// Counts the snapshots in transit: each transfer holds a clone of this `Arc`.
     snapshots: Arc<()>,
     /// The entries up to this index are purged even if a follower needs them.
     given_up: AtomicU64,

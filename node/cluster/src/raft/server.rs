@@ -1,11 +1,9 @@
 //! The gRPC service for peers. It decodes and delegates their requests, and refuses all other callers.
 
-use std::fmt;
 use std::sync::Arc;
 
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use openraft::raft::VoteResponse;
 use proto::WireError;
 use proto::convert::required;
 use proto::pb::ops::v1::{ChangeNodesResponse, NodeReport};
@@ -14,14 +12,10 @@ use proto::pb::raft::v1::raft_server::{Raft, RaftServer};
 use statedb::{DurableFileId, NodeId};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::bounds::Known;
-use super::network::{self, invalid};
-use super::recovery::{self, starts};
-use super::types::{TypeConfig, Vote, vote_request};
+use super::RaftNode;
+use super::network::invalid;
 use super::voting::IS_RECOVERING;
-use super::{RaftNode, convert, discovery, hand_over, membership, snapshot};
 use crate::identity::RefusedSender;
-use crate::liveness::Consensus;
 use crate::net::RpcResult;
 use crate::net::access::Caller;
 use crate::net::peer_stream::MESSAGE_LEN_MAX;
@@ -102,8 +96,8 @@ impl<A: PeerRequestHandler> RaftService<A> {
         request: Request<T>,
         envelope: impl FnOnce(&T) -> Option<pb::Envelope>,
     ) -> Result<(u64, T), Status> {
-        let (caller, request) = of(request)?;
-        Ok((self.node.check(&caller, envelope(&request))?, request))
+        let (caller, request) = split_caller(request)?;
+        Ok((self.node.base.checks.sender(&caller, envelope(&request))?, request))
     }
 }
 
@@ -120,52 +114,31 @@ impl From<RefusedSender> for Status {
 }
 
 /// The caller of a request, and its message.
-fn of<T>(request: Request<T>) -> Result<(Caller, T), Status> {
+fn split_caller<T>(request: Request<T>) -> Result<(Caller, T), Status> {
     let caller = request.extensions().get().cloned();
     Ok((caller.ok_or_else(|| Status::internal("cannot identify the caller"))?, request.into_inner()))
-}
-
-fn stopped(error: impl fmt::Display) -> Status {
-    Status::unavailable(format!("the node is stopping: {error}"))
 }
 
 #[tonic::async_trait]
 impl<A: PeerRequestHandler> Raft for RaftService<A> {
     async fn vote(&self, request: Request<pb::VoteRequest>) -> RpcResult<pb::VoteResponse> {
-        let (from, request) = self.admit(request, |it| it.envelope)?;
-        let known = Known::from(&self.node.watched.vote());
-        let vote = convert::vote_of_sender("VoteRequest", request.vote, from, &known).map_err(invalid)?;
-        let last = request.last_log_id.map(convert::log_id_from_pb);
-        let may_elect =
-            self.node.votes() && recovery::may_elect(&self.node, last.as_ref().map(convert::state_log_id));
-        let response = if may_elect && self.node.liveness.may_vote(vote.leader_id.term) {
-            self.node.openraft.vote(vote_request(vote, last)).await.map_err(stopped)?
-        } else {
-            // A node that must not vote refuses, and does not change its own vote.
-            VoteResponse::<TypeConfig>::new(self.node.watched.vote(), None, false)
-        };
-        Ok(Response::new(pb::VoteResponse {
-            vote: Some(convert::vote_to_pb(&response.vote)),
-            granted: response.vote_granted,
-            last_log_id: response.last_log_id.as_ref().map(convert::log_id_to_pb),
-        }))
+        let (from, request) = self.admit(request, |message| message.envelope)?;
+        self.node.elections.respond_to_vote(from, request).await.map(Response::new)
     }
 
     async fn install_snapshot(
         &self,
         request: Request<Streaming<pb::SnapshotChunk>>,
     ) -> RpcResult<pb::SnapshotResponse> {
-        if !self.node.voting.state_is_intact() {
+        if !self.node.base.voting.state_is_intact() {
             return Err(Status::unavailable(IS_RECOVERING));
         }
-        let (caller, mut chunks) = of(request)?;
-        let (vote, snapshot) = snapshot::receive_snapshot(&self.node, &caller, &mut chunks, |_| {}).await?;
-        let response = self.node.openraft.install_full_snapshot(vote, snapshot).await.map_err(stopped)?;
-        Ok(Response::new(pb::SnapshotResponse { vote: Some(convert::vote_to_pb(&response.vote)) }))
+        let (caller, chunks) = split_caller(request)?;
+        self.node.snapshots.install(caller, chunks).await.map(Response::new)
     }
 
     async fn settled(&self, request: Request<pb::SettledRequest>) -> RpcResult<pb::SettledResponse> {
-        let (_, request) = self.admit(request, |it| it.envelope)?;
+        let (_, request) = self.admit(request, |message| message.envelope)?;
         let open = DurableFileId(request.durable_file_id);
         let is_settled = match request.writers.as_slice() {
             [] => self.handler.is_settled(open, request.applied).await,
@@ -175,27 +148,27 @@ impl<A: PeerRequestHandler> Raft for RaftService<A> {
     }
 
     async fn report(&self, request: Request<pb::ReportRequest>) -> RpcResult<pb::ReportResponse> {
-        let (_, request) = self.admit(request, |it| it.envelope)?;
+        let (_, request) = self.admit(request, |message| message.envelope)?;
         let report = self.handler.report(request).await;
         Ok(Response::new(pb::ReportResponse { report: Some(report) }))
     }
 
     async fn discover(&self, request: Request<pb::DiscoverRequest>) -> RpcResult<pb::KnownMembership> {
-        let (caller, request) = of(request)?;
-        discovery::respond_to_discover(&self.node, &caller, request).map(Response::new)
+        let (caller, request) = split_caller(request)?;
+        self.node.discovery.respond_to_discover(&caller, request).map(Response::new)
     }
 
     async fn change_members(
         &self,
         request: Request<pb::ChangeMembersRequest>,
     ) -> RpcResult<ChangeNodesResponse> {
-        let (_, request) = self.admit(request, |it| it.envelope)?;
-        membership::change_here(&self.node, request.request.unwrap_or_default()).await.map(Response::new)
+        let (_, request) = self.admit(request, |message| message.envelope)?;
+        self.node.membership_changes.change_here(request.request.unwrap_or_default()).await.map(Response::new)
     }
 
     async fn hand_over(&self, request: Request<pb::HandOverRequest>) -> RpcResult<pb::HandOverResponse> {
-        let (_, request) = self.admit(request, |it| it.envelope)?;
-        hand_over::hand_over(&self.node, request.to.map(NodeId))?;
+        let (_, request) = self.admit(request, |message| message.envelope)?;
+        self.node.hand_over.step_down(request.to.map(NodeId))?;
         Ok(Response::new(pb::HandOverResponse {}))
     }
 
@@ -203,7 +176,7 @@ impl<A: PeerRequestHandler> Raft for RaftService<A> {
         &self,
         request: Request<pb::RenewCertificateRequest>,
     ) -> RpcResult<pb::RenewCertificateResponse> {
-        let (from, request) = self.admit(request, |it| it.envelope)?;
+        let (from, request) = self.admit(request, |message| message.envelope)?;
         let signed = self.handler.renew_certificate(NodeId(from), request.serial).await;
         let certificate = signed.map_err(|error| Status::failed_precondition(format!("{error:#}")))?;
         Ok(Response::new(pb::RenewCertificateResponse { certificate }))
@@ -213,48 +186,35 @@ impl<A: PeerRequestHandler> Raft for RaftService<A> {
         &self,
         request: Request<pb::ListClientsRequest>,
     ) -> RpcResult<pb::ListClientsResponse> {
-        let (from, request) = self.admit(request, |it| it.envelope)?;
+        let (from, request) = self.admit(request, |message| message.envelope)?;
         self.handler.remember_clients(NodeId(from), request.clients).await.map_err(invalid)?;
         Ok(Response::new(pb::ListClientsResponse {}))
     }
 
     async fn form(&self, request: Request<pb::FormRequest>) -> RpcResult<pb::FormResponse> {
-        let (_, request) = self.admit(request, |it| it.envelope)?;
-        let is_new = self.node.may_form();
-        if is_new && request.node_ids != Vec::from_iter(self.node.identity.nodes()) {
-            return Err(Status::failed_precondition("its [cluster] nodes has other ids"));
-        }
-        if request.all_are_new && is_new {
-            self.node.voting.remember().await.map_err(|error| Status::internal(error.to_string()))?;
-        }
-        Ok(Response::new(pb::FormResponse { is_new }))
+        let (_, request) = self.admit(request, |message| message.envelope)?;
+        self.node.formation.respond_to_form(request).await.map(Response::new)
     }
 
     async fn recall(&self, request: Request<pb::RecallRequest>) -> RpcResult<pb::RecallResponse> {
-        let (caller, request) = of(request)?;
+        let (caller, request) = split_caller(request)?;
         let envelope = required("RecallRequest", "envelope", request.envelope).map_err(invalid)?;
-        let from = self.node.identity.check(&caller, Some(envelope))?;
+        let from = self.node.base.identity.check(&caller, Some(envelope))?;
         // Called only for its side effect: if the peer has restarted, this node sends it a `Recall`, too.
-        let _ = self.node.check(&caller, Some(envelope));
-        starts::respond_to_recall(&self.node, from, envelope.known_start.into()).await.map(Response::new)
+        let _ = self.node.base.checks.sender(&caller, Some(envelope));
+        self.node.starts.respond_to_recall(from, envelope.known_start.into()).await.map(Response::new)
     }
 
     async fn confirm(&self, request: Request<pb::ConfirmRequest>) -> RpcResult<pb::ConfirmResponse> {
-        let (from, request) = self.admit(request, |it| it.envelope)?;
-        recovery::respond_to_confirm(&self.node, from, request.term).await.map(Response::new)
+        let (from, request) = self.admit(request, |message| message.envelope)?;
+        self.node.confirmations.respond_to_confirm(from, request.term).await.map(Response::new)
     }
 
     type CopyStateStream = BoxStream<'static, Result<pb::SnapshotChunk, Status>>;
 
     async fn copy_state(&self, request: Request<pb::CopyStateRequest>) -> RpcResult<Self::CopyStateStream> {
-        let (from, _) = self.admit(request, |it| it.envelope)?;
-        let unavailable = || Status::unavailable("this node is not the leader, or has no snapshot yet");
-        let leading = self.node.leading().ok_or_else(unavailable)?;
-        let peer = self.node.peers.bulk(from).ok_or_else(unavailable)?;
-        let snapshot = self.node.openraft.get_snapshot().await.map_err(stopped)?.ok_or_else(unavailable)?;
-        let vote = Vote::new_committed(leading.term, self.node.identity.id);
-        let chunks = network::send_snapshot(peer.envelope, &vote, snapshot);
-        let chunks = chunks.map_err(|error| Status::internal(error.to_string()))?;
+        let (from, _) = self.admit(request, |message| message.envelope)?;
+        let chunks = self.node.snapshots.copy_to(from).await?;
         Ok(Response::new(chunks.map(Ok).boxed()))
     }
 }

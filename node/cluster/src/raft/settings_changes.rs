@@ -7,76 +7,105 @@ use std::time::{Duration, Instant};
 use statedb::{ChangeSettings, ClusterVersion, Command, NodeId, Outcome, SettingsChange};
 use tracing::debug;
 
-use super::{RaftNode, propose};
+use super::base::Base;
+use super::leadership::Leadership;
+use super::propose::Proposals;
+use super::state_machine::AppliedState;
+use crate::identity::Identity;
+use crate::liveness::Liveness;
 
 /// The poll interval while a change of the settings waits for a delay to pass, or for peers.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// While this node leads, proposes three kinds of changes: the `first` settings of a new cluster, the
-/// second step of a timeout change once the old timeouts no longer apply, and a higher cluster version
-/// once every node supports it. Never returns.
-pub(super) async fn propose_settings(raft: Arc<RaftNode>, first: SettingsChange) {
-    // The term in which this node leads, the log index of the newest settings, and when either of them
-    // last changed.
-    let mut led: Option<((u64, Option<u64>), Instant)> = None;
-    loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        let Some(leading) = raft.leading().filter(|leading| leading.caught_up) else {
-            led = None;
-            raft.until_elected().await;
-            continue;
-        };
-        let changed = raft.timeouts().changed();
-        let settings = raft.read(|state| state.settings().copied());
-        let after = settings.map(|settings| settings.changed_at);
-        let with = (leading.term, after);
-        let since = match led {
-            Some((led_with, since)) if led_with == with => since,
-            _ => led.insert((with, Instant::now())).1,
-        };
-        let change = match settings {
-            None => first,
-            Some(settings) => match settings.settles_after() {
-                Some(wait) if since.elapsed() >= Duration::from_millis(wait.0) => SettingsChange::Settle,
-                None if settings.version >= raft.identity.newest_version => {
-                    changed.await;
-                    continue;
-                }
-                // An unreachable node has `None`, which is less than every version.
-                _ => match newest_versions(&raft).into_values().min().flatten() {
-                    Some(version) if version > settings.version => SettingsChange::Upgrade(version),
-                    _ => continue,
-                },
-            },
-        };
-        let command = Command::ChangeSettings(Box::new(ChangeSettings { after, change }));
-        // The wait was measured by this leader, so no other leader may propose the command.
-        match propose::in_term(&raft, leading.term, command).await {
-            Ok((_, Outcome::SettingsChanged)) => {}
-            Ok((_, outcome)) => debug!(%outcome, "the change of settings was refused"),
-            Err(error) => debug!(%error, "the change of settings is not committed yet"),
+/// Proposes the changes of the settings that need no operator.
+pub struct SettingsChanges {
+    identity: Identity,
+    applied: Arc<AppliedState>,
+    liveness: Arc<Liveness>,
+    leadership: Arc<Leadership>,
+    proposals: Arc<Proposals>,
+}
+
+impl SettingsChanges {
+    pub(super) fn new(base: &Base, proposals: &Arc<Proposals>) -> Self {
+        Self {
+            identity: base.identity.clone(),
+            applied: Arc::clone(&base.applied),
+            liveness: Arc::clone(&base.liveness),
+            leadership: Arc::clone(&base.leadership),
+            proposals: Arc::clone(proposals),
         }
     }
-}
 
-/// The newest cluster version that each node supports. `None` for a node that is not reachable.
-fn newest_versions(raft: &RaftNode) -> BTreeMap<NodeId, Option<ClusterVersion>> {
-    let own = (NodeId(raft.identity.id), Some(raft.identity.newest_version));
-    let peers = raft.liveness.peers().into_iter();
-    let peers = peers.map(|peer| (peer.node, peer.is_reachable.then_some(peer.newest_version)));
-    peers.chain([own]).collect()
-}
-
-/// The nodes that block an upgrade of the cluster, because they are unreachable or run an older release
-/// than another node. Empty if no upgrade is in progress.
-#[must_use]
-pub fn nodes_to_upgrade(raft: &RaftNode) -> Vec<NodeId> {
-    let versions = newest_versions(raft);
-    let newest = versions.values().copied().flatten().max();
-    let version = raft.identity.timeouts.version();
-    // A new cluster gets its version only after every node has been reachable.
-    if version == ClusterVersion::default() || newest <= Some(version) {
-        return Vec::new();
+    /// While this node leads, proposes three kinds of changes: the `first` settings of a new cluster, the
+    /// second step of a timeout change once the old timeouts no longer apply, and a higher cluster version
+    /// once every node supports it. Never returns.
+    pub(super) async fn propose_settings(self: Arc<Self>, first: SettingsChange) {
+        let mut unchanged: Option<Unchanged> = None;
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let Some(leading) = self.leadership.leading().filter(|leading| leading.caught_up) else {
+                unchanged = None;
+                self.leadership.until_elected().await;
+                continue;
+            };
+            let changed = self.identity.timeouts.changed();
+            let settings = self.applied.read(|state| state.settings().copied());
+            let after = settings.map(|settings| settings.changed_at);
+            unchanged.take_if(|known| known.term != leading.term || known.settings_index != after);
+            let begin = || Unchanged { term: leading.term, settings_index: after, since: Instant::now() };
+            let since = unchanged.get_or_insert_with(begin).since;
+            let change = match settings {
+                None => first,
+                Some(settings) => match settings.settles_after() {
+                    Some(wait) if since.elapsed() >= Duration::from_millis(wait.0) => SettingsChange::Settle,
+                    None if settings.version >= self.identity.newest_version => {
+                        changed.await;
+                        continue;
+                    }
+                    // An unreachable node has `None`, which is less than every version.
+                    _ => match self.newest_versions().into_values().min().flatten() {
+                        Some(version) if version > settings.version => SettingsChange::Upgrade(version),
+                        _ => continue,
+                    },
+                },
+            };
+            let command = Command::ChangeSettings(Box::new(ChangeSettings { after, change }));
+            // The wait was measured by this leader, so no other leader may propose the command.
+            match self.proposals.in_term(leading.term, command).await {
+                Ok((_, Outcome::SettingsChanged)) => {}
+                Ok((_, outcome)) => debug!(%outcome, "the change of settings was refused"),
+                Err(error) => debug!(%error, "the change of settings is not committed yet"),
+            }
+        }
     }
-    versions.into_iter().filter(|(_, version)| *version < newest).map(|(node, _)| node).collect()
+
+    /// The newest cluster version that each node supports. Returns `None` for a node that is not reachable.
+    fn newest_versions(&self) -> BTreeMap<NodeId, Option<ClusterVersion>> {
+        let own = (NodeId(self.identity.id), Some(self.identity.newest_version));
+        let peers = self.liveness.peers().into_iter();
+        let peers = peers.map(|peer| (peer.node, peer.is_reachable.then_some(peer.newest_version)));
+        peers.chain([own]).collect()
+    }
+
+    /// The nodes that block an upgrade of the cluster, because they are unreachable or run an older release
+    /// than another node. The result is empty if no upgrade is in progress.
+    #[must_use]
+    pub fn nodes_to_upgrade(&self) -> Vec<NodeId> {
+        let versions = self.newest_versions();
+        let newest = versions.values().copied().flatten().max();
+        let version = self.identity.timeouts.version();
+        // A new cluster gets its version only after every node has been reachable.
+        if version == ClusterVersion::default() || newest <= Some(version) {
+            return Vec::new();
+        }
+        versions.into_iter().filter(|(_, version)| *version < newest).map(|(node, _)| node).collect()
+    }
+}
+
+/// A period in which this node has led in one term, and the settings have not changed.
+struct Unchanged {
+    term: u64,
+    settings_index: Option<u64>,
+    since: Instant,
 }

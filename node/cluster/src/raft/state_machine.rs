@@ -74,7 +74,7 @@ pub enum StateChange {
 /// A command that was applied.
 #[derive(Clone, Debug)]
 pub struct AppliedEntry {
-    /// Its position in the log.
+    /// The position of the entry in the log.
     pub log_id: statedb::LogId,
     proposed: Arc<Proposed>,
     /// The outcome of the command.
@@ -96,7 +96,8 @@ impl AppliedEntry {
         command: Command,
     ) -> Self {
         let outcome = state.apply(log_id, at, &command);
-        let (proposed, transitions) = (Arc::new(convert::proposed(at, 0, command)), state.take_transitions());
+        let proposed = Arc::new(convert::proposed(at, 0, command));
+        let transitions = state.take_transitions();
         Self { log_id, proposed, outcome, transitions, unix_ms: 0, failovers: Vec::new() }
     }
 
@@ -144,8 +145,8 @@ struct Machine {
     settings_index: Option<u64>,
     /// When this node applied the entry that set the current cluster time of `state`.
     time_since: Instant,
-    /// The time of day at cluster time 0, in ms since 1970, computed from the newest entry. 0 if unknown. It
-    /// changes when cluster time stands still, or when a wall clock is set.
+    /// The time of day at cluster time 0, in ms since 1970, computed from the newest entry. The value is 0 if
+    /// unknown. It changes when cluster time stands still, or when a wall clock is set.
     unix_origin_ms: u64,
     /// For each inode, the index of the newest entry that has revoked caching, until a quorum is known to
     /// have synced it ([`super::revocations`]). The key `None` stands for unknown files. The streams of a
@@ -159,8 +160,17 @@ impl AppliedState {
         self.machine.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {
+    pub(crate) fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {
         read(&self.machine().state)
+    }
+
+    /// Waits until the entry at `index` is applied here.
+    pub(super) async fn wait_for(&self, index: u64) {
+        let mut applied = self.watch();
+        let reached =
+            |applied: &Option<statedb::LogId>| applied.is_some_and(|applied| applied.index >= index);
+        // The channel cannot close, because its sender lives as long as `self`.
+        let _ = applied.wait_for(reached).await;
     }
 
     /// A copy of the history, as far as this node has applied the log.
@@ -180,8 +190,8 @@ impl AppliedState {
     }
 
     /// The index up to which a quorum must sync the log, so that no revocation up to `index` can be lost.
-    /// `None` if no sync is needed. Entries that are not applied here yet count as revocations. With a
-    /// `file`, the revocations of other files are ignored.
+    /// Returns `None` if no sync is needed. Entries that are not applied here yet count as revocations. With
+    /// a `file`, the revocations of other files are ignored.
     pub(super) fn unsynced_revocation(&self, index: u64, file: Option<statedb::FileKey>) -> Option<u64> {
         let machine = self.machine();
         let unsynced = &machine.unsynced_revocations;
@@ -197,7 +207,7 @@ impl AppliedState {
 
     /// Polls until no other thread reads the state. A blocking wait for the lock would stall all tasks of
     /// this thread.
-    async fn is_free(&self) {
+    async fn until_unlocked(&self) {
         while matches!(self.machine.try_write(), Err(TryLockError::WouldBlock)) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -208,7 +218,7 @@ impl AppliedState {
         self.up.lock().get(&owner.node) == Some(&owner.incarnation)
     }
 
-    pub(super) fn watch(&self) -> watch::Receiver<Option<statedb::LogId>> {
+    pub(crate) fn watch(&self) -> watch::Receiver<Option<statedb::LogId>> {
         self.applied.subscribe()
     }
 
@@ -234,7 +244,7 @@ impl AppliedState {
     }
 
     fn publish(&self, applied: Option<statedb::LogId>, change: StateChange) {
-        // Fails if there are no listeners.
+        // The send fails only if there are no listeners, which is harmless.
         let _ = self.published.send(Arc::new(change));
         self.applied.send_replace(applied);
     }
@@ -245,7 +255,14 @@ impl AppliedState {
 struct Effects {
     entries: Vec<AppliedEntry>,
     events: Vec<Event>,
-    own_responses: Vec<(Responder, (statedb::LogId, Outcome))>,
+    own_responses: Vec<OwnResponse>,
+}
+
+/// The outcome of a request that this node has forwarded to the leader, and the caller that waits for it.
+struct OwnResponse {
+    responder: Responder,
+    log_id: statedb::LogId,
+    outcome: Outcome,
 }
 
 /// The state machine, as openraft uses it.
@@ -310,14 +327,16 @@ impl StateMachine {
         Arc::clone(&self.checkpoints.status)
     }
 
-    /// Writes a checkpoint if the last one has other settings. A node needs them before it replays its log.
+    /// Writes a checkpoint if the settings have changed since the last one. A restarting node needs the
+    /// settings before it replays its log.
     pub(super) async fn store_settings(&self) -> io::Result<()> {
         let index = self.shared.machine().settings_index;
         let Some(index) = index else { return Ok(()) };
         self.store_through(index).await
     }
 
-    /// Writes a checkpoint, unless the last one has the effects of this applied entry.
+    /// Writes a checkpoint, unless the last checkpoint already includes the entry at `index`. That entry must
+    /// have been applied.
     pub(super) async fn store_through(&self, index: u64) -> io::Result<()> {
         if self.checkpoints.cover(index) {
             return Ok(());
@@ -351,26 +370,31 @@ impl StateMachine {
     fn apply_some(&self, batch: &mut VecDeque<EntryResponder<TypeConfig>>) -> io::Result<()> {
         let mut effects = Effects { entries: Vec::with_capacity(batch.len()), ..Effects::default() };
         let mut responses = Vec::with_capacity(batch.len());
-        let (applied, changes, unix_origin_ms, up) = {
-            let mut machine = self.shared.machine.write().unwrap_or_else(PoisonError::into_inner);
-            let (began, time_before) = (Instant::now(), machine.state.now());
-            while let Some((entry, responder)) = batch.pop_front() {
-                let outcome = self.apply_entry(&mut machine, entry, &mut effects);
-                responses.extend(responder.map(|responder| (responder, outcome)));
-                if began.elapsed() >= APPLY_FOR_MAX {
-                    break;
-                }
+
+        let mut machine = self.shared.machine.write().unwrap_or_else(PoisonError::into_inner);
+        let began = Instant::now();
+        let time_before = machine.state.now();
+        while let Some((entry, responder)) = batch.pop_front() {
+            let outcome = self.apply_entry(&mut machine, entry, &mut effects);
+            responses.extend(responder.map(|responder| (responder, outcome)));
+            if began.elapsed() >= APPLY_FOR_MAX {
+                break;
             }
-            if machine.state.now() != time_before {
-                machine.time_since = Instant::now();
-            }
-            let changes = machine.state.take_changes();
-            if let Some(settings) = machine.state.settings().filter(|_| changes.settings) {
-                self.shared.identity.timeouts.adopt(settings);
-                machine.settings_index = machine.state.applied().map(|applied| applied.index);
-            }
-            (machine.state.applied(), changes, machine.unix_origin_ms, machine.up())
-        };
+        }
+        if machine.state.now() != time_before {
+            machine.time_since = Instant::now();
+        }
+        let changes = machine.state.take_changes();
+        if let Some(settings) = machine.state.settings().filter(|_| changes.settings) {
+            self.shared.identity.timeouts.adopt(settings);
+            machine.settings_index = machine.state.applied().map(|applied| applied.index);
+        }
+        let applied = machine.state.applied();
+        let unix_origin_ms = machine.unix_origin_ms;
+        let up = machine.up();
+        // Release the lock before publishing, so that listeners can read the state at once.
+        drop(machine);
+
         let Effects { entries, events, own_responses } = effects;
         *self.shared.up.lock() = up;
         self.checkpoints.status.check()?;
@@ -380,7 +404,9 @@ impl StateMachine {
         self.shared.publish(applied, StateChange::Applied { upto: applied, entries, changes });
         responses.into_iter().for_each(|(responder, outcome)| responder.send(outcome));
         // The receiver is gone if the leader has responded, or the request was abandoned.
-        own_responses.into_iter().for_each(|(responder, decided)| drop(responder.send(decided)));
+        for OwnResponse { responder, log_id, outcome } in own_responses {
+            let _ = responder.send((log_id, outcome));
+        }
         Ok(())
     }
 
@@ -403,9 +429,9 @@ impl StateMachine {
         let revoked = machine.state.take_revocations();
         match is_synced {
             true => machine.unsynced_revocations.clear(),
-            false => {
-                machine.unsynced_revocations.extend(revoked.iter().map(|it| (Some(it.inode), log_id.index)))
-            }
+            false => machine
+                .unsynced_revocations
+                .extend(revoked.iter().map(|file| (Some(file.inode), log_id.index))),
         }
         outcome
     }
@@ -430,7 +456,7 @@ impl StateMachine {
             machine.unix_origin_ms = origin;
         }
         if let Some(responder) = self.shared.own_requests.take(&proposed.command) {
-            effects.own_responses.push((responder, (log_id, outcome.clone())));
+            effects.own_responses.push(OwnResponse { responder, log_id, outcome: outcome.clone() });
         }
         let events = machine.state.take_events();
         let unix_ms = machine.unix_origin_ms.saturating_add(machine.state.now().0);
@@ -586,7 +612,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let mut batch = batch.into_iter().collect::<io::Result<VecDeque<_>>>()?;
             self.check_version(&batch)?;
             while !batch.is_empty() {
-                self.shared.is_free().await;
+                self.shared.until_unlocked().await;
                 self.apply_some(&mut batch)?;
                 if !batch.is_empty() {
                     tokio::task::yield_now().await;
@@ -614,9 +640,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             Ok::<_, io::Error>((state, history))
         });
         let (state, history) = tasks::supervised("install-snapshot", building).await?;
-        let (applied, next_event) = (state.applied(), state.next_event());
+        let applied = state.applied();
+        let next_event = state.next_event();
         let machine = Machine::new(*state, history, meta.last_membership.clone());
-        // The turn lasts until the state is replaced: no checkpoint of the old state may follow this one.
+        // Keep the checkpoint lock until the state is replaced, so that no checkpoint of the old state can
+        // overwrite the new checkpoint.
         let turn = self.checkpoints.write(|| Some(machine.checkpoint())).await?;
         if let Some(settings) = machine.state.settings() {
             self.shared.identity.timeouts.adopt(settings);

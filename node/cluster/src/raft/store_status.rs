@@ -1,4 +1,4 @@
-//! What the log, the state machine and the tasks of a node all have to know about its stores.
+//! The condition of a node's stores, shared by the log, the state machine and the background tasks.
 
 use std::io;
 use std::sync::OnceLock;

@@ -17,10 +17,16 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tracing::warn;
 
+use super::base::Base;
 use super::bounds::Known;
+use super::message_checks::MessageChecks;
+use super::propose::Proposals;
+use super::state_machine::Raft;
+use super::store::Store;
 use super::types::TypeConfig;
-use super::voting::IS_RECOVERING;
-use super::{ProposeError, RaftNode, convert, own_requests, propose};
+use super::voting::{IS_RECOVERING, Voting};
+use super::{ProposeError, convert, own_requests};
+use crate::identity::Identity;
 use crate::net::access::Caller;
 use crate::net::peer_stream::{self, Frames, PeerStream, PeerStreamError};
 use crate::net::transport::{Arrival, Stream as Connection};
@@ -40,98 +46,155 @@ struct Response<M> {
     is_awaited: bool,
 }
 
-/// Serves the peer streams that peers open, until `peer_streams` is closed.
-pub async fn serve_peer_streams(raft: Arc<RaftNode>, mut peer_streams: mpsc::Receiver<Arrival>) {
-    let mut served = JoinSet::new();
-    loop {
-        tokio::select! {
-            peer_stream = peer_streams.recv() => {
-                let Some((stream, caller)) = peer_stream else { return };
-                // A connection that is already broken is dropped.
-                if let Ok(stream) = stream.resume() {
-                    served.spawn(tasks::supervised("peer-stream", serve(Arc::clone(&raft), stream, caller)));
+/// Serves the streams of entries, proposals and probes from the peers.
+pub struct StreamServer {
+    identity: Identity,
+    openraft: Raft,
+    store: Arc<Store>,
+    voting: Arc<Voting>,
+    checks: MessageChecks,
+    proposals: Arc<Proposals>,
+}
+
+impl StreamServer {
+    pub(super) fn new(base: &Base, proposals: &Arc<Proposals>) -> Self {
+        Self {
+            identity: base.identity.clone(),
+            openraft: base.openraft.clone(),
+            store: Arc::clone(&base.store),
+            voting: Arc::clone(&base.voting),
+            checks: base.checks.clone(),
+            proposals: Arc::clone(proposals),
+        }
+    }
+
+    /// Serves the peer streams that peers open, until `peer_streams` is closed.
+    pub async fn run(self: Arc<Self>, mut peer_streams: mpsc::Receiver<Arrival>) {
+        let mut served = JoinSet::new();
+        loop {
+            tokio::select! {
+                peer_stream = peer_streams.recv() => {
+                    let Some((stream, caller)) = peer_stream else { return };
+                    // A connection that is already broken is dropped.
+                    if let Ok(stream) = stream.resume() {
+                        served.spawn(tasks::supervised("peer-stream", Arc::clone(&self).serve( stream, caller)));
+                    }
                 }
+                Some(_) = served.join_next() => {}
             }
-            Some(_) = served.join_next() => {}
         }
     }
-}
 
-/// Serves one connection until it is closed or this node stops.
-async fn serve(node: Arc<RaftNode>, stream: Connection, caller: Caller) {
-    match serve_peer_stream(node, stream, &caller).await {
-        Ok(()) => {}
-        Err(error) if error.is_disconnect() => {}
-        Err(error) => warn!(error = %chain(&error), %caller, "closing a connection from a peer"),
-    }
-}
-
-async fn serve_peer_stream(
-    node: Arc<RaftNode>,
-    stream: Connection,
-    caller: &Caller,
-) -> Result<(), PeerStreamError> {
-    let (hello, mut peer_stream) = peer_stream::accept(stream, peer_stream::PREFACE).await?;
-    let refusal = |reason: String| pb::HelloResponse { refusal_reason: Some(reason), generation: None };
-    let welcome = pb::HelloResponse { refusal_reason: None, generation: None };
-    let from = match node.check(caller, hello.envelope) {
-        Ok(from) => from,
-        Err(refused) => return peer_stream.send(refusal(refused.to_string())).await,
-    };
-    match hello.peer_stream() {
-        pb::PeerStream::Entries if !node.voting.state_is_intact() => {
-            peer_stream.send(refusal(IS_RECOVERING.to_owned())).await
-        }
-        pb::PeerStream::Entries => {
-            peer_stream.send(welcome).await?;
-            take_entries(&node, from, peer_stream.map_codec(|_| Frames::default())).await
-        }
-        pb::PeerStream::Proposals => {
-            peer_stream.send(welcome).await?;
-            propose(&node, peer_stream.map_codec(|_| Frames::default())).await
-        }
-        pb::PeerStream::Probes => {
-            peer_stream.send(welcome).await?;
-            let (outgoing, probes) = peer_stream.map_codec(|_| Frames::<pb::Probe>::default()).split();
-            probes.map_ok(|_| pb::Probe::default()).forward(outgoing).await
-        }
-        pb::PeerStream::Unspecified | pb::PeerStream::Heartbeats => {
-            let error = WireError::invalid("Hello", "peer_stream", "is unknown");
-            peer_stream.send(refusal(error.to_string())).await
+    /// Serves one connection until it is closed or this node stops.
+    async fn serve(self: Arc<Self>, stream: Connection, caller: Caller) {
+        match self.serve_peer_stream(stream, &caller).await {
+            Ok(()) => {}
+            Err(error) if error.is_disconnect() => {}
+            Err(error) => warn!(error = %chain(&error), %caller, "closing a connection from a peer"),
         }
     }
-}
 
-/// Passes the entries of a leader to openraft, and returns the responses.
-async fn take_entries(
-    node: &RaftNode,
-    from: u64,
-    peer_stream: PeerStream<pb::AppendRequest>,
-) -> Result<(), PeerStreamError> {
-    let (mut outgoing, incoming) = peer_stream.split();
-    let results = Box::pin(node.openraft.stream_append(requests(from, node.known(), incoming)));
-    let responses = stream::unfold((results, None), |(mut results, mut before)| async move {
-        // An error means that Raft has stopped.
-        let result = results.next().await?.ok()?;
-        let upto = result.as_ref().ok().copied().flatten();
-        if let Some(upto) = upto {
-            node.storage.acknowledgements.reach(upto.index).await;
+    async fn serve_peer_stream(&self, stream: Connection, caller: &Caller) -> Result<(), PeerStreamError> {
+        let (hello, mut peer_stream) = peer_stream::accept(stream, peer_stream::PREFACE).await?;
+        let refusal = |reason: String| pb::HelloResponse { refusal_reason: Some(reason), generation: None };
+        let welcome = pb::HelloResponse { refusal_reason: None, generation: None };
+        let from = match self.checks.sender(caller, hello.envelope) {
+            Ok(from) => from,
+            Err(refused) => return peer_stream.send(refusal(refused.to_string())).await,
+        };
+        match hello.peer_stream() {
+            pb::PeerStream::Entries if !self.voting.state_is_intact() => {
+                peer_stream.send(refusal(IS_RECOVERING.to_owned())).await
+            }
+            pb::PeerStream::Entries => {
+                peer_stream.send(welcome).await?;
+                self.take_entries(from, peer_stream.map_codec(|_| Frames::default())).await
+            }
+            pb::PeerStream::Proposals => {
+                peer_stream.send(welcome).await?;
+                self.propose(peer_stream.map_codec(|_| Frames::default())).await
+            }
+            pb::PeerStream::Probes => {
+                peer_stream.send(welcome).await?;
+                let (outgoing, probes) = peer_stream.map_codec(|_| Frames::<pb::Probe>::default()).split();
+                probes.map_ok(|_| pb::Probe::default()).forward(outgoing).await
+            }
+            pb::PeerStream::Unspecified | pb::PeerStream::Heartbeats => {
+                let error = WireError::invalid("Hello", "peer_stream", "is unknown");
+                peer_stream.send(refusal(error.to_string())).await
+            }
         }
-        // Check again: this node may just have learnt that its data directory is stale. And a removed
-        // leader must get no early acknowledgement, because no recovery would ask that leader for its log.
-        if !node.voting.state_is_intact() || node.identity.members.now().is_removed(from) {
-            return None;
-        }
-        // The first request after new entries only announces their commit. Its response repeats the previous
-        // one, and may be delayed. Later requests are heartbeats with a timeout, and are answered at once.
-        let is_awaited = upto.is_none() || upto != before;
-        before = upto.filter(|_| is_awaited);
-        Some((Ok(Response { message: convert::append_result_to_pb(&result), is_awaited }), (results, before)))
-    });
-    send(responses, &mut outgoing).await?;
-    // Close the write half explicitly, so that the leader sees EOF. openraft keeps the read half open until
-    // the next request arrives, and the leader sends no request while it waits for a response.
-    outgoing.close().await
+    }
+
+    /// Passes the entries of a leader to openraft, and returns the responses.
+    async fn take_entries(
+        &self,
+        from: u64,
+        peer_stream: PeerStream<pb::AppendRequest>,
+    ) -> Result<(), PeerStreamError> {
+        let (mut outgoing, incoming) = peer_stream.split();
+        let results = Box::pin(self.openraft.stream_append(requests(from, self.checks.known(), incoming)));
+        let responses = stream::unfold((results, None), |(mut results, mut before)| async move {
+            // An error means that Raft has stopped.
+            let result = results.next().await?.ok()?;
+            let upto = result.as_ref().ok().copied().flatten();
+            if let Some(upto) = upto {
+                self.store.acknowledgements.reach(upto.index).await;
+            }
+            // Check again: this node may just have learnt that its data directory is stale. A leader that was
+            // removed from the cluster must not get an early acknowledgement either, because no recovery
+            // would ask that leader for its log.
+            if !self.voting.state_is_intact() || self.identity.members.now().is_removed(from) {
+                return None;
+            }
+            // The first request after new entries only announces their commit. Its response repeats the
+            // previous one, and may be delayed. Later requests are heartbeats with a timeout, and are
+            // answered at once.
+            let is_awaited = upto.is_none() || upto != before;
+            before = upto.filter(|_| is_awaited);
+            Some((
+                Ok(Response { message: convert::append_result_to_pb(&result), is_awaited }),
+                (results, before),
+            ))
+        });
+        send(responses, &mut outgoing).await?;
+        // Close the write half explicitly, so that the leader sees EOF. openraft keeps the read half open
+        // until the next request arrives, and the leader sends no request while it waits for a response.
+        outgoing.close().await
+    }
+
+    /// Proposes the commands that a peer forwards, concurrently.
+    async fn propose(&self, peer_stream: PeerStream<pb::ProposeRequest>) -> Result<(), PeerStreamError> {
+        let (outgoing, incoming) = peer_stream.split();
+        let responses = incoming.map_ok(|request| Box::pin(self.respond(request)).map(Ok));
+        send(responses.try_buffer_unordered(IN_FLIGHT_MAX), outgoing).await
+    }
+
+    async fn respond(&self, request: pb::ProposeRequest) -> Response<pb::ProposeResponse> {
+        use pb::propose_response::Result as PbResult;
+        let command = required("ProposeRequest", "command", request.command).and_then(Command::try_from);
+        let is_decided_by_peer = command.as_ref().is_ok_and(own_requests::is_decided_by_sender);
+        let proposed = match command {
+            Ok(command) => self.proposals.as_leader(command).await,
+            Err(error) => Err(ProposeError::Refused { reason: error.to_string() }),
+        };
+        // The peer computes the outcome when it applies the entry, and needs this response only if it lags.
+        let is_awaited = !(is_decided_by_peer && proposed.is_ok());
+        let result = match proposed {
+            Ok((log_id, outcome)) => PbResult::Applied(pb::Applied {
+                log_id: Some(log_id.into()),
+                outcome: Some((&outcome).into()),
+            }),
+            Err(ProposeError::NotLeader { leader }) => {
+                PbResult::NotLeader(pb::NotLeader { leader: leader.map(|leader| leader.0) })
+            }
+            Err(ProposeError::Refused { reason }) => PbResult::Refused(pb::Refused { reason }),
+            Err(ProposeError::Unknown | ProposeError::NoLeader | ProposeError::ShuttingDown) => {
+                PbResult::Unknown(pb::Unknown {})
+            }
+        };
+        Response { message: pb::ProposeResponse { id: request.id, result: Some(result) }, is_awaited }
+    }
 }
 
 /// Decodes the requests of a peer stream. Stops at the first invalid request, whose sender must be faulty.
@@ -154,41 +217,6 @@ fn requests(
         }
     });
     requests.take_while(|request| std::future::ready(request.is_some())).filter_map(std::future::ready)
-}
-
-/// Proposes the commands that a peer forwards, concurrently.
-async fn propose(
-    node: &RaftNode,
-    peer_stream: PeerStream<pb::ProposeRequest>,
-) -> Result<(), PeerStreamError> {
-    let (outgoing, incoming) = peer_stream.split();
-    let responses = incoming.map_ok(|request| Box::pin(respond(node, request)).map(Ok));
-    send(responses.try_buffer_unordered(IN_FLIGHT_MAX), outgoing).await
-}
-
-async fn respond(node: &RaftNode, request: pb::ProposeRequest) -> Response<pb::ProposeResponse> {
-    use pb::propose_response::Result as PbResult;
-    let command = required("ProposeRequest", "command", request.command).and_then(Command::try_from);
-    let is_decided_by_peer = command.as_ref().is_ok_and(own_requests::is_decided_by_sender);
-    let proposed = match command {
-        Ok(command) => propose::as_leader(node, command).await,
-        Err(error) => Err(ProposeError::Refused { reason: error.to_string() }),
-    };
-    // The peer computes the outcome when it applies the entry, and needs this response only if it lags.
-    let is_awaited = !(is_decided_by_peer && proposed.is_ok());
-    let result = match proposed {
-        Ok((log_id, outcome)) => {
-            PbResult::Applied(pb::Applied { log_id: Some(log_id.into()), outcome: Some((&outcome).into()) })
-        }
-        Err(ProposeError::NotLeader { leader }) => {
-            PbResult::NotLeader(pb::NotLeader { leader: leader.map(|leader| leader.0) })
-        }
-        Err(ProposeError::Refused { reason }) => PbResult::Refused(pb::Refused { reason }),
-        Err(ProposeError::Unknown | ProposeError::NoLeader | ProposeError::ShuttingDown) => {
-            PbResult::Unknown(pb::Unknown {})
-        }
-    };
-    Response { message: pb::ProposeResponse { id: request.id, result: Some(result) }, is_awaited }
 }
 
 /// Sends responses until their stream ends. Responses that are ready at the same time share one write.
@@ -236,8 +264,8 @@ mod tests {
             let message = pb::ProposeResponse { id, result: None };
             responses.unbounded_send(Ok(Response { message, is_awaited })).expect("the task runs");
         };
-        let (mut received, began) =
-            (FramedRead::new(far, Frames::<pb::ProposeResponse>::default()), Instant::now());
+        let mut received = FramedRead::new(far, Frames::<pb::ProposeResponse>::default());
+        let began = Instant::now();
         let mut next = async || (received.next().await.unwrap().unwrap().id, began.elapsed());
 
         response(1, false);

@@ -65,7 +65,8 @@ mod tests {
 
     #[test]
     fn a_slow_sync_is_forgotten_after_a_while() {
-        let (times, start) = (SyncTimes::default(), Instant::now());
+        let times = SyncTimes::default();
+        let start = Instant::now();
         let slow = Duration::from_millis(100);
         times.add(slow);
         times.add(Duration::from_millis(1));

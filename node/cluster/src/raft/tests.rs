@@ -30,7 +30,7 @@ use tonic::body::Body;
 use tonic::codegen::http;
 use tower::ServiceExt;
 
-use super::lifecycle::open;
+use super::lifecycle::{OpenedStores, open};
 use super::log_storage::LogStorage;
 use super::state_machine::StateMachine;
 use super::types::TypeConfig;
@@ -38,7 +38,7 @@ use super::*;
 use crate::config::{Peer, TimingConfig};
 use crate::identity::Identity;
 use crate::known_members::KnownMembers;
-use crate::liveness::Consensus;
+use crate::liveness::RaftView;
 use crate::members::Members;
 use crate::net::listen::{self, Sorted};
 use crate::net::peer_stream::{self, PeerStreamError};
@@ -59,7 +59,7 @@ pub(super) const TIMING: TimingConfig = TimingConfig {
     node_down_after_ms: 20_000,
 };
 
-/// For the simulator.
+/// Queries that only the simulator needs.
 impl RaftNode {
     /// Whether the voters in this node's log are changing.
     pub(crate) fn has_joint_voters(&self) -> bool {
@@ -68,7 +68,7 @@ impl RaftNode {
 
     /// The newest start of a peer that this node knows.
     pub(crate) fn newest_start_of(&self, peer: u64) -> Start {
-        self.voting.store().start_of(peer)
+        self.base.voting.store().start_of(peer)
     }
 }
 
@@ -102,7 +102,7 @@ pub(super) fn identity_among(peers: impl IntoIterator<Item = (u64, String)>) -> 
 }
 
 async fn open_stores(dir: &Path) -> (LogStorage, StateMachine) {
-    let (log, state_machine, voting, tail) =
+    let OpenedStores { log, state_machine, voting, tail } =
         open(dir.join("data"), Some(dir.join("memory")), Limits::DEFAULT, &identity(), Vec::new())
             .expect("opens");
     let log_storage = LogStorage::new(
@@ -161,7 +161,8 @@ impl Snapshots {
 /// A node with a separate runtime. Dropping the runtime ends the node at any point of its work.
 struct Running {
     node: Arc<RaftNode>,
-    /// `None` only while this is dropped. A runtime must not be dropped directly in an asynchronous test.
+    /// The value is `None` only while this is dropped. A runtime must not be dropped directly in an
+    /// asynchronous test.
     runtime: Option<Runtime>,
 }
 
@@ -232,7 +233,8 @@ impl Cluster {
         let admit = tower::layer::layer_fn(move |routes: tonic::service::Routes| {
             let snapshots = Arc::clone(&snapshots);
             tower::service_fn(move |request: http::Request<Body>| {
-                let (snapshots, routes) = (Arc::clone(&snapshots), routes.clone());
+                let snapshots = Arc::clone(&snapshots);
+                let routes = routes.clone();
                 async move {
                     snapshots.admit(request.uri().path()).await;
                     routes.oneshot(request).await
@@ -245,7 +247,7 @@ impl Cluster {
             let Sorted { calls, peer_streams, beats, .. } =
                 listen::sorted(listener, Transport::PlainText, None).expect("a thread");
             node.liveness().serve(beats);
-            tokio::spawn(stream_server::serve_peer_streams(Arc::clone(&node), peer_streams));
+            tokio::spawn(Arc::clone(&node.stream_server).run(peer_streams));
             let calls = listen::calls(calls);
             tokio::spawn(listen::server().layer(admit).add_service(service).serve_with_incoming(calls));
             node
@@ -362,7 +364,8 @@ fn others(id: u64) -> [u64; 2] {
 
 /// Registers each instance for a different node, so that every registration is the first.
 fn register(instance: u8) -> Command {
-    let (node, instance) = (NodeId(instance.into()), Instance([instance; 16]));
+    let node = NodeId(instance.into());
+    let instance = Instance([instance; 16]);
     Command::RegisterNode { node, instance, arbiter: Arbiter::SmbServer }
 }
 
@@ -373,7 +376,7 @@ async fn commit(node: &RaftNode, command: Command) -> (LogId, Outcome) {
 
 /// Makes a node take a snapshot and purge its log.
 async fn purge(node: &RaftNode, upto: LogId) {
-    let raft = &node.openraft;
+    let raft = &node.base.openraft;
     raft.trigger().snapshot().await.expect("Raft runs");
     let built = |metrics: &RaftMetrics<TypeConfig>| metrics.snapshot.is_some_and(|at| at.index >= upto.index);
     raft.wait(Some(wait::LIMIT)).metrics(built, "a snapshot is built").await.expect("it is");
@@ -435,7 +438,8 @@ async fn a_minority_commits_nothing_and_serves_again_with_a_quorum() {
 async fn a_proposal_does_not_wait_for_a_frozen_leader() {
     const FREEZE: Duration = Duration::from_secs(8);
     let mut cluster = Cluster::new().await;
-    let (leader, through) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let through = cluster.follower().await;
     cluster.register(through, 34).await;
     let frozen = cluster.running.remove(&leader).expect("it runs");
     let frozen_at = Instant::now();
@@ -460,12 +464,12 @@ async fn a_node_without_its_disk_votes_only_after_it_is_rebuilt_by_a_snapshot() 
     let not_rebuilt = cluster.hold_snapshots().await;
     cluster.restart_empty(lost).await;
     let rebuilt = cluster.node(lost);
-    assert!(!rebuilt.voting.is_allowed(), "it may have forgotten a promise");
+    assert!(!rebuilt.base.voting.is_allowed(), "it may have forgotten a promise");
     assert!(rebuilt.recovery().is_some());
     drop(not_rebuilt);
     cluster.rejoins(lost).await;
     assert!(registered(rebuilt, 51).is_some() && registered(rebuilt, 52).is_some());
-    assert!(rebuilt.voting.is_allowed());
+    assert!(rebuilt.base.voting.is_allowed());
     cluster.register(lost, 53).await;
     cluster.states_are_equal();
 
@@ -543,7 +547,7 @@ async fn a_cluster_is_formed_anew_when_all_directories_were_removed() {
     cluster.kill_all(1..=3).await;
     cluster.restart_empty(1).await;
     cluster.restart_empty(2).await;
-    wait::until!(cluster.node(1).voting.store().start_of(2) != Start::default(), "the start of node 2");
+    wait::until!(cluster.node(1).base.voting.store().start_of(2) != Start::default(), "the start of node 2");
     // Node 1 remembers the first start of node 2, so it refuses node 2 until that has learnt about it.
     cluster.kill(2).await;
     cluster.restart_empty(2).await;
@@ -556,7 +560,7 @@ async fn a_cluster_is_formed_anew_when_all_directories_were_removed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_is_formed_although_a_majority_is_restarted_before_the_first_election() {
     let mut cluster = Cluster::new().await;
-    within(cluster.node(1).voting.until_state_is_intact(true)).await;
+    within(cluster.node(1).base.voting.until_state_is_intact(true)).await;
     cluster.kill_all([2, 3]).await;
     cluster.start_all([2, 3]).await;
     cluster.register(2, 60).await;
@@ -593,7 +597,7 @@ async fn an_old_copy_of_a_data_directory_is_recognised_and_rebuilt() {
         cluster.dirs.insert(node, copy);
         let not_rebuilt = cluster.hold_snapshots().await;
         cluster.start(node).await;
-        within(cluster.node(node).voting.until_state_is_intact(false)).await;
+        within(cluster.node(node).base.voting.until_state_is_intact(false)).await;
         drop(not_rebuilt);
         cluster.rejoins(node).await;
         assert!(registered(cluster.node(node), instance + 1).is_some());
@@ -608,7 +612,8 @@ async fn lose_newest_entries(
     cluster: &mut Cluster,
     recover: impl FnOnce(&ElectionStore, u64, Option<LogId>),
 ) -> (u64, u64) {
-    let (leader, node) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let node = cluster.follower().await;
     cluster.register(node, 61).await;
     let copy = cluster.restart_with_backup(node).await;
     cluster.rejoins(node).await;
@@ -621,7 +626,8 @@ async fn lose_newest_entries(
     let log = LogStore::open(&copy.path().join("log")).expect("opens").state().expect("readable");
     let boot = os::boot_id().expect("Linux");
     let store = ElectionStore::open(copy.path(), boot, 0, &log, true).expect("opens");
-    assert!(cluster.node(leader).acknowledged_by(node) > log.last.map(|last| last.index));
+    let base = &cluster.node(leader).base;
+    assert!(base.peers.acknowledged_by(node, &base.applied) > log.last.map(|last| last.index));
     recover(&store, leader, cluster.node(leader).last_position());
     cluster.dirs.insert(node, copy);
     cluster.start(node).await;
@@ -630,8 +636,8 @@ async fn lose_newest_entries(
 
 /// Waits until a node has heard what a peer remembers of it. Returns whether it still participates.
 async fn remembers_after_recall(node: &RaftNode, peer: u64) -> bool {
-    wait::until!(recovery::starts::recall(node, peer).await, "an answer of node {peer}");
-    node.voting.state_is_intact()
+    wait::until!(node.starts.recall(peer).await, "an answer of node {peer}");
+    node.base.voting.state_is_intact()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -663,7 +669,7 @@ async fn a_leader_that_was_left_behind_does_not_make_the_others_forget() {
     );
 }
 
-/// A peer would take a vote that names it for its own, although it has not campaigned.
+/// If the node voted for a peer, that peer would adopt the vote as its own without having campaigned.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_recovers_without_a_leader_votes_only_for_itself() {
     let mut cluster = Cluster::new().await;
@@ -675,9 +681,10 @@ async fn a_node_that_recovers_without_a_leader_votes_only_for_itself() {
     let term = node.term();
 
     // Raft refuses the vote until the lease of the last leader is over.
-    wait::until!(recovery::resume(node, Vec::new(), node.last_position()).await.is_ok(), "its own vote");
+    let recoverer = recovery::Recoverer::new(&node.base, &node.elections, &node.snapshots);
+    wait::until!(recoverer.resume(Vec::new(), node.last_position()).await.is_ok(), "its own vote");
 
-    let vote = node.voting.store().vote().expect("it has voted");
+    let vote = node.base.voting.store().vote().expect("it has voted");
     assert!(vote.term > term && vote.voted_for == id, "{vote:?} of node {id}, after term {term}");
 }
 
@@ -694,8 +701,10 @@ async fn after_a_crash_of_the_machine_a_node_does_not_vote_twice_in_a_term() {
     let others = others(voter);
     cluster.kill_all(others).await;
     let vote = async |cluster: &Cluster, term, candidate| {
-        wait::until!(cluster.node(voter).voting.is_allowed(), "a node that may vote");
-        within(cluster.node(voter).openraft.vote(ask_for_vote(term, candidate))).await.expect("Raft runs")
+        wait::until!(cluster.node(voter).base.voting.is_allowed(), "a node that may vote");
+        within(cluster.node(voter).base.openraft.vote(ask_for_vote(term, candidate)))
+            .await
+            .expect("Raft runs")
     };
     let data_dir = cluster.dirs[&voter].path().to_owned();
     let synced = cluster.restart_with_backup(voter).await;
@@ -732,8 +741,8 @@ async fn a_vote_does_not_wait_for_the_disk_and_an_entry_does() {
 
     let dir = tempfile::tempdir().expect("a directory");
     let (mut log_storage, _state_machine) = open_stores(dir.path()).await;
-    let (on_disk, (release, released)) =
-        (Arc::clone(&log_storage.acknowledgements), std::sync::mpsc::channel::<()>());
+    let on_disk = Arc::clone(&log_storage.acknowledgements);
+    let (release, released) = std::sync::mpsc::channel::<()>();
     log_storage.hold_syncs(released);
     let entry =
         types::Entry { log_id: convert::log_id(LogId { term: 1, index: 0 }), payload: types::Payload::Blank };
@@ -759,7 +768,8 @@ async fn persistent_handles_and_incarnations_are_synced_before_they_are_acknowle
     use openraft::storage::RaftLogStorage;
 
     let make_open = |durability| from_server(1, 0, grant(OpenDescription { durability, ..description(1) }));
-    let (durable, persistent) = (make_open(Durability::DurableV2), make_open(Durability::Persistent));
+    let durable = make_open(Durability::DurableV2);
+    let persistent = make_open(Durability::Persistent);
     for (command, is_early) in [(durable, true), (persistent, false), (register(1), false)] {
         let dir = tempfile::tempdir().expect("a directory");
         let (mut log_storage, _state_machine) = open_stores(dir.path()).await;
@@ -823,16 +833,18 @@ async fn ask(
     outcomes
 }
 
-/// The second write breaks nothing any more. But a power failure must not undo the break.
+/// The first write has already broken the lease, so the second write breaks nothing. It must still wait,
+/// because a power failure could undo the break.
 #[tokio::test]
 async fn after_a_break_no_request_for_its_file_is_answered_until_a_majority_has_synced_it() {
     let cluster = Cluster::new().await;
     let node = &cluster.running[&cluster.follower().await].node;
-    cluster.register(node.identity.id, 1).await;
+    cluster.register(node.base.identity.id, 1).await;
     let oplock = lease(1, LeaseState::READ | LeaseState::HANDLE);
     let reader = OpenDescription { file: FILE, oplock, ..description(1) };
     let write = || {
-        let (file, opens) = (FILE, Vec::new());
+        let file = FILE;
+        let opens = Vec::new();
         Request::FileChanging(FileChanging { file, opens, until_ns: 1, changes_data: true, is_dirty: false })
     };
     assert_eq!(ask(node, 1, 0, [grant(reader)]).await, [Outcome::Granted]);
@@ -847,20 +859,20 @@ async fn after_a_break_no_request_for_its_file_is_answered_until_a_majority_has_
 
     let proposer = Proposer::new(Arc::<RaftNode>::clone(node), Arc::default(), owner(1), 4);
     let applied = leader.read(State::applied).expect("it has entries");
-    assert!(revocations::synced(leader, applied, Some(FileKey { inode: FILE.inode + 1, ..FILE })).await);
+    assert!(leader.revocations.synced(applied, Some(FileKey { inode: FILE.inode + 1, ..FILE })).await);
     assert!(has_unsynced_break(), "a request for another file has waited for the disks");
     let (_, outcome) = within(proposer.propose(write())).await.expect("it is answered");
     assert_eq!(outcome, Outcome::Updated);
     assert!(!has_unsynced_break());
 
-    // A barrier follows these two requests of any SMB server. The control is a clean write.
+    // A dirty write and `KeepFile` are each followed by a barrier. A clean write, the control case, is not.
     let dirty =
         FileChanging { file: FILE, opens: Vec::new(), until_ns: 1, changes_data: true, is_dirty: true };
     for (request, is_synced) in
         [(write(), false), (Request::FileChanging(dirty), true), (Request::KeepFile(FILE), true)]
     {
         let (decided, _) = proposer.propose(request.clone()).await.expect("it is answered");
-        assert_eq!(*node.proposals.newest_barrier.lock().await > decided.index, is_synced, "{request}");
+        assert_eq!(node.revocations.newest_barrier().await > decided.index, is_synced, "{request}");
     }
 }
 
@@ -875,7 +887,8 @@ async fn opens_shares_and_deletions_are_in_snapshots_and_on_disk() {
     let leader = cluster.leader().await;
     cluster.register(leader, 55).await;
     let deleting = OpenDescription { delete_on_close: true, ..description(2) };
-    let (share, id) = (deleting.share.clone(), deleting.durable_file_id);
+    let share = deleting.share.clone();
+    let id = deleting.durable_file_id;
     let serve = Request::ServeShareAt { share, directories: [statedb::Directory::new("/srv")].into() };
     let requests = [serve, grant(description(1)), grant(deleting), Request::Disconnect(id)];
     let outcomes = ask(cluster.node(leader), 55, 0, requests).await;
@@ -924,7 +937,7 @@ async fn cluster_time_stands_still_while_all_nodes_are_down() {
     let restarting = Instant::now();
     cluster.start_all(1..=3).await;
     let leader = cluster.leader().await;
-    let counted = cluster.node(leader).cluster_now().since(before);
+    let counted = cluster.node(leader).base.leadership.cluster_now().since(before);
     let restarted_for = u64::try_from(restarting.elapsed().as_millis()).expect("a short time");
     assert!(counted.0 <= restarted_for, "{counted} in {restarted_for} ms: time went on without a leader");
 
@@ -942,11 +955,11 @@ async fn cluster_time_stands_still_while_all_nodes_are_down() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn strangers_are_refused() {
+async fn a_peer_with_a_wrong_cluster_id_or_address_is_refused() {
     let cluster = Cluster::new().await;
     let leader = cluster.leader().await;
     let address = &cluster.nodes[&NodeId(leader)];
-    let peer = cluster.node(cluster.follower().await).peers.control(leader).expect("a peer");
+    let peer = cluster.node(cluster.follower().await).base.peers.control(leader).expect("a peer");
     let good = peer.envelope;
     let peer_streams = [pb::PeerStream::Entries, pb::PeerStream::Proposals, pb::PeerStream::Heartbeats];
     let open = async |envelope: pb::Envelope, peer_stream: pb::PeerStream| {
@@ -1039,7 +1052,7 @@ async fn a_replica_with_another_state_than_the_majority_stops_until_it_is_rebuil
     cluster.register(1, 83).await;
     let leader = cluster.leader().await;
     let [wrong, late] = others(leader);
-    // A snapshot becomes its checkpoint.
+    // Rebuild the node from a snapshot, so that it has a checkpoint which the test can alter.
     cluster.kill(wrong).await;
     cluster.restart_empty(wrong).await;
     cluster.rejoins(wrong).await;
@@ -1059,18 +1072,18 @@ async fn a_replica_with_another_state_than_the_majority_stops_until_it_is_rebuil
     };
     compare(&cluster).await;
     for id in [leader, wrong] {
-        let problem = wait::until!(health::contradicting_states(cluster.node(id)), "the contradiction");
+        let problem = wait::until!(cluster.node(id).health.contradicting_states(), "the contradiction");
         assert!(problem.contains("no majority of the nodes has the same state"), "{problem}");
     }
 
     cluster.start(late).await;
     cluster.rejoins(late).await;
     compare(&cluster).await;
-    let failure = within(health::failed(cluster.node(wrong))).await;
+    let failure = within(cluster.node(wrong).health.failed()).await;
     for part in ["the state differs from that of a majority", "move the node's data directory away"] {
         assert!(failure.contains(part), "{failure}");
     }
-    wait::until!(health::contradicting_states(cluster.node(leader)).is_none(), "the agreement of the others");
+    wait::until!(cluster.node(leader).health.contradicting_states().is_none(), "the agreement of the others");
 
     cluster.kill(wrong).await;
     let refused = RaftNode::start(cluster.config(wrong)).await;
@@ -1089,7 +1102,8 @@ async fn a_node_with_an_older_release_does_not_take_part_in_an_upgraded_cluster(
     let old = cluster.follower().await;
     cluster.kill(old).await;
 
-    // Its data does not say that it is too old, but the other nodes do.
+    // The empty data directory has no cluster version, so the node learns from its peers that its release is
+    // too old.
     cluster.newest_version = ClusterVersion(ClusterVersion::NEWEST.0 - 1);
     cluster.restart_empty(old).await;
     let refusal = || cluster.node(old).liveness().peers().into_iter().find_map(|peer| peer.refusal_reason);
@@ -1116,13 +1130,13 @@ async fn a_node_stops_before_it_applies_entries_of_a_newer_release() {
     // The registration is usually applied in the same batch.
     let node = cluster.node(1);
     let (_, refused) =
-        tokio::join!(propose::as_leader(node, register(86)), propose::as_leader(node, upgrade));
+        tokio::join!(node.proposals.as_leader(register(86)), node.proposals.as_leader(upgrade));
     assert!(refused.is_err(), "{refused:?}");
-    let first = within(health::failed(cluster.node(1))).await;
+    let first = within(cluster.node(1).health.failed()).await;
     cluster.kill(1).await;
     // The entry is still in the log.
     let again = match within(RaftNode::start(cluster.config(1))).await {
-        Ok(node) => within(health::failed(&node)).await,
+        Ok(node) => within(node.health.failed()).await,
         Err(error) => error.to_string(),
     };
     for failure in [first, again] {
@@ -1147,8 +1161,8 @@ async fn a_failed_sync_ends_a_node_that_waits_for_others() {
     cluster.kill_all(others(waiting)).await;
     let node = cluster.node(waiting);
     let source = Arc::new(std::io::Error::from_raw_os_error(libc::EIO));
-    let _ = node.storage.status.fail(StoreError::Io { operation: "sync", path: "log".into(), source });
-    let failure = within(health::failed(node)).await;
+    let _ = node.base.store.status.fail(StoreError::Io { operation: "sync", path: "log".into(), source });
+    let failure = within(node.health.failed()).await;
     assert!(failure.contains("Input/output error"), "{failure}");
 }
 
@@ -1159,7 +1173,7 @@ fn len_of(dir: &Path) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_log_of_long_entries_is_purged_too() {
+async fn a_log_of_few_long_entries_is_purged_by_its_size() {
     /// The number of opens whose images fill one entry.
     const OPENS: u64 = 16;
     const IMAGE_LEN: usize = 60_000;
@@ -1193,9 +1207,9 @@ async fn a_log_of_long_entries_is_purged_too() {
     assert_eq!(tables(cluster.node(1)), kept);
 }
 
-/// The newest entry that a node has purged. 0 if there is none.
+/// The newest entry that a node has purged. Returns 0 if there is none.
 fn purged(node: &RaftNode) -> u64 {
-    node.watched.metrics.borrow_watched().purged.map_or(0, |purged| purged.index)
+    node.base.watched.metrics.borrow_watched().purged.map_or(0, |purged| purged.index)
 }
 
 /// Commits entries until `is_done`. Returns the index of the last one.
@@ -1211,9 +1225,15 @@ async fn commit_until(leader: &RaftNode, is_done: impl Fn(u64) -> bool) -> u64 {
     .await
 }
 
+struct SentSnapshot {
+    follower: u64,
+    leader: Arc<RaftNode>,
+    newest: u64,
+}
+
 /// Kills a follower, and commits entries until it needs a snapshot. Starts it again, and commits entries
 /// until the snapshot arrives. Returns the follower, the leader and the newest entry.
-async fn snapshot_is_sent(cluster: &mut Cluster) -> (u64, Arc<RaftNode>, u64) {
+async fn snapshot_is_sent(cluster: &mut Cluster) -> SentSnapshot {
     let away = cluster.follower().await;
     cluster.kill(away).await;
     let leader = Arc::clone(&cluster.running[&cluster.leader().await].node);
@@ -1222,16 +1242,17 @@ async fn snapshot_is_sent(cluster: &mut Cluster) -> (u64, Arc<RaftNode>, u64) {
     let before = cluster.snapshots.received.load(Ordering::Relaxed);
     cluster.start(away).await;
     let newest = commit_until(&leader, |_| cluster.snapshots.received.load(Ordering::Relaxed) > before).await;
-    (away, leader, newest)
+    SentSnapshot { follower: away, leader, newest }
 }
 
-/// Without these entries, a node of a busy cluster would get one snapshot after the other.
+/// If the leader purged the entries after a snapshot, a node in a busy cluster would need one snapshot after
+/// another.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_entries_after_a_snapshot_are_kept_until_the_peer_has_stored_it() {
     let mut cluster = Cluster::with_log_limits(3, LogLimits { kept_entries: 2, ..LogLimits::DEFAULT }).await;
     cluster.register(cluster.leader().await, 61).await;
     let storing = cluster.hold_snapshots().await;
-    let (away, leader, sent) = snapshot_is_sent(&mut cluster).await;
+    let SentSnapshot { follower: away, leader, newest: sent } = snapshot_is_sent(&mut cluster).await;
     let began = Instant::now();
     commit_until(&leader, |index| index > sent + 20 && began.elapsed() > 5 * purge::POLL_INTERVAL).await;
     assert!(purged(&leader) <= sent, "the snapshot ends at {sent}, the purge at {}", purged(&leader));
@@ -1249,7 +1270,7 @@ async fn the_log_is_purged_at_its_limit_although_a_peer_never_stores_its_snapsho
     let mut cluster = Cluster::with_log_limits(3, limits).await;
     cluster.register(cluster.leader().await, 61).await;
     let _hangs = cluster.hold_snapshots().await;
-    let (_, leader, sent) = snapshot_is_sent(&mut cluster).await;
+    let SentSnapshot { leader, newest: sent, .. } = snapshot_is_sent(&mut cluster).await;
     commit_until(&leader, |_| purged(&leader) > sent).await;
 }
 
@@ -1258,7 +1279,7 @@ async fn the_log_is_purged_at_its_limit_although_a_peer_never_stores_its_snapsho
 async fn a_panic_inside_openraft_is_a_failure_of_the_node() {
     let cluster = Cluster::of(1).await;
     let node = cluster.node(cluster.leader().await);
-    node.openraft.external_request(|_| panic!("a planted panic")).await.expect("Raft still runs");
-    let failure = within(health::failed(node)).await;
+    node.base.openraft.external_request(|_| panic!("a planted panic")).await.expect("Raft still runs");
+    let failure = within(node.health.failed()).await;
     assert!(failure.contains("panicked"), "{failure}");
 }

@@ -28,8 +28,8 @@ pub(super) type Entry = openraft::Entry<CommittedLeaderId, Payload>;
 pub(super) type Membership = openraft::Membership<u64, Node>;
 pub(super) type StoredMembership = openraft::StoredMembership<CommittedLeaderId, u64, Node>;
 
-/// What openraft keeps for each node. It has no place for values of the whole membership, so each node has a
-/// copy of those.
+/// The data that openraft stores for each node. openraft has no field for values that belong to the whole
+/// membership, so every node carries a copy of `cluster_id` and `last_node_id`.
 #[derive(Clone, Debug, Default, Eq)]
 pub(crate) struct Node {
     pub(super) member: Member,
@@ -37,8 +37,9 @@ pub(crate) struct Node {
     pub(super) last_node_id: u64,
 }
 
-/// Compares only what must never change, because openraft appends no membership in which a node differs. That
-/// is to keep an address from leading to another node, which the envelope of each message rules out.
+/// Compares only the slot, so that names and addresses can change. openraft refuses a membership in which an
+/// existing node compares unequal, because a new address might lead to a different node. Holdfast prevents
+/// that by checking the envelope of each message.
 impl PartialEq for Node {
     fn eq(&self, other: &Self) -> bool {
         self.member.slot == other.member.slot
@@ -56,8 +57,8 @@ pub(super) fn vote_request(vote: Vote, last_log_id: Option<LogId>) -> VoteReques
 pub(crate) struct Proposed {
     /// Cluster time at the leader.
     pub(crate) at: Timestamp,
-    /// The time of day at the leader, in ms since 1970. 0 if unknown. It is only shown to operators, and no
-    /// decision depends on it.
+    /// The time of day at the leader, in ms since 1970. The value is 0 if unknown. It is only shown to
+    /// operators, and no decision depends on it.
     pub(crate) unix_ms: u64,
     /// The command.
     pub(crate) command: Command,

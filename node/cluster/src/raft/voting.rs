@@ -3,8 +3,8 @@
 //! Raft assumes that a node never forgets its promises. Here a node can forget two kinds of promises:
 //!
 //! - **The leader lease.** After a heartbeat of its leader, a follower votes for no other node until the
-//!   leader lease is over. Fencing relies on this. A restarted node does not know whether it has granted such
-//!   a lease, so it waits one `leader_lease` before it votes.
+//!   leader lease is over. Service leases rely on this promise. A restarted node does not know whether it has
+//!   granted such a lease, so it waits one `leader_lease` before it votes.
 //! - **Votes and entries**, if the data directory is empty or an old copy. Such a node does not participate
 //!   until it is rebuilt from the others ([`recovery`](super::recovery)).
 
@@ -43,7 +43,7 @@ pub enum RecoveryStatus {
     },
     /// An attempt has failed. The node retries.
     Failed {
-        /// Why.
+        /// The reason for the failure.
         reason: String,
     },
 }
@@ -92,7 +92,7 @@ pub(super) struct Voting {
     is_intact: watch::Sender<bool>,
     /// Whether every leader lease from before this node's restart has expired.
     lease_is_over: AtomicBool,
-    /// Why this node is non-voting. `None` if it participates.
+    /// Why this node is non-voting. The value is `None` if it participates.
     pub(super) status: watch::Sender<Option<RecoveryStatus>>,
     /// The peers with which this node still has to exchange start numbers, after a start of either node.
     pub(super) unknown_starts: watch::Sender<BTreeSet<u64>>,
@@ -108,6 +108,12 @@ impl Voting {
             status: watch::Sender::new((!is_intact).then(RecoveryStatus::default)),
             unknown_starts: watch::Sender::new(peers),
         }
+    }
+
+    /// Why this node is non-voting. Returns `None` if it participates.
+    #[must_use]
+    pub(super) fn recovery(&self) -> Option<RecoveryStatus> {
+        self.status.borrow().clone()
     }
 
     /// The stored votes and starts.
@@ -127,7 +133,7 @@ impl Voting {
 
     /// Waits until [`Self::state_is_intact`] is `wanted`.
     pub(super) async fn until_state_is_intact(&self, wanted: bool) {
-        // The sender lives as long as `self`.
+        // The channel cannot close, because its sender lives as long as `self`.
         let _ = self.is_intact.subscribe().wait_for(|is_intact| *is_intact == wanted).await;
     }
 

@@ -31,7 +31,7 @@ const CONNECT_AGAIN_MS: u32 = 20;
 /// A client locks single bytes below this offset.
 const LOCKABLE_BYTES: usize = 4;
 
-/// What was promised and is not true.
+/// Describes a guarantee that the cluster has broken.
 pub(super) type Violation = String;
 
 /// What a client opens.
@@ -65,9 +65,9 @@ pub(super) struct Clients {
 struct Client {
     number: u8,
     opens: Opens,
-    /// How many opens it has asked for.
+    /// How many opens the client has asked for.
     created: u64,
-    /// The SMB server to which it is connected.
+    /// The SMB server to which the client is connected.
     server: Option<Owner>,
     open: Option<Promised>,
     asked: Option<Asked>,
@@ -82,21 +82,21 @@ struct Held {
     locks: [u8; LOCKABLE_BYTES],
 }
 
-/// An open that the client was told to have.
+/// An open that was granted to the client.
 #[derive(Clone, Copy, Debug)]
 struct Promised {
     held: Held,
-    /// What it holds instead if a change without a response was made.
+    /// What the client holds if its last change was committed, although no response arrived.
     unanswered: Option<Held>,
-    /// The newest entry that has answered a request for it.
+    /// The newest entry that has answered a request for this open.
     answered_by: LogId,
-    /// Whether a quorum has synced that entry.
+    /// Whether a quorum has synced `answered_by`.
     is_synced: bool,
-    /// [`Clients::next`] when it was granted.
+    /// [`Clients::next`] at the time when the open was granted.
     granted_after: u64,
-    /// Whether another client has written since then.
+    /// Whether another client has written since the open was granted.
     is_stale: bool,
-    /// Whether it has made a write that is not synced.
+    /// Whether the client has made a write that is not synced.
     is_dirty: bool,
 }
 
@@ -107,7 +107,7 @@ struct Asked {
     action: Action,
     /// What the client holds if the request succeeds.
     held: Held,
-    /// Whether the open was stale or dirty when it was made.
+    /// Whether the open was stale or dirty when the request was sent.
     must_be_lost: bool,
 }
 
@@ -130,7 +130,8 @@ impl Held {
             Action::Lock(lock) => self.locks[lock.offset as usize] += 1,
             Action::Unlock(lock) => self.locks[lock.offset as usize] -= 1,
             Action::ChangeLease => {
-                (self.caching, self.epoch) = (LeaseState(self.caching.0 ^ LeaseState::WRITE), self.epoch + 1);
+                self.caching = LeaseState(self.caching.0 ^ LeaseState::WRITE);
+                self.epoch += 1;
             }
             _ => {}
         }
@@ -150,7 +151,7 @@ fn lock_of(byte: usize) -> ByteRangeLock {
 }
 
 impl Client {
-    /// The id of the newest open that it has asked for.
+    /// The id of the newest open that the client has asked for.
     fn id(&self) -> DurableFileId {
         DurableFileId(u64::from(self.number) << 32 | self.created)
     }
@@ -164,7 +165,8 @@ impl Client {
             share: ShareName::new(&format!("share-{share}")),
             file: FileKey { device: 1, inode, extid: 0 },
             oplock: Oplock::Lease(Lease {
-                // Opens that it has given up may still exist, and must not share their lease with this one.
+                // Opens that the client has given up may still exist, and must not share their lease with
+                // this one.
                 key: LeaseKey(u128::from(id).to_be_bytes()),
                 state: held.caching,
                 epoch: LeaseEpoch(held.epoch),
@@ -180,7 +182,7 @@ impl Client {
         }
     }
 
-    /// Chooses what to do with its open.
+    /// Chooses the client's next action at random.
     fn choose(&self, held: Held, random: &mut StdRng) -> Action {
         let byte = random.random_range(0..LOCKABLE_BYTES);
         match random.random_range(0..16) {
@@ -200,12 +202,12 @@ impl Client {
     fn disconnect(&mut self) {
         self.server = None;
         if self.asked.take().is_some_and(|asked| asked.action == Action::Close) {
-            // It does not know whether there is an open, and does not ask.
+            // The client cannot tell whether its CLOSE succeeded, so it forgets the open.
             self.open = None;
         }
     }
 
-    /// Whether this outcome may end its open.
+    /// Whether this outcome may legitimately end the client's open.
     fn may_end_with(&self, action: Action, outcome: &Outcome) -> bool {
         use Rejection::{FileClosed, NotOwner, OpenConnected, OpenNotFound};
         match (action, outcome) {
@@ -252,13 +254,16 @@ impl Client {
             ) => {}
             (Action::Disconnect, Outcome::Disconnected { .. }, _) => self.server = None,
             (action, outcome, _) if self.may_end_with(action, outcome) => {
-                (self.server, self.open) = (None, None);
+                self.server = None;
+                self.open = None;
                 return Ok(());
             }
             _ => return Err(format!("{self:?} has asked {asked:?}, and was answered: {answer:?}")),
         }
-        let (granted_after, is_stale) = self.open.map_or((next, false), |it| (it.granted_after, it.is_stale));
-        let (answered_by, is_dirty) = (answer.log_id, asked.action == Action::DirtyWrite);
+        let (granted_after, is_stale) =
+            self.open.map_or((next, false), |open| (open.granted_after, open.is_stale));
+        let answered_by = answer.log_id;
+        let is_dirty = asked.action == Action::DirtyWrite;
         let is_dirty = is_dirty || self.open.is_some_and(|open| open.is_dirty);
         self.open = Some(Promised {
             held,
@@ -307,7 +312,7 @@ impl Clients {
         for answer in processes.values().flat_map(|process| process.answers()) {
             let is_asked =
                 |client: &&mut Client| client.asked.is_some_and(|asked| asked.number == answer.number);
-            // Otherwise its connection was lost.
+            // If no client waits for this response, the connection was lost.
             let Some(client) = self.clients.iter_mut().find(is_asked) else { continue };
             let Some(asked) = client.asked.take() else { continue };
             client.answered(asked, &answer, self.next)?;
@@ -320,7 +325,8 @@ impl Clients {
                     |other: &&mut Client| other.opens == Opens::CommonDurable && other.number != by;
                 let opens = self.clients.iter_mut().filter(is_other).filter_map(|other| other.open.as_mut());
                 for open in opens.filter(|open| !open.is_stale && open.granted_after < asked.number) {
-                    (open.is_stale, self.has_made_cache_stale) = (true, true);
+                    open.is_stale = true;
+                    self.has_made_cache_stale = true;
                     self.stale_caches += 1;
                 }
             }
@@ -370,7 +376,9 @@ impl Clients {
         for client in &mut self.clients {
             let is_synced = client.asked.is_none() && client.open.is_some_and(|open| open.is_synced);
             if client.opens == Opens::OwnDurable && !is_synced {
-                (client.server, client.open, client.asked) = (None, None, None);
+                client.server = None;
+                client.open = None;
+                client.asked = None;
             }
         }
     }

@@ -3,7 +3,7 @@
 //! Bytes arrive late, but in order. On a link that is cut or loses packets, TCP sends them again after a
 //! pause that doubles each time. A connection whose other end cannot be reached ends after the time that the
 //! node has set (TCP_USER_TIMEOUT), and each end notices that for itself. If the other end is gone, its
-//! machine says so as soon as it can be reached.
+//! machine resets the connection as soon as it can be reached.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::poll_fn;
@@ -43,7 +43,7 @@ const CONNECT_AGAIN_AFTER: Duration = Duration::from_secs(1);
 /// How long an end that has set no timeout waits for a sign of the other one: ten probes, one each second.
 const SILENCE_MAX: Duration = Duration::from_secs(11);
 
-/// How often that limit is checked. To read it takes a system call.
+/// How often the timeout of a connection is checked. Reading the timeout takes a system call.
 const SILENCE_CHECK_INTERVAL_MS: u64 = 50;
 
 /// The address of a node.
@@ -56,11 +56,11 @@ pub(super) fn address(node: u64) -> SocketAddr {
 fn node_at(address: SocketAddr) -> u64 {
     match address.ip() {
         IpAddr::V4(ip) => ip.octets()[3].into(),
-        IpAddr::V6(_) => unreachable!("all nodes have addresses of IPv4"),
+        IpAddr::V6(_) => panic!("simulated nodes have only IPv4 addresses"),
     }
 }
 
-/// The way from one node to another.
+/// The network path from one node to another, in one direction.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Link {
     /// Nothing arrives.
@@ -103,23 +103,30 @@ struct State {
 #[derive(Debug)]
 struct End {
     node: u64,
-    /// Whether a process still has it, and the kernel has not given it up.
+    /// Whether a process still has this end open, and the kernel has not aborted the connection.
     is_open: bool,
     /// Bytes that were not read yet.
     received: VecDeque<u8>,
-    /// How it has ended: with `None` if the other end sends nothing more.
+    /// Set once the connection has ended. The inner value is the error, or `None` after an orderly close.
     ended: Option<Option<io::ErrorKind>>,
-    /// Packets on their way to this end, and when they arrive. `None` is the last one.
-    coming: VecDeque<(u64, Option<Vec<u8>>)>,
-    /// When the first of them is sent again, and the pause before that.
+    /// The packets that are in transit to this end, in order.
+    coming: VecDeque<Packet>,
+    /// When the first packet in `coming` is retransmitted. `pause_ms` is the current backoff.
     again_at_ms: u64,
     pause_ms: u64,
     /// When the other end was last reached.
     reached_at_ms: u64,
-    /// Has the socket options that the node sets. It is never connected.
+    /// A real socket that only stores the options which the node sets. It is never connected.
     options: Arc<Socket>,
     reader: Option<Waker>,
     writer: Option<Waker>,
+}
+
+#[derive(Debug)]
+struct Packet {
+    due_ms: u64,
+    /// The payload, or `None` for the FIN that ends the stream.
+    bytes: Option<Vec<u8>>,
 }
 
 impl End {
@@ -160,7 +167,7 @@ impl End {
 
     /// How many bytes the other end may still send.
     fn window(&self) -> usize {
-        let coming: usize = self.coming.iter().filter_map(|(_, bytes)| bytes.as_ref()).map(Vec::len).sum();
+        let coming: usize = self.coming.iter().filter_map(|packet| packet.bytes.as_ref()).map(Vec::len).sum();
         WINDOW.saturating_sub(coming + self.received.len())
     }
 }
@@ -182,9 +189,9 @@ impl State {
         self.random.random_range(longest.div_ceil(2)..=longest)
     }
 
-    /// Delivers what has arrived at one end of a connection, and notices what has not.
+    /// Delivers the packets that are due at one end of a connection, and handles losses and timeouts.
     fn deliver(&mut self, [end, other]: [&mut End; 2], woken: &mut Vec<Waker>) {
-        while let Some((due_ms, bytes)) = end.coming.front()
+        while let Some(Packet { due_ms, bytes }) = end.coming.front()
             && (*due_ms).max(end.again_at_ms) <= self.now_ms
         {
             let is_large = bytes.as_ref().is_some_and(|bytes| bytes.len() > SMALL_LEN_MAX);
@@ -202,7 +209,7 @@ impl State {
                 break;
             }
             end.pause_ms = 0;
-            let packet = end.coming.pop_front().and_then(|(_, bytes)| bytes);
+            let packet = end.coming.pop_front().and_then(|packet| packet.bytes);
             match packet {
                 _ if !end.is_open => end.coming.clear(),
                 Some(bytes) => {
@@ -242,12 +249,13 @@ impl Network {
         })))
     }
 
-    /// Changes the ways between these senders and receivers.
+    /// Sets the quality of the link for each pair of sender and receiver.
     pub(super) fn set_links(&self, links: &[(u64, u64)], link: Link) {
         self.0.lock().links.extend(links.iter().map(|ends| (*ends, link)));
     }
 
-    /// Takes the power from a machine, which forgets its connections and tells nobody, or gives it back.
+    /// Switches a machine on or off. A machine that loses power drops its connections without notifying its
+    /// peers.
     pub(super) fn set_power(&self, node: u64, is_on: bool) {
         let mut state = self.0.lock();
         if is_on {
@@ -280,7 +288,7 @@ impl Network {
             connections.retain(|_, ends| ends.iter().any(|end| end.is_open || !end.coming.is_empty()));
             state.connections = connections;
         }
-        // Without the lock, because a task may end here and drop its connections.
+        // Wake the tasks after releasing the lock, because a task may end here and drop its connections.
         woken.into_iter().for_each(Waker::wake);
     }
 
@@ -316,7 +324,8 @@ impl Network {
                 addresses,
             }))
         };
-        let (caller, called) = (stream(0), stream(1));
+        let caller = stream(0);
+        let called = stream(1);
         state.connections.insert(connection, ends);
         drop(state);
         // If the process ends at this moment, the connection is closed.
@@ -349,7 +358,7 @@ pub(crate) enum TcpStream {
     Simulated(Box<SimulatedStream>),
 }
 
-/// A connection that no runtime has.
+/// A connection that is not registered with any tokio runtime.
 #[derive(Debug)]
 pub(crate) enum StdTcpStream {
     Real(real::StdTcpStream),
@@ -361,10 +370,10 @@ pub(crate) enum StdTcpStream {
 pub(crate) struct SimulatedStream {
     network: Network,
     connection: u64,
-    /// 0 for the end that has opened it.
+    /// Which end this is: 0 for the side that connected, and 1 for the side that accepted.
     end: usize,
     options: Arc<Socket>,
-    /// Of this end, and of the other one.
+    /// The local address, followed by the remote address.
     addresses: [SocketAddr; 2],
 }
 
@@ -429,7 +438,7 @@ impl TcpStream {
     }
 }
 
-/// Copies received bytes, which stay where they are. Returns how many.
+/// Copies received bytes without consuming them, and returns their number.
 fn copy(received: &VecDeque<u8>, buffer: &mut [u8]) -> usize {
     for (place, byte) in buffer.iter_mut().zip(received) {
         *place = *byte;
@@ -448,7 +457,7 @@ impl AsFd for TcpStream {
 }
 
 impl SimulatedStream {
-    /// Looks at received bytes, of which there is at least one, or none if the connection has ended.
+    /// Calls `look` once at least one byte has been received. Returns 0 at the end of the stream.
     fn poll_received(
         &self,
         cx: &mut Context<'_>,
@@ -480,7 +489,8 @@ impl SimulatedStream {
         let Some(ends) = state.connections.get(&self.connection) else {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         };
-        let (from, to) = (ends[self.end].node, ends[1 - self.end].node);
+        let from = ends[self.end].node;
+        let to = ends[1 - self.end].node;
         let due_ms = now_ms + state.delay_ms(from, to);
         let ends = state.connections.get_mut(&self.connection).expect("it was just there");
         let [end, other] = ends.get_disjoint_mut([self.end, 1 - self.end]).expect("there are two");
@@ -492,15 +502,15 @@ impl SimulatedStream {
             end.writer = Some(cx.waker().clone());
             return Poll::Pending;
         }
-        other.coming.push_back((due_ms, Some(bytes[..len].to_vec())));
+        other.coming.push_back(Packet { due_ms, bytes: Some(bytes[..len].to_vec()) });
         Poll::Ready(Ok(len))
     }
 
-    /// Tells the other end that no more comes after what was written before.
+    /// Queues a FIN behind the data that was already written.
     fn send_end(&self, ends: &mut [End; 2], now_ms: u64) {
         let coming = &mut ends[1 - self.end].coming;
-        let last_ms = coming.back().map_or(now_ms, |(last_ms, _)| *last_ms);
-        coming.push_back((last_ms.max(now_ms) + 1, None));
+        let last_ms = coming.back().map_or(now_ms, |packet| packet.due_ms);
+        coming.push_back(Packet { due_ms: last_ms.max(now_ms) + 1, bytes: None });
     }
 }
 

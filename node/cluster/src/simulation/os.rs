@@ -1,7 +1,7 @@
 //! The simulated operating system: what [`crate::os`] gives to a simulated node, and its clocks.
 //!
-//! A thread simulates inside [`seeds::simulate`]. All other threads of this process get the real things,
-//! so that the other unit tests work as ever.
+//! Only a thread inside [`seeds::simulate`] sees the simulation. All other threads use the real operating
+//! system, so other unit tests are not affected.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -42,19 +42,19 @@ pub(super) struct Machine {
     pub(super) disk: Disk,
     /// Changes when the machine has lost power.
     pub(super) boot: u128,
-    /// How many milliseconds its clocks count in a second.
+    /// How many milliseconds the machine's clocks count in a second.
     pub(super) ms_per_s: u64,
-    /// How many seconds its time of day is wrong.
+    /// The error of the machine's time of day, in seconds.
     pub(super) wrong_s: Arc<AtomicI64>,
 }
 
 impl Machine {
-    /// The machine whose code runs now. `None` outside of a simulation.
+    /// The machine whose code runs now. Returns `None` outside of a simulation.
     pub(super) fn current() -> Option<Self> {
         MACHINE.with_borrow(Clone::clone)
     }
 
-    /// What its clocks have counted since the beginning of the simulation.
+    /// How many milliseconds the machine's clocks have counted since the beginning of the simulation.
     pub(super) fn counted_ms(&self, now_ms: u64) -> u64 {
         now_ms * self.ms_per_s / 1000
     }
@@ -103,9 +103,9 @@ pub(super) struct Disk(Arc<Mutex<DiskState>>);
 /// Why a disk does not write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DiskFailure {
-    /// Its syncs fail.
+    /// All syncs fail.
     Broken,
-    /// Its syncs fail, and the log cannot be opened.
+    /// All syncs fail, and the log cannot be opened.
     Full,
 }
 
@@ -124,7 +124,7 @@ pub(super) struct DiskFaults {
     pub(super) sync_max_ms: Option<u64>,
     /// Whether no sync returns.
     pub(super) hangs: bool,
-    /// Why syncs of the log fail. `None` if they work.
+    /// Why syncs of the log fail. The value is `None` if they work.
     pub(super) failure: Option<DiskFailure>,
 }
 
@@ -145,7 +145,8 @@ struct DiskState {
 impl Disk {
     /// A disk on which a sync takes up to `sync_max_ms`.
     pub(super) fn new(seed: u64, sync_max_ms: u64) -> Self {
-        let (random, synced) = (StdRng::seed_from_u64(seed), BTreeMap::new());
+        let random = StdRng::seed_from_u64(seed);
+        let synced = BTreeMap::new();
         Self(Arc::new(Mutex::new(DiskState {
             random,
             sync_max_ms,
@@ -165,7 +166,8 @@ impl Disk {
         self.0.lock().has_failed.is_some()
     }
 
-    /// Whether the log has synced an entry. Also false if its newest synced entry is of a later term.
+    /// Whether the log has synced an entry. This conservatively returns false if the newest synced entry
+    /// belongs to a later term.
     pub(super) fn has_synced(&self, entry: LogId) -> bool {
         self.0.lock().synced_entry.is_some_and(|last| last.term == entry.term && last.index >= entry.index)
     }
@@ -196,7 +198,7 @@ impl Disk {
         disk.synced_entry = None;
     }
 
-    /// Loses what a killed process has not written: any part of the log that was not synced.
+    /// Simulates a killed process by cutting off a random part of the log's unsynced end.
     pub(super) fn lose_unwritten(&self) -> io::Result<()> {
         let mut disk = self.0.lock();
         let DiskState { random, synced, .. } = &mut *disk;
@@ -208,8 +210,8 @@ impl Disk {
         Ok(())
     }
 
-    /// Loses what a machine without power loses: any part of the log that was not synced, and perhaps the
-    /// votes since `data_dir` was made.
+    /// Simulates a power failure. It cuts off a random part of the log's unsynced end, and may erase the
+    /// `vote` file.
     pub(super) fn lose_power(&self, data_dir: &Path) -> io::Result<()> {
         self.lose_unwritten()?;
         let mut disk = self.0.lock();
@@ -283,12 +285,12 @@ impl Disk {
     }
 }
 
-/// The real log. In a simulation, a write waits for the real disk at once. Its callback comes when the
-/// simulated disk has synced it.
+/// A wrapper around the real log. In a simulation, each write is synced to the real disk immediately, but its
+/// callback runs only when the simulated sync completes.
 #[derive(Debug)]
 pub(crate) struct LogStore {
     log: real::LogStore,
-    /// The writes that wait for the simulated disk. `None` outside of a simulation.
+    /// The writes that wait for the simulated disk. The value is `None` outside of a simulation.
     unsynced: Option<mpsc::UnboundedSender<Unsynced>>,
 }
 
@@ -296,7 +298,7 @@ pub(crate) struct LogStore {
 struct Unsynced {
     on_synced: OnSynced,
     result: Result<Duration, StoreError>,
-    /// The newest entry of the log after it.
+    /// The newest entry of the log after this write.
     last: Option<LogId>,
 }
 
@@ -308,7 +310,7 @@ impl Deref for LogStore {
     }
 }
 
-/// The methods that wait for the disk. They hide those of the real log.
+/// The methods that wait for the disk. They shadow the methods of the real log.
 impl LogStore {
     pub(crate) fn open(dir: &Path) -> Result<Self, StoreError> {
         let Some(Machine { disk, .. }) = Machine::current() else {

@@ -21,18 +21,15 @@ use crate::config::{Peer, Profile};
 use crate::leader_tasks;
 use crate::net::listen::{self, Sorted};
 use crate::net::transport::Transport;
-use crate::raft::{
-    LogLimits, NoPeerRequests, RaftNode, RaftNodeConfig, RaftService, canary, health, membership,
-    stream_server,
-};
+use crate::raft::{LogLimits, NoPeerRequests, RaftNode, RaftNodeConfig, RaftService};
 use crate::service_lease::ServiceLease;
 
 /// What is the same on all nodes of a cluster.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Setup {
-    /// How many there are at first. There are never fewer.
+    /// The initial number of nodes. The cluster never shrinks below it.
     pub(super) nodes: u64,
-    /// Without these directories, every entry waits for the disks.
+    /// Whether the nodes have a `memory_dir`. Without one, every entry waits for the disks.
     pub(super) has_memory_dirs: bool,
     pub(super) log_limits: LogLimits,
     pub(super) profile: Profile,
@@ -42,7 +39,7 @@ pub(super) struct Setup {
 #[derive(Debug)]
 pub(super) struct Process {
     machine: Machine,
-    /// `None` only while this is dropped.
+    /// The value is `None` only while this is dropped.
     runtime: Option<Runtime>,
     started_at_ms: u64,
     /// The same moment on the clock of the runtime.
@@ -62,7 +59,7 @@ struct Shared {
     failure: OnceLock<String>,
     /// Stands for SIGTERM.
     terminate: CancellationToken,
-    /// Set when the process has shut down after that.
+    /// Set when the process has shut down in response to `terminate`.
     has_shut_down: OnceLock<()>,
     smb_server: Arc<smb_server::Shared>,
 }
@@ -99,7 +96,7 @@ impl Process {
             observers: Vec::new(),
         };
         let (runtime, started_at) = machine.run(now_ms, || {
-            // Without I/O: a connection that passes around the simulated network would panic.
+            // The runtime has no I/O driver, so a connection that bypasses the simulated network panics.
             let runtime = Builder::new_current_thread().enable_time().start_paused(true).build();
             let runtime = runtime.expect("a runtime");
             let started_at = runtime.block_on(async { Instant::now() });
@@ -147,8 +144,9 @@ impl Process {
     /// Sends the request of an operator, and ignores the response.
     pub(super) fn change_nodes(&self, change: Change) {
         let Some((raft, runtime)) = self.raft().cloned().zip(self.runtime.as_ref()) else { return };
-        let request =
-            async move { membership::change_nodes(&raft, ChangeNodesRequest { change: Some(change) }).await };
+        let request = async move {
+            raft.membership_changes.change_nodes(ChangeNodesRequest { change: Some(change) }).await
+        };
         self.machine.run(self.ran_until_ms, || drop(runtime.spawn(request)));
     }
 
@@ -170,7 +168,7 @@ impl Process {
 
     /// Sends a request of a client to the SMB server.
     pub(super) fn ask(&self, ask: ClientRequest) {
-        // Without the server, the connection is lost.
+        // If the server has ended, the request is dropped, as on a lost connection.
         let _ = self.asks.send(ask);
     }
 
@@ -209,20 +207,20 @@ async fn run(
         listen::sort_all(listener, Transport::PlainText, None);
     tokio::spawn(sort);
     raft.liveness().serve(beats);
-    tokio::spawn(stream_server::serve_peer_streams(Arc::clone(&raft), peer_streams));
+    tokio::spawn(Arc::clone(&raft.stream_server).run(peer_streams));
     let server =
         listen::server().add_service(RaftService::server(Arc::clone(&raft), Arc::new(NoPeerRequests)));
     tokio::spawn(server.serve_with_incoming(listen::calls(calls)));
-    tokio::spawn(canary::send_canaries(Arc::clone(&raft)));
-    tokio::spawn(leader_tasks::run(Arc::clone(&raft)));
-    tokio::spawn(leader_tasks::declare_nodes_down(Arc::clone(&raft)));
+    tokio::spawn(Arc::clone(&raft.canaries).run());
+    tokio::spawn(leader_tasks::DueWork::new(&raft).run());
+    tokio::spawn(leader_tasks::DownDeclarations::new(&raft).run());
     tokio::spawn(smb_server::run(Arc::clone(&raft), lease, Arc::clone(&shared.smb_server), asked));
     let _ = shared.raft.set(Arc::clone(&raft));
-    if let Some(failure) = shared.terminate.run_until_cancelled(health::failed(&raft)).await {
+    if let Some(failure) = shared.terminate.run_until_cancelled(raft.health.failed()).await {
         let _ = shared.failure.set(failure);
         return;
     }
-    membership::leave(&raft).await;
+    raft.membership_changes.leave().await;
     raft.shutdown().await;
     let _ = shared.has_shut_down.set(());
 }

@@ -80,7 +80,7 @@ pub(super) struct Serving {
 }
 
 impl Serving {
-    /// Whether its lease lasts.
+    /// Whether the server's lease is still valid.
     pub(super) fn may_serve(&self) -> bool {
         LeaseInstant::now() < self.until
     }
@@ -142,15 +142,16 @@ async fn serve(
                     }
                     _ => return,
                 };
-                // All simulated clocks of a machine show the same.
+                // All simulated clocks of a machine show the same time, so the value needs no conversion.
                 serving = Some(Serving { owner, until: LeaseInstant::from_ns(until_ns) });
                 *shared.serving.lock() = serving;
             }
             Some(request) = asked.recv() => {
-                // Otherwise the client has lost its connection.
+                // If that incarnation is no longer attached, the client has lost its connection.
                 let Ok(attached) = point.attached(request.server.incarnation.0) else { continue };
                 let share = Arc::clone(shares.entry(request.open.share.clone()).or_default());
-                let (raft, shared) = (Arc::clone(raft), Arc::clone(shared));
+                let raft = Arc::clone(raft);
+                let shared = Arc::clone(shared);
                 let handler = Handler { raft, attached, shared, request };
                 tokio::spawn(async move {
                     let _in_order = share.lock().await;
@@ -234,8 +235,11 @@ impl Handler {
         let broken = |open: &Open| {
             let is_other = open.description.durable_file_id != id
                 && open.connected_through() == Some(self.attached.owner);
-            let lease =
-                open.description.oplock.lease().filter(|it| is_other && it.state != LeaseState::NONE)?;
+            let lease = open
+                .description
+                .oplock
+                .lease()
+                .filter(|lease| is_other && lease.state != LeaseState::NONE)?;
             let lease = Lease { state: LeaseState::NONE, epoch: LeaseEpoch(lease.epoch.0 + 1), ..lease };
             Some(OpenDescription { oplock: Oplock::Lease(lease), ..open.description.clone() })
         };

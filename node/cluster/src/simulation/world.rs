@@ -29,7 +29,7 @@ use crate::config::Profile;
 use crate::raft::{LogLimits, StartError, copy_dir};
 use crate::state_digest::digest_of;
 
-/// How long a cluster has faults, in its own time.
+/// For how long faults are injected, in simulated time.
 const FAULTS_FOR_MS: u64 = 10_000;
 
 /// How long a cluster without faults may take until all nodes serve, and all clients have what they want.
@@ -45,28 +45,29 @@ const RESTART_AFTER_MS: u64 = 500;
 /// How long a node stays away after a clean shutdown.
 const SHUT_DOWN_FOR_MS: Range<u64> = 1..5000;
 
-/// What an operator has to do when the data directory of a node is damaged, as its last message says.
+/// The advice in the error message of a node whose data directory is damaged.
 const START_EMPTY: &str = "move the node's data directory away";
 
 /// How many clients there are with durable handles of their own files.
 const CLIENTS_ALONE: usize = 6;
 
-/// How many more clients there are with persistent handles, or with a common file. They are missing in a
-/// third of the simulations: with their persistent handles and breaks, most responses wait for the disks.
+/// The number of additional clients, which use persistent handles or share one file. A third of the
+/// simulations run without them, because they make most responses wait for the disks.
 const CLIENTS_EXTRA: usize = 3;
 
-/// In one of so many seeds, a machine and then a network are lost for more than a minute each. That takes
-/// longer than everything else.
+/// One in this many seeds loses a machine and then partitions a node, each for more than a minute. These
+/// seeds take the longest to run.
 const LONG_FAULTS_EVERY: u64 = 50;
 
-/// One seed of this many has the default timeout. The others have the short one, which more faults exceed.
+/// One in this many seeds uses the default timeout. The other seeds use the short timeout, so that more
+/// faults cause a failover.
 const DEFAULT_PROFILE_EVERY: u64 = 3;
 
 /// When all nodes have participated for so long, entries are acknowledged before they are synced.
 const ACKNOWLEDGED_EARLY_AFTER_MS: u64 = 3000;
 
-/// Where that is possible, the next fault waits for it after one of so many faults. Otherwise some node would
-/// nearly always be missing.
+/// After one in this many faults, the simulator pauses until early acknowledgement is on again. Without these
+/// pauses, some node would nearly always be down.
 const PAUSE_EVERY: u32 = 4;
 
 /// How long a sync may take on the disks of a cluster, in milliseconds. On slow ones, a crash nearly always
@@ -81,17 +82,17 @@ const COMPARE_INTERVAL: u64 = 4;
 /// in `node_down_after`, and `clock_skew_max` allows 50 ms.
 const CLOCK_RATES: Range<u64> = 970..1030;
 
-/// In one of so many clusters, the nodes have no directory in memory.
+/// In one in this many clusters, the nodes have no `memory_dir`.
 const WITHOUT_MEMORY_DIRS_EVERY: u32 = 5;
 
 /// How many entries stay in the log after a purge. A simulation has a few hundred.
 const KEPT_ENTRIES: Range<u64> = 1..60;
 
-/// Limits of the log in bytes that a simulation exceeds. Its file stays that long, so from then on a node
-/// purges nearly all entries, also those that its peers need.
+/// Size limits that the log exceeds during a simulation. The log file does not shrink, so from then on a node
+/// purges nearly all entries, even those that its peers need.
 const SHORT_LOG: LogLimits = LogLimits { len: 8 * 1024, len_for_peers: 32 * 1024, ..LogLimits::DEFAULT };
 
-/// Where the data directories are if the machine has it: a file system in memory.
+/// The in-memory file system that holds the data directories, if the host has it.
 const MEMORY: &str = "/dev/shm";
 
 /// Makes a directory for a simulation.
@@ -128,7 +129,7 @@ pub(super) struct World {
     /// A hash of everything that the simulator has seen.
     trace: u64,
     dir: TempDir,
-    /// What was found outside of a step.
+    /// A violation that was detected between two checks. The next step reports it.
     violation: Option<Violation>,
 }
 
@@ -136,7 +137,7 @@ pub(super) struct World {
 #[derive(Debug)]
 pub(super) struct Node {
     pub(super) machine: Machine,
-    /// The ids in its configuration.
+    /// The node ids in this node's configuration.
     configured: Vec<u64>,
     pub(super) process: Option<Process>,
     /// The process does not run until then, as if it was stopped.
@@ -150,14 +151,14 @@ pub(super) struct Node {
     pub(super) copy: Option<PathBuf>,
     /// Whether a file of the data directory may be damaged, or the operator has to replace the directory.
     pub(super) is_damaged: bool,
-    /// Since when the node runs on a directory that was wiped, damaged or replaced by the copy. `None` when
-    /// it is rebuilt.
+    /// Since when the node runs on a directory that was wiped, damaged or replaced by the copy. The value is
+    /// `None` when it is rebuilt.
     pub(super) forgot_at_ms: Option<u64>,
     /// The newest applied entry that the simulator has seen.
     seen: Option<u64>,
 }
 
-/// What a simulation without a violation has done, in one line. It is the same for every run of a seed.
+/// What a simulation without a violation has done, in one line. It is the same forevery run of a seed.
 type Summary = String;
 
 impl World {
@@ -195,8 +196,7 @@ impl World {
             (id, Node::new(machine, (1..=nodes).collect(), dir.path()))
         };
         let nodes: BTreeMap<_, _> = (1..=nodes).map(node).collect();
-        // These are about entries that are acknowledged before they are synced. So they need directories in
-        // memory, and no persistent handles.
+        // The long faults test early acknowledgement, so they need a `memory_dir` and no persistent handles.
         let has_long_faults = seed.is_multiple_of(LONG_FAULTS_EVERY);
         let setup = Setup {
             nodes: nodes.len() as u64,
@@ -234,7 +234,8 @@ impl World {
         }
     }
 
-    /// With `has_long_faults`, the first two are [`Fault::LoseMachine`] and [`Fault::CutOff`].
+    /// Runs a series of random faults. With `has_long_faults`, the first two faults are
+    /// [`Fault::LoseMachine`] and [`Fault::CutOff`].
     fn run_all(&mut self, has_long_faults: bool) -> Result<Summary, Violation> {
         self.begin()?;
         let mut faults = 0;
@@ -243,13 +244,14 @@ impl World {
         let mut is_after_pause = self.acknowledges_early;
         let mut next_ms = self.now_ms + if is_after_pause { ACKNOWLEDGED_EARLY_AFTER_MS } else { 0 };
         while self.now_ms < end_ms {
-            // At a random moment, a crash would hardly ever find a break that is not synced.
+            // Time the crash right after a write. At a random moment, a crash would hardly ever hit an
+            // unsynced lease break.
             let follows_write = is_after_pause && self.extra == Some(Opens::CommonDurable);
             if self.now_ms >= next_ms && (!follows_write || self.clients.has_made_cache_stale) {
                 faults += 1;
                 let fault = match faults {
                     1 if has_long_faults => Fault::LoseMachine { node: lost },
-                    // One of the nodes that have gone on without the lost one.
+                    // Partition one of the nodes that continued without the lost machine.
                     2 if has_long_faults => Fault::CutOff { node: lost % 3 + 1 },
                     _ if follows_write && self.random.random() => Fault::power_cut(self),
                     _ => Fault::random(self, is_after_pause),
@@ -288,7 +290,9 @@ impl World {
         self.network.repair();
         self.settle("after the last fault")?;
         let entries = self.nodes.values().filter_map(|node| node.seen).max().unwrap_or_default();
-        let (reclaimed, stale, trace) = (self.clients.reclaimed, self.clients.stale_caches, self.trace);
+        let reclaimed = self.clients.reclaimed;
+        let stale = self.clients.stale_caches;
+        let trace = self.trace;
         Ok(format!(
             "{faults} faults, {entries} log entries, {reclaimed} reclaimed opens, {stale} stale caches, \
              trace {trace:016x}"
@@ -319,7 +323,7 @@ impl World {
         Ok(())
     }
 
-    /// What is still missing after all faults have ended.
+    /// Describes why the cluster has not recovered yet, or returns `None` if it has.
     fn obstacle(&self) -> Option<String> {
         let mut applied = None;
         for (id, node) in &self.nodes {
@@ -368,7 +372,13 @@ impl World {
             let unsynced = self.nodes.values().filter(|node| !node.machine.disk.has_synced(entry));
             unsynced.count() as u64 <= self.setup.nodes / 2
         });
-        // A removed node ends for good. If it was not removed, the next change or the end of the run fails.
+        self.check_nodes()
+    }
+
+    /// Plans the restart of each node that has exited, and checks the state of each node that runs.
+    fn check_nodes(&mut self) -> Result<(), Violation> {
+        // A node that exits as a non-member is not restarted. If it was wrong about its removal, a later
+        // check of the membership fails.
         self.nodes.retain(|id, node| {
             let failure = node.process.as_ref().and_then(Process::failure);
             failure.is_none_or(|failure| failure != StartError::NoMember(*id).to_string())
@@ -392,7 +402,7 @@ impl World {
             let Some(raft) = process.raft() else { continue };
             let is_recovering = raft.recovery().is_some();
             node.has_lost_power &= is_recovering;
-            // Until it is rebuilt, it may have entries that all others have lost and replaced.
+            // Until a node is rebuilt, it may have entries that all others have lost and replaced.
             let is_comparable = !(is_recovering && self.majority_has_forgotten);
             let (applied, digest) = raft.read(|state| {
                 self.clients.check(state).map_err(|violation| format!("node {id}: {violation}"))?;
@@ -460,7 +470,8 @@ impl World {
 
     /// Starts the process of a node.
     pub(super) fn start(&mut self, id: u64) {
-        let (setup, now_ms) = (self.setup, self.now_ms);
+        let setup = self.setup;
+        let now_ms = self.now_ms;
         let node = self.nodes.get_mut(&id).expect("it is one of them");
         node.seen = None;
         self.network.set_power(id, true);
@@ -504,8 +515,9 @@ impl World {
         if nodes().any(|node| node.forgot_at_ms.is_some()) && nodes().any(|node| node.machine.boot > 1) {
             self.settled_within_ms = SETTLE_TIMEOUT_MS + LOST_ENTRIES_AWAITED_MS;
         }
-        // Without directories in memory, only synced entries are acknowledged. But only the memory of a
-        // leader shows that a damaged log has lost its end.
+        // Without a `memory_dir`, only synced entries are acknowledged, so a power failure normally loses
+        // nothing. A damaged log is the exception: only a running leader remembers which entries that log
+        // should have.
         let memory_counts = self.setup.has_memory_dirs || nodes().any(|node| node.is_damaged);
         let forgetting =
             nodes().filter(|node| (node.has_lost_power && memory_counts) || node.forgot_at_ms.is_some());
@@ -556,8 +568,8 @@ impl World {
         self.majority_may_have_forgotten();
     }
 
-    /// Whether all other nodes run, and know the newest start of this one, which does not run. Only then is
-    /// an old copy of its data directory certainly noticed.
+    /// Whether all other nodes are running, and know the newest start of the stopped node `id`. Only then are
+    /// they sure to detect an old copy of its data directory.
     pub(super) fn others_know_start(&self, id: u64) -> bool {
         let start = election::newest_start(&self.nodes[&id].data_dir).expect("it is readable");
         let knows = |node: &Node| node.process.as_ref()?.raft().map(|raft| raft.newest_start_of(id) == start);
@@ -592,7 +604,7 @@ impl Node {
         }
     }
 
-    /// Ends its process. The log loses a part of what was not synced.
+    /// Kills the node's process. The log loses a part of what was not synced.
     fn kill(&mut self) {
         let Some(process) = self.process.take() else { return };
         drop(process);

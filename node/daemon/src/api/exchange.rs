@@ -55,7 +55,7 @@ pub(crate) async fn run(parts: Arc<Parts>) {
             parts.exchange_reports().await;
             let verdict = parts.verdict();
             parts.pass_on_verdict(&verdict);
-            let is_calm = verdict.failure_tolerance > 0 && cluster::raft::canary::is_idle(&parts.raft);
+            let is_calm = verdict.failure_tolerance > 0 && parts.raft.canaries.is_idle();
             sleep(if is_calm { IDLE_INTERVAL } else { INTERVAL }).await;
         }
     };
@@ -316,7 +316,7 @@ impl Parts {
             Some(NodeState::Down { since }) => Some(since.0),
             Some(NodeState::Up) | None => None,
         };
-        let sync = peer.map_or(self.raft.storage.sync_time(), |peer| peer.sync);
+        let sync = peer.map_or(self.raft.store().sync_time(), |peer| peer.sync);
         let is_reachable = peer.is_none_or(|peer| peer.is_reachable);
         let in_force = state.step_in_force(id);
         pb::NodeStatus {

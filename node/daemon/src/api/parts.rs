@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use cluster::net::transport::Transport;
-use cluster::raft::{RaftNode, health};
+use cluster::raft::RaftNode;
 use parking_lot::Mutex;
 use prometheus_client::encoding::prometheus_text;
 use prometheus_client::metrics::family::Family;
@@ -79,7 +79,7 @@ impl Parts {
         registry.register("heap_bytes", help, gauge(crate::ALLOCATOR.allocated()));
         LOG.register_metrics(registry);
         self.register_verdict(registry);
-        health::register_metrics(&self.raft, registry);
+        self.raft.register_metrics(registry);
         self.smbd.lease.register_metrics(registry);
         self.smbd.history.register_metrics(registry, &self.raft.applied.history());
         self.smbd.register_metrics(registry);

@@ -14,7 +14,7 @@ use cluster::net::audit;
 use cluster::net::join::Call;
 use cluster::net::pki::{Authority, Holder, node_certificate};
 use cluster::net::tls::{CA_FILE, REVOKED_FILE};
-use cluster::raft::{RaftNode, membership};
+use cluster::raft::RaftNode;
 use proto::join::{Applicant, Refusal, Request, Response};
 use proto::pb::join::v1::{Grant, Node, Site, Welcome};
 use proto::pb::ops::v1::change_nodes_request::Change;
@@ -96,7 +96,11 @@ impl Admission {
                 return Ok(());
             }
             if let Some(initial) = &at_start.initial {
-                membership::expect_nodes(&self.raft, &initial.expected_nodes).await.map_err(refusal_of)?;
+                self.raft
+                    .membership_changes
+                    .expect_nodes(&initial.expected_nodes)
+                    .await
+                    .map_err(refusal_of)?;
             }
         }
         let members = self.raft.members();
@@ -197,7 +201,7 @@ impl Admission {
             Some(node) => node.id,
             None => {
                 let request = ChangeNodesRequest { change: Some(Change::Add(NewNode { name, address })) };
-                membership::change_nodes(&self.raft, request).await.map_err(refusal_of)?.node_id
+                self.raft.membership_changes.change_nodes(request).await.map_err(refusal_of)?.node_id
             }
         };
         let is_reserved = self.blocking(move |config| Ok(reservation(config, id).try_exists()?)).await?;

@@ -146,7 +146,7 @@ impl Switch {
         if let Some(registrar) = registrar {
             registrar.release().await;
             if let Some(page) = self.page() {
-                self.context.lease.trial().show_in(page);
+                self.context.lease.trial().show_in(crate::lease_page::ShimPage(page));
             }
         }
     }

@@ -5,10 +5,12 @@ use std::sync::{Arc, RwLock};
 use std::time::Duration;
 use std::{fs, io};
 
-use cluster::config::Profile;
+use cluster::config::{Peer, Profile};
 use cluster::consensus::{Answer, Consensus};
+use cluster::events::{EventRing, Subscription};
 use cluster::history::ReplicatedHistory;
-use cluster::raft::{AppliedEntry, ProposeError, RaftNode, StateChange};
+use cluster::members::Members;
+use cluster::raft::{AppliedEntry, PeerRequests, ProposeError, SilentPeers, StateChange};
 use cluster::replica::Replica;
 use cluster::service_lease::LeaseInstant;
 use cluster::settings::CurrentTimeouts;
@@ -266,8 +268,23 @@ impl Consensus for Log {
 
     fn note_commit(&self, _: Duration) {}
 
-    fn node(&self) -> &RaftNode {
-        unreachable!("separate servers ask no peer")
+    fn members(&self) -> Arc<Members> {
+        let state = self.state.read().expect("no entry has panicked");
+        let nodes = state.nodes().map(|(id, _)| Peer::unnamed(id.0, format!("node{id}:7400")));
+        Arc::new(Members::of_file(1, &Vec::from_iter(nodes)))
+    }
+
+    fn heard_leader_at(&self) -> Option<LeaseInstant> {
+        self.has_quorum().then(LeaseInstant::now)
+    }
+
+    fn events(&self) -> Subscription {
+        // The model publishes no events, because it runs no hooks that would read them.
+        Arc::new(EventRing::new(0)).subscribe(0)
+    }
+
+    fn peers(&self) -> &dyn PeerRequests {
+        &SilentPeers
     }
 }
 

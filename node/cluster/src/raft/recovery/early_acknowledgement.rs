@@ -7,7 +7,11 @@ use std::time::Duration;
 use statedb::store::StoreError;
 use tracing::{debug, warn};
 
-use crate::raft::RaftNode;
+use crate::liveness::Liveness;
+use crate::raft::base::Base;
+use crate::raft::logged_membership::LoggedMembership;
+use crate::raft::store::Store;
+use crate::raft::voting::Voting;
 
 /// How long the conditions must hold without interruption before entries are acknowledged early. Each
 /// switch of the mode costs a sync.
@@ -16,52 +20,71 @@ const STABLE_FOR: Duration = Duration::from_secs(2);
 /// How often the conditions for early acknowledgement are checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Lets this node acknowledge log entries before they are on its disk, while there is a quorum. Never
-/// returns.
-pub(in crate::raft) async fn acknowledge_early(raft: Arc<RaftNode>) {
-    loop {
-        can_be_early_for_a_while(&raft).await;
-        if let Err(error) = raft.voting.write(|store| store.acknowledge_early(true)).await {
-            break warn!(%error, "failed to enable early acknowledgement; entries wait for the disk");
+/// Decides whether this node acknowledges entries before it has synced them.
+pub(in crate::raft) struct EarlyAcknowledgement {
+    store: Arc<Store>,
+    voting: Arc<Voting>,
+    liveness: Arc<Liveness>,
+    membership: LoggedMembership,
+}
+
+impl EarlyAcknowledgement {
+    pub(in crate::raft) fn new(base: &Base) -> Self {
+        Self {
+            store: Arc::clone(&base.store),
+            voting: Arc::clone(&base.voting),
+            liveness: Arc::clone(&base.liveness),
+            membership: base.membership.clone(),
         }
-        // Each membership entry clears the flag on disk.
-        while can_be_early(&raft) && raft.voting.store().acknowledges_early() {
-            raft.storage.acknowledgements.set_early(true);
+    }
+
+    /// Lets this node acknowledge log entries before they are on its disk, while there is a quorum. Never
+    /// returns.
+    pub(in crate::raft) async fn run(self: Arc<Self>) {
+        loop {
+            self.can_be_early_for_a_while().await;
+            if let Err(error) = self.voting.write(|store| store.acknowledge_early(true)).await {
+                break warn!(%error, "failed to enable early acknowledgement; entries wait for the disk");
+            }
+            // Each membership entry clears the flag on disk.
+            while self.can_be_early() && self.voting.store().acknowledges_early() {
+                self.store.acknowledgements.set_early(true);
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            debug!("disabling early acknowledgement");
+            if let Err(error) = self.stop().await {
+                break warn!(%error, "failed to sync the log");
+            }
+        }
+        // Entries wait for the disk from now on. If the log has failed, `Health::failed` reports the cause.
+        std::future::pending().await
+    }
+
+    /// Waits until [`Self::can_be_early`] has been true for a while.
+    async fn can_be_early_for_a_while(&self) {
+        let mut since = tokio::time::Instant::now();
+        while since.elapsed() < STABLE_FOR {
             tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        debug!("disabling early acknowledgement");
-        if let Err(error) = stop_early_acknowledgements(&raft).await {
-            break warn!(%error, "failed to sync the log");
-        }
-    }
-    // Entries wait for the disk from now on. If the log has failed, `health::failed` reports the cause.
-    std::future::pending().await
-}
-
-/// Waits until [`can_be_early`] has been true for a while.
-async fn can_be_early_for_a_while(raft: &RaftNode) {
-    let mut since = tokio::time::Instant::now();
-    while since.elapsed() < STABLE_FOR {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        if !can_be_early(raft) {
-            since = tokio::time::Instant::now();
+            if !self.can_be_early() {
+                since = tokio::time::Instant::now();
+            }
         }
     }
-}
 
-/// Whether any entry could be acknowledged early.
-fn can_be_early(raft: &RaftNode) -> bool {
-    raft.storage.acknowledgements.has_tail()
-        && !raft.storage.status.has_persistent()
-        && raft.voting.state_is_intact()
-        && raft.membership().all_nodes_vote()
-        && !raft.liveness.peers().is_empty()
-        && raft.liveness.has_quorum()
-}
+    /// Whether any entry could be acknowledged early.
+    fn can_be_early(&self) -> bool {
+        self.store.acknowledgements.has_tail()
+            && !self.store.status.has_persistent()
+            && self.voting.state_is_intact()
+            && self.membership.all_nodes_vote()
+            && !self.liveness.peers().is_empty()
+            && self.liveness.has_quorum()
+    }
 
-/// Turns early acknowledgement off, syncs the log, and then clears the flag on disk.
-pub(in crate::raft) async fn stop_early_acknowledgements(raft: &RaftNode) -> Result<(), StoreError> {
-    raft.storage.acknowledgements.set_early(false);
-    raft.storage.sync_log().await?;
-    raft.voting.write(|store| store.acknowledge_early(false)).await
+    /// Turns early acknowledgement off, syncs the log, and then clears the flag on disk.
+    pub(in crate::raft) async fn stop(&self) -> Result<(), StoreError> {
+        self.store.acknowledgements.set_early(false);
+        self.store.sync_log().await?;
+        self.voting.write(|store| store.acknowledge_early(false)).await
+    }
 }

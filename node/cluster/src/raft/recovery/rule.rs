@@ -85,16 +85,23 @@ pub(crate) enum Decision {
 /// What a recovering node remembers between rounds.
 #[derive(Debug, Default)]
 pub(crate) struct Recovery {
-    /// The unreachable peers, and when this set last changed. `None` if the other nodes form no quorum.
-    unreachable: Option<(Vec<u64>, Duration)>,
+    /// The unreachable peers, and when this set last changed. The value is `None` if the other nodes form no
+    /// quorum.
+    unreachable: Option<UnreachablePeers>,
     /// The start number of each peer in the previous round, if that round was valid.
     starts: BTreeMap<u64, u64>,
     /// The newest entry that was reported in any valid round.
     newest: Option<LogId>,
 }
 
+#[derive(Debug)]
+struct UnreachablePeers {
+    peers: Vec<u64>,
+    since: Duration,
+}
+
 impl Recovery {
-    /// Decides what to do after a round. `round` contains either a barrier, or a response for every peer.
+    /// Decides what to do after a round. `round` contains either a barrier, or a response forevery peer.
     /// `applied` is the node's applied index before the round. `now` is measured from any fixed instant.
     pub(crate) fn decide(
         &mut self,
@@ -103,8 +110,12 @@ impl Recovery {
         round: &BTreeMap<u64, Response>,
         now: Duration,
     ) -> Decision {
-        let (mut starts, mut unreachable) = (BTreeMap::new(), Vec::new());
-        let (mut newest, mut voters, mut has_leader, mut all_excludeable) = (None, 0, false, true);
+        let mut starts = BTreeMap::new();
+        let mut unreachable = Vec::new();
+        let mut newest = None;
+        let mut voters = 0;
+        let mut has_leader = false;
+        let mut may_exclude_all = true;
         for (&peer, response) in round {
             match *response {
                 // This node has applied entries that the cluster has since discarded. Wait until a barrier is
@@ -119,7 +130,7 @@ impl Recovery {
                 }
                 Response::Unreachable { by_all } => {
                     unreachable.push(peer);
-                    all_excludeable &= may_exclude(own, peer, by_all);
+                    may_exclude_all &= may_exclude(own, peer, by_all);
                 }
             }
         }
@@ -130,11 +141,11 @@ impl Recovery {
         // one.
         if !form_quorum(voters, round.len()) {
             self.unreachable = None;
-        } else if self.unreachable.as_ref().is_none_or(|(known, _)| *known != unreachable) {
-            self.unreachable = Some((unreachable.clone(), now));
+        } else if self.unreachable.as_ref().is_none_or(|known| known.peers != unreachable) {
+            self.unreachable = Some(UnreachablePeers { peers: unreachable.clone(), since: now });
         }
-        let is_overdue = self.unreachable.as_ref().is_some_and(|(_, since)| now >= *since + EXCLUDE_AFTER);
-        if has_leader || !(unreachable.is_empty() || (is_overdue && all_excludeable)) {
+        let is_overdue = self.unreachable.as_ref().is_some_and(|known| now >= known.since + EXCLUDE_AFTER);
+        if has_leader || !(unreachable.is_empty() || (is_overdue && may_exclude_all)) {
             self.starts.clear();
             return Decision::Wait;
         }
@@ -215,11 +226,11 @@ pub(crate) fn stalled_election(own: &Own, peers: &BTreeMap<u64, Peer>) -> Option
     if !form_quorum(voters, peers.len()) || may_elect(own, own.last) {
         return None;
     }
-    let excludeable = peers.iter().filter_map(|(&id, peer)| match *peer {
+    let excludable = peers.iter().filter_map(|(&id, peer)| match *peer {
         Peer::Unreachable { by_all } => Some(may_exclude(own, id, by_all).then_some(id)),
         Peer::Voting | Peer::Recovering => None,
     });
-    excludeable.collect()
+    excludable.collect()
 }
 
 /// What a peer remembers of this node.

@@ -6,7 +6,7 @@ use super::rule::Decision::{Confirm, Rebuild, Resume, Wait};
 use super::rule::{self, Decision, EXCLUDE_AFTER, Own, Peer, Recalled, Recovery, Response, Unusable};
 use super::{LogId, LostState};
 
-/// After a crash, with a log up to entry 5.
+/// A node whose machine has crashed, and whose log ends at entry 5.
 const CRASHED: Own = Own {
     id: 2,
     forgotten: LostState::NewestEntries,
@@ -15,7 +15,7 @@ const CRASHED: Own = Own {
     knows_fewer_voters: false,
 };
 
-/// It has resumed without a leader, and knows that a peer had entry 9.
+/// A node that has resumed without a leader, and knows that a peer had entry 9.
 const RESUMED: Own = Own { forgotten: LostState::Nothing, oldest_log: entry(9), ..CRASHED };
 
 const DEAD: Response = Response::Unreachable { by_all: true };
@@ -78,7 +78,7 @@ fn without_a_leader_all_other_nodes_have_to_report_twice() {
             (0, PEER, report(6, 8), Confirm),
             (0, LEADER, report(6, 8), Wait),
             (0, PEER, report(6, 8), Confirm),
-            // The newest entry of all rounds.
+            // The decision uses the newest entry that any round has reported.
             (0, PEER, report(6, 8), resume(&[], 11)),
         ],
     );
@@ -123,11 +123,13 @@ fn no_peer_is_excluded_after_the_voters_have_changed() {
     assert_eq!(rule::stalled_election(&Own { knows_fewer_voters: true, ..RESUMED }, &peers), None);
 }
 
-/// Node 3 would have to be rebuilt, too, and no quorum would ever vote again.
+/// If node 3 were excluded, it would need a leader to rebuild it, and too few voters would be left to elect
+/// one.
 #[test]
 fn no_peer_is_excluded_if_the_others_cannot_elect_a_leader() {
     for first in [EMPTY, DEAD] {
-        let (back, again) = ((LATE, EMPTY, PEER, Confirm), (LATE, EMPTY, PEER, resume(&[], 9)));
+        let back = (LATE, EMPTY, PEER, Confirm);
+        let again = (LATE, EMPTY, PEER, resume(&[], 9));
         check(CRASHED, &[(0, first, DEAD, Wait), (LATE, first, DEAD, Wait), back, again]);
     }
 }

@@ -48,11 +48,11 @@ pub(super) enum Fault {
 /// What a killed node finds when it starts again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Data {
-    /// Its data directory.
+    /// The data directory is unchanged.
     Kept,
-    /// An empty one.
+    /// The data directory is empty.
     Wiped,
-    /// A copy of an earlier one.
+    /// The data directory was replaced by an old copy.
     Old,
 }
 
@@ -75,10 +75,10 @@ impl Fault {
     /// How long a lost machine, or one without a network, stays away: longer than others wait for it.
     const AWAY_FOR_MS: u64 = 80_000;
 
-    /// How long any other fault lasts at most, or half of that time for faults that take long to be noticed.
+    /// The maximum duration of the other faults. Faults that take long to detect may last twice as long.
     const FOR_MAX_MS: u64 = 4000;
 
-    /// One of so many faults is [`Self::ShutDown`].
+    /// One in this many faults is [`Self::ShutDown`].
     const SHUT_DOWN_EVERY: u32 = 10;
 
     /// How long there are no other faults.
@@ -110,7 +110,8 @@ impl Fault {
             _ => others().flat_map(|other| [(node, other), (other, node)]).collect(),
         };
         let for_ms = random.random_range(1..Self::FOR_MAX_MS);
-        // Raft allows a minority to forget. The promise to clients needs the others.
+        // Only one node at a time may lose its data, because the guarantees to clients depend on the
+        // remaining nodes.
         let has_forgotten = world.nodes.values().any(|node| node.forgot_at_ms.is_some());
         if !has_forgotten && random.random_ratio(1, Self::SHUT_DOWN_EVERY) {
             let number = random.random_range(nodes.len() / 2 + 1..=nodes.len());
@@ -119,7 +120,8 @@ impl Fault {
             let loses_power = random.random::<bool>().then_some(node);
             return Self::ShutDown { nodes: stopped, every_ms: random.random_range(0..600), loses_power };
         }
-        // The disk of the only voter is a majority.
+        // Do not destroy a disk while the voters may be reduced, because it could hold the only copy of
+        // committed entries.
         let has_forgotten = has_forgotten || world.may_have_fewer_voters;
         match random.random_range(if is_crash { 50..70 } else { 0..100 }) {
             0..16 => Self::Links { links, link: Link::CUT, for_ms },
@@ -164,7 +166,7 @@ impl Fault {
         }
     }
 
-    /// Lets it happen, and plans its end.
+    /// Injects the fault, and schedules its repair.
     pub(super) fn happen(self, world: &mut World) {
         let now_ms = world.now_ms;
         let mut later = |after_ms, repair| world.repairs.entry(now_ms + after_ms).or_default().push(repair);

@@ -16,11 +16,11 @@ use verdict::{Evidence, Verdict};
 
 use super::faults::Fault;
 use super::{ACKNOWLEDGED_EARLY_AFTER_MS, Node, Summary, World};
-use crate::raft::{RaftNode, health};
+use crate::raft::RaftNode;
 use crate::simulation::clients::Violation;
 use crate::simulation::network::Link;
 
-/// The first gray seeds: each kind of fault alone. Greater seeds have further faults, at random.
+/// The seeds that each inject a single kind of gray fault. Higher seeds choose one or two faults at random.
 pub(in crate::simulation) const GRAY_SEEDS: Range<u64> = 1_000_000..1_000_000 + GRAY.len() as u64;
 
 /// The seed of [`World::run_slow_election`]. It has the short timeout.
@@ -40,11 +40,11 @@ const WATCH_INTERVAL_MS: u64 = 10;
 /// For how long clients make new requests after a death.
 const BUSY_FOR_MS: u64 = 1000;
 
-/// How long these requests may take, besides three timeouts. A node that cannot commit gives up its clients
-/// meanwhile: it notices the stall, a stalled leader steps down, and the node is declared down.
+/// How long the clients' requests may take, in addition to three timeouts. A node that cannot commit gives up
+/// its clients meanwhile: it notices the stall, a stalled leader steps down, and the node is declared down.
 const SERVED_WITHIN_MS: u64 = 6200;
 
-/// Longer than a run.
+/// The duration of a gray fault, which is longer than a whole run.
 const FOR_MS: u64 = 100_000;
 
 /// A kind of gray fault.
@@ -95,7 +95,7 @@ impl World {
         self.run_for(self.timeout_ms() + NOTICED_WITHIN_MS)?;
         let when = match self.until_green()? {
             Some(green) => {
-                // The death of a faulty node would only end its fault.
+                // Kill a healthy node, because killing a faulty node would merely remove the fault.
                 let victim = healthy.keys().copied().choose(&mut self.random).unwrap_or(green);
                 healthy.remove(&victim);
                 let when =
@@ -118,7 +118,8 @@ impl World {
     pub(super) fn run_slow_election(&mut self) -> Result<Summary, Violation> {
         self.begin()?;
         self.run_for(ACKNOWLEDGED_EARLY_AFTER_MS)?;
-        let (mut healthy, leader) = (self.services(), self.leader().ok_or("there is no leader")?);
+        let mut healthy = self.services();
+        let leader = self.leader().ok_or("there is no leader")?;
         healthy.remove(&leader);
         for node in healthy.keys().copied() {
             Fault::SlowDisk { node, sync_max_ms: SLOW_SYNC_MAX_MS, for_ms: FOR_MS }.happen(self);
@@ -144,7 +145,7 @@ impl World {
         let ids: Vec<u64> = self.nodes.keys().copied().collect();
         let others = |of: u64| ids.iter().copied().filter(move |other| *other != of);
         let [one, other] = others(leader).sample(&mut self.random, 2)[..] else {
-            unreachable!("three nodes")
+            panic!("a gray fault needs at least three nodes")
         };
         let drops_large = Link { drops_large: true, ..Link::SOUND };
         let links = |links: Vec<(u64, u64)>, link| Fault::Links { links, link, for_ms: FOR_MS };
@@ -177,7 +178,8 @@ impl World {
         (0..millis).try_for_each(|_| self.step(false))
     }
 
-    /// Runs until a node says that one more node may fail, and returns that node. `None` if no node does.
+    /// Runs until a node says that one more node may fail, and returns that node. Returns `None` if no node
+    /// does.
     fn until_green(&mut self) -> Result<Option<u64>, Violation> {
         for _ in 0..WATCHED_FOR_MS / WATCH_INTERVAL_MS {
             let is_green = |node: &&Node| self.failure_tolerance(node).is_some_and(|tolerance| tolerance > 0);
@@ -252,7 +254,7 @@ impl World {
 fn report(raft: &RaftNode) -> NodeReport {
     NodeReport {
         applied_index: raft.applied().borrow().map(|applied| applied.index),
-        findings: health::findings(raft),
+        findings: raft.health.findings(),
         is_learner: raft.membership().is_learner(),
         ..NodeReport::default()
     }

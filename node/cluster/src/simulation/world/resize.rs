@@ -1,5 +1,5 @@
 //! Nodes are added and removed during random faults. Unlike an operator, the simulator does not drain a node
-//! before its removal, so the removed node must be fenced.
+//! before its removal, so the removed node must self-fence.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::simulation::os::{Disk, Machine};
 /// The seeds that `cargo test` runs. All greater seeds change the membership, too.
 pub(in crate::simulation) const RESIZE_SEEDS: Range<u64> = 2_000_000..2_000_001;
 
-/// How many nodes are added or removed. There are always three to five.
+/// How many nodes are added or removed. There are always three to five nodes.
 const CHANGES: u64 = 4;
 
 /// How often the operator repeats a request.

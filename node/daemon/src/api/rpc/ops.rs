@@ -10,9 +10,7 @@ use cluster::history::SAMPLE_MS;
 use cluster::net::RpcResult;
 use cluster::net::access::Caller;
 use cluster::net::audit::Changed;
-use cluster::raft::{
-    ProposeError, REPORT_ON_OPENS_TIMEOUT, RaftNode, hand_over, membership, settings_changes,
-};
+use cluster::raft::{ProposeError, REPORT_ON_OPENS_TIMEOUT, RaftNode};
 use cluster::settings::Values;
 use proto::pb::events::v1 as events;
 use proto::pb::ops::v1 as pb;
@@ -99,7 +97,7 @@ impl OpsService {
     fn upgrade_in_progress(&self, nodes: &[pb::NodeStatus]) -> Option<String> {
         let report = |id: NodeId| nodes.iter().find(|node| node.node_id == id.0)?.report.as_ref();
         let nodes =
-            settings_changes::nodes_to_upgrade(&self.raft).into_iter().map(|node| match report(node) {
+            self.raft.settings_changes.nodes_to_upgrade().into_iter().map(|node| match report(node) {
                 Some(report) => format!("node {node} still has version {}", report.version),
                 None => format!("node {node} does not answer"),
             });
@@ -284,7 +282,7 @@ impl Ops for OpsService {
         request: Request<pb::TransferLeadershipRequest>,
     ) -> RpcResult<pb::TransferLeadershipResponse> {
         let to = request.into_inner().node_id.map(NodeId);
-        let (before, leader) = hand_over::transfer(&self.raft, to).await?;
+        let (before, leader) = self.raft.hand_over.transfer(to).await?;
         let response = pb::TransferLeadershipResponse { before: before.0, leader: leader.0 };
         Ok(audited(response, format!("leader={leader}")))
     }
@@ -299,10 +297,10 @@ impl Ops for OpsService {
             ));
         }
         if request.into_inner().dry_run {
-            membership::check_force(&self.raft)?;
+            self.raft.forced_quorum.check()?;
             return Ok(Response::new(pb::ForceQuorumResponse {}));
         }
-        membership::force(&self.raft)?;
+        self.raft.forced_quorum.force()?;
         Ok(audited(pb::ForceQuorumResponse {}, "forced=true".to_owned()))
     }
 
@@ -310,7 +308,7 @@ impl Ops for OpsService {
         &self,
         _: Request<pb::RestoreQuorumRequest>,
     ) -> RpcResult<pb::RestoreQuorumResponse> {
-        membership::restore_quorum(&self.raft).await?;
+        self.raft.membership_changes.restore_quorum().await?;
         Ok(audited(pb::RestoreQuorumResponse {}, "forced=false".to_owned()))
     }
 
@@ -370,7 +368,7 @@ impl Ops for OpsService {
             Some(Change::Add(_)) => "added",
             Some(Change::Remove(_)) => "removed",
         };
-        let response = membership::change_nodes(&self.raft, request).await?;
+        let response = self.raft.membership_changes.change_nodes(request).await?;
         Ok(audited(response, format!("node_id={} {changed}=true", response.node_id)))
     }
 
@@ -528,7 +526,7 @@ impl Ops for OpsService {
     }
 
     async fn backup(&self, _: Request<pb::BackupRequest>) -> RpcResult<pb::BackupResponse> {
-        let files = cluster::raft::backup::of_node(&self.raft);
+        let files = self.raft.backup();
         let files = files.map_err(|error| Status::failed_precondition(error.to_string()))?;
         Ok(Response::new(pb::BackupResponse { files }))
     }

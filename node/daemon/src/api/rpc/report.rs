@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cluster::net::transport::Transport;
-use cluster::raft::{health, settings_changes};
 use proto::pb::ops::v1::{self as ops, Cost, Finding, NodeReport, NonDurableOpens};
 use rustix::fs::statvfs;
 use samba::databases::NonDurableOpen;
@@ -169,7 +168,7 @@ impl Parts {
             (Topic::NotDurable, Protection, smbd.degraded.problems()),
             (Topic::NotDurable, Protection, of(smbd.problems.not_granted(has_opens))),
             (Topic::NotDurable, Attention, smbd.degraded.warnings()),
-            (Topic::Disk, Protection, of(self.raft.storage.space_problem())),
+            (Topic::Disk, Protection, of(self.raft.store().space_problem())),
             (Topic::Addresses, Attention, self.idle_clients.warnings()),
             (Topic::Addresses, Attention, self.dfs_warning.get()),
             (Topic::Addresses, Attention, self.addresses.warnings()),
@@ -181,7 +180,7 @@ impl Parts {
         ];
         let of_tls = if let Transport::Tls(tls) = &self.transport { tls.findings() } else { Vec::new() };
         let others = [
-            (Topic::Commit, health::findings(&self.raft)),
+            (Topic::Commit, self.raft.health.findings()),
             (Topic::Certificate, of_tls),
             (Topic::Fence, self.storage.findings()),
             (Topic::Clients, smbd.problems.recent_refusals()),
@@ -225,7 +224,7 @@ impl Parts {
     }
 
     fn forgotten_upgrade(&self) -> Option<String> {
-        let old = settings_changes::nodes_to_upgrade(&self.raft);
+        let old = self.raft.settings_changes.nodes_to_upgrade();
         let is_new = !old.is_empty() && !old.contains(&NodeId(self.config.node.id));
         (is_new && self.started_at.elapsed() >= UPGRADE_TIMEOUT).then(|| {
             let old = old.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");

@@ -84,8 +84,8 @@ impl Sidecar {
         .expect("it starts");
         let stop = CancellationToken::new();
         let point = AttachPoint::new(Arc::clone(&raft), Arc::clone(&lease), true, stop.clone());
-        tokio::spawn(leader_tasks::declare_nodes_down(Arc::clone(&raft)));
-        tokio::spawn(leader_tasks::run(Arc::clone(&raft)));
+        tokio::spawn(leader_tasks::DownDeclarations::new(&raft).run());
+        tokio::spawn(leader_tasks::DueWork::new(&raft).run());
         let fenced = point.clone();
         tokio::spawn(async move { lease.run_fencing(|owner| fenced.fence(owner)).await });
         for role in [Role::SmbServer, Role::Operator] {

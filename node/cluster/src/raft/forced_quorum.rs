@@ -1,0 +1,114 @@
+//! Lets an administrator force one node to serve alone when the quorum is lost. `generation.rs` explains how
+//! the other nodes learn of it.
+
+use std::io;
+use std::sync::Arc;
+
+use statedb::Mode;
+use tonic::Status;
+use tracing::warn;
+
+use super::base::Base;
+use super::logged_membership::LoggedMembership;
+use super::state_machine::AppliedState;
+use super::store::Store;
+use crate::generation::{Entry, StoredGeneration};
+use crate::identity::Identity;
+use crate::liveness::{Liveness, NextGeneration};
+use crate::settings::Values;
+use crate::{known_members, os};
+
+/// Moves this node into a new generation of the cluster, which needs no quorum.
+pub struct ForcedQuorum {
+    identity: Identity,
+    applied: Arc<AppliedState>,
+    store: Arc<Store>,
+    liveness: Arc<Liveness>,
+    membership: LoggedMembership,
+}
+
+impl ForcedQuorum {
+    pub(super) fn new(base: &Base) -> Self {
+        Self {
+            identity: base.identity.clone(),
+            applied: Arc::clone(&base.applied),
+            store: Arc::clone(&base.store),
+            liveness: Arc::clone(&base.liveness),
+            membership: base.membership.clone(),
+        }
+    }
+
+    /// Checks that this node may be forced to serve alone.
+    ///
+    /// # Errors
+    ///
+    /// Fails if this node or a reachable peer has a quorum, or lost it so recently that a lease may still be
+    /// valid.
+    pub fn check(&self) -> Result<(), Status> {
+        match self.liveness.is_quorum_lost() {
+            _ if self.liveness.sees_quorum() => Err(Status::failed_precondition(
+                "a quorum is reachable, so no node may serve alone: see `holdfast status`",
+            )),
+            // An election may still be in progress.
+            false => Err(Status::unavailable(
+                "too soon after the loss of the quorum or the start of this sidecar: retry",
+            )),
+            true => Ok(()),
+        }
+    }
+
+    /// Forces this node to serve alone. A pending call of [`Self::next_generation`] then returns.
+    ///
+    /// # Errors
+    ///
+    /// Fails in the same cases as [`Self::check`].
+    pub fn force(&self) -> Result<(), Status> {
+        self.check()?;
+        let generation = self.identity.generation.next(self.identity.id, os::unix_ms());
+        self.liveness.end_generation(generation, Entry::Forced);
+        Ok(())
+    }
+
+    /// Waits until this node is forced or meets a peer of a later generation, and stores the new generation.
+    /// The SMB service has self-fenced by then. The sidecar must then restart, which discards the state.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the data directory cannot be written.
+    pub async fn next_generation(&self) -> io::Result<()> {
+        let NextGeneration { generation, entry } = self.liveness.next_generation().await;
+        warn!(
+            forced_node = generation.forced_node,
+            "a node was forced to serve alone; discarding all opens of the cluster, and restarting"
+        );
+        let inherited = inherited_settings(&self.applied);
+        let data_dir = self.store.data_dir.clone();
+        let members = self.membership.newest_known();
+        let old = self.identity.generation;
+        // Save the membership file first, because the log is discarded at the next start.
+        os::run_blocking(move || {
+            // A node without a state passes on the settings that it has inherited, or got from a backup.
+            let inherited = inherited.map_or_else(|| StoredGeneration::open(&data_dir), Ok)?;
+            let stored = StoredGeneration { pending: Some(entry), generation, ..inherited };
+            known_members::save(&data_dir, &members, old).and_then(|()| stored.save(&data_dir))
+        })
+        .await
+    }
+}
+
+/// The settings that outlive the state, in a new generation and in a backup. Returns `None` if the state has
+/// none.
+pub(super) fn inherited_settings(applied: &AppliedState) -> Option<StoredGeneration> {
+    let settings = applied.read(|state| state.settings().copied())?;
+    let values = Values::of_cluster(&settings);
+    Some(StoredGeneration {
+        pending: None,
+        generation: Default::default(),
+        timing: Some(values.timing),
+        limits: Some(values.limits),
+        remediation: Some(values.remediation),
+        // A cluster that was still switching protection on restarts in observe mode, because `smbd` on an
+        // unreachable node may still run without a lease.
+        observes: Some(settings.mode != Mode::Protect),
+    })
+}

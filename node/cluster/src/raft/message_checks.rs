@@ -1,0 +1,64 @@
+//! Checks the sender of each message from a peer, and provides the bounds for the numbers in the message.
+
+use std::sync::Arc;
+
+use proto::convert::required;
+use proto::pb::raft::v1 as pb;
+use statedb::store::election::Start;
+
+use super::bounds::Known;
+use super::state_machine::AppliedState;
+use super::voting::Voting;
+use super::watched::Watched;
+use crate::identity::{Identity, RefusedSender};
+use crate::net::access::Caller;
+
+/// Decides whether a message from a peer may reach Raft.
+#[derive(Clone)]
+pub(super) struct MessageChecks {
+    pub(super) identity: Identity,
+    pub(super) watched: Watched,
+    pub(super) voting: Arc<Voting>,
+    pub(super) applied: Arc<AppliedState>,
+}
+
+impl MessageChecks {
+    /// Returns the sender of a message. Refuses a message that is from another cluster or an unknown node, is
+    /// meant for another node, or has a forged sender. Also fails if the sender or this node has a stale data
+    /// directory.
+    pub(super) fn sender(
+        &self,
+        caller: &Caller,
+        envelope: Option<pb::Envelope>,
+    ) -> Result<u64, RefusedSender> {
+        let envelope = required("request", "envelope", envelope)?;
+        let from = self.identity.check(caller, Some(envelope))?;
+        let start = Start::from(envelope.start);
+        let known_start = Start::from(envelope.known_start);
+        let own_start = self.voting.store().start();
+        let known = self.voting.store().start_of(from);
+        let is_outdated = own_start.is_superseded_by(known_start);
+        // Without TLS an envelope could be forged. So its start numbers are not stored, and the peer is
+        // queried at its configured address instead.
+        if is_outdated || (start != Start::default() && start != known) {
+            self.voting.unknown_starts.send_if_modified(|unknown| unknown.insert(from));
+        }
+        let outdated = |node: u64| {
+            format!("node {node} has a stale data directory: its peers have seen a later start of that node")
+        };
+        if is_outdated {
+            return Err(RefusedSender::Mismatch(outdated(self.identity.id)));
+        }
+        if start != Start::default() && start.is_superseded_by(known) {
+            return Err(RefusedSender::Mismatch(outdated(from)));
+        }
+        Ok(from)
+    }
+
+    /// The values against which this node checks the numbers from its peers.
+    pub(super) fn known(&self) -> Known {
+        let (index, now) =
+            self.applied.read(|state| (state.applied().map_or(0, |applied| applied.index), state.now()));
+        Known { term: self.watched.vote().leader_id.term, index, now }
+    }
+}

@@ -1,0 +1,83 @@
+//! Responds to the `Confirm` requests that a peer sends while it recovers.
+
+use std::sync::Arc;
+
+use proto::pb::raft::v1 as pb;
+use statedb::Command;
+use statedb::store::election::LostState;
+use tonic::Status;
+use tracing::info;
+
+use crate::liveness::Liveness;
+use crate::raft::base::Base;
+use crate::raft::convert::log_id;
+use crate::raft::leadership::Leadership;
+use crate::raft::propose::Proposals;
+use crate::raft::state_machine::Raft;
+use crate::raft::store::Store;
+use crate::raft::types::{Vote, vote_request};
+use crate::raft::voting::Voting;
+use crate::raft::watched::Watched;
+
+/// Tells a recovering peer how far the log has advanced.
+pub(in crate::raft) struct Confirmations {
+    openraft: Raft,
+    watched: Watched,
+    store: Arc<Store>,
+    voting: Arc<Voting>,
+    liveness: Arc<Liveness>,
+    leadership: Arc<Leadership>,
+    proposals: Arc<Proposals>,
+}
+
+impl Confirmations {
+    pub(in crate::raft) fn new(base: &Base, proposals: &Arc<Proposals>) -> Self {
+        Self {
+            openraft: base.openraft.clone(),
+            watched: base.watched.clone(),
+            store: Arc::clone(&base.store),
+            voting: Arc::clone(&base.voting),
+            liveness: Arc::clone(&base.liveness),
+            leadership: Arc::clone(&base.leadership),
+            proposals: Arc::clone(proposals),
+        }
+    }
+
+    /// Commits a barrier for a recovering peer whose vote is in `term`. If this node cannot commit, it
+    /// reports its newest entry instead.
+    pub(in crate::raft) async fn respond_to_confirm(
+        &self,
+        peer: u64,
+        term: u64,
+    ) -> Result<pb::ConfirmResponse, Status> {
+        let is_recovering = !self.voting.state_is_intact();
+        // The peer has voted in a later term and cannot follow this leader, so force an election.
+        if term > self.watched.term()
+            && self.leadership.leading().is_some()
+            && self.watched.accepts_term(term)
+        {
+            info!(
+                term,
+                node_id = peer,
+                "a recovering node has voted in a later term; stepping down for an election"
+            );
+            let request = vote_request(Vote::new(term, peer), self.store.last_position().map(log_id));
+            self.openraft.vote(request).await.map_err(|error| Status::unavailable(error.to_string()))?;
+        }
+        let committed =
+            if is_recovering { None } else { self.proposals.as_leader(Command::Barrier).await.ok() };
+        let last = self.store.last_position();
+        if committed.is_none() {
+            // Sync before reporting `last`: the peer may wait for a candidate that has this entry.
+            self.store.sync_log().await.map_err(|error| Status::internal(error.to_string()))?;
+        }
+        Ok(pb::ConfirmResponse {
+            is_recovering,
+            committed: committed.map(|(log_id, _)| log_id.into()),
+            last: last.map(Into::into),
+            start: self.voting.store().start().into(),
+            leads: self.leadership.leading().is_some() && self.liveness.has_quorum(),
+            needs_leader: self.voting.store().forgotten() == LostState::Everything,
+        })
+    }
+}

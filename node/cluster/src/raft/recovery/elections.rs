@@ -1,0 +1,146 @@
+//! Applies the recovery rule to elections. A node that may have lost entries must not help to elect a
+//! candidate that lacks them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::raft::VoteResponse;
+use proto::pb::raft::v1 as pb;
+use statedb::{LogId, NodeId};
+use tokio::time::Instant;
+use tonic::Status;
+use tracing::{debug, warn};
+
+use super::rule::{self, EXCLUDE_AFTER, Own};
+use crate::liveness::{Liveness, PeerStatus};
+use crate::raft::base::Base;
+use crate::raft::bounds::Known;
+use crate::raft::convert;
+use crate::raft::logged_membership::LoggedMembership;
+use crate::raft::network::{invalid, stopped};
+use crate::raft::state_machine::Raft;
+use crate::raft::store::Store;
+use crate::raft::types::{TypeConfig, vote_request};
+use crate::raft::voting::Voting;
+use crate::raft::watched::Watched;
+
+/// How often a node checks whether elections are stalled.
+const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Decides whether this node votes for a candidate, and whether it campaigns.
+pub(in crate::raft) struct Elections {
+    id: NodeId,
+    openraft: Raft,
+    watched: Watched,
+    store: Arc<Store>,
+    voting: Arc<Voting>,
+    liveness: Arc<Liveness>,
+    membership: LoggedMembership,
+}
+
+impl Elections {
+    pub(in crate::raft) fn new(base: &Base) -> Self {
+        Self {
+            id: NodeId(base.identity.id),
+            openraft: base.openraft.clone(),
+            watched: base.watched.clone(),
+            store: Arc::clone(&base.store),
+            voting: Arc::clone(&base.voting),
+            liveness: Arc::clone(&base.liveness),
+            membership: base.membership.clone(),
+        }
+    }
+
+    /// Responds to the vote request of the peer `from`.
+    pub(in crate::raft) async fn respond_to_vote(
+        &self,
+        from: u64,
+        request: pb::VoteRequest,
+    ) -> Result<pb::VoteResponse, Status> {
+        let known = Known::from(&self.watched.vote());
+        let vote = convert::vote_of_sender("VoteRequest", request.vote, from, &known).map_err(invalid)?;
+        let last = request.last_log_id.map(convert::log_id_from_pb);
+        let may_elect = self.voting.is_allowed() && self.may_elect(last.as_ref().map(convert::state_log_id));
+        let response = if may_elect && self.liveness.may_vote(vote.leader_id.term) {
+            self.openraft.vote(vote_request(vote, last)).await.map_err(stopped)?
+        } else {
+            // A node that must not vote refuses, and does not change its own vote.
+            VoteResponse::<TypeConfig>::new(self.watched.vote(), None, false)
+        };
+        Ok(pb::VoteResponse {
+            vote: Some(convert::vote_to_pb(&response.vote)),
+            granted: response.vote_granted,
+            last_log_id: response.last_log_id.as_ref().map(convert::log_id_to_pb),
+        })
+    }
+
+    /// Starts an election with this node as the candidate, unless the recovery rule forbids it.
+    pub(in crate::raft) async fn campaign(&self) {
+        if !self.may_elect(self.store.last_position()) {
+            debug!("not campaigning: a peer has newer entries, which this node may have lost");
+        } else if let Err(error) = self.openraft.trigger().elect(false).await {
+            debug!(%error, "failed to campaign");
+        }
+    }
+
+    /// Whether this node may vote for a candidate (possibly itself) whose newest entry is `last`.
+    fn may_elect(&self, last: Option<LogId>) -> bool {
+        rule::may_elect(&self.own_state(), last)
+    }
+
+    /// The facts about this node that the recovery rule needs.
+    pub(in crate::raft) fn own_state(&self) -> Own {
+        let store = self.voting.store();
+        Own {
+            id: self.id.0,
+            forgotten: store.forgotten(),
+            last: self.store.last_position(),
+            oldest_log: store.oldest_log(),
+            knows_fewer_voters: !self.membership.all_nodes_vote()
+                || self.liveness.peers().iter().any(|peer| peer.has_fewer_voters),
+        }
+    }
+
+    /// If no up-to-date candidate is elected in time, lets this node vote for older logs too. Never returns.
+    pub(in crate::raft) async fn end_stalled_elections(self: Arc<Self>) {
+        let mut since = Instant::now();
+        loop {
+            tokio::time::sleep(STALL_CHECK_INTERVAL).await;
+            let Some(excluded) = self.stalled_election() else {
+                since = Instant::now();
+                continue;
+            };
+            if since.elapsed() < EXCLUDE_AFTER {
+                continue;
+            }
+            warn!(
+                ?excluded,
+                "no up-to-date candidate is electable; accepting older logs, unsynced entries may be lost"
+            );
+            let written = self.voting.write(move |store| {
+                excluded.into_iter().try_for_each(|peer| store.exclude(peer))?;
+                store.elect_any()
+            });
+            if let Err(error) = written.await {
+                warn!(%error, "failed to persist the relaxed election rule");
+                // A retry would fail, too: the store writes nothing after a failure.
+                return std::future::pending().await;
+            }
+        }
+    }
+
+    fn stalled_election(&self) -> Option<Vec<u64>> {
+        if !self.voting.state_is_intact() || self.liveness.has_quorum() {
+            return None;
+        }
+        let peer = |status: PeerStatus| match status {
+            PeerStatus { is_reachable: false, node, .. } => {
+                rule::Peer::Unreachable { by_all: !self.liveness.is_reachable_from_some_node(node) }
+            }
+            PeerStatus { is_recovering: true, .. } => rule::Peer::Recovering,
+            PeerStatus { .. } => rule::Peer::Voting,
+        };
+        let peers = self.liveness.peers().into_iter().map(|status| (status.node.0, peer(status)));
+        rule::stalled_election(&self.own_state(), &peers.collect())
+    }
+}

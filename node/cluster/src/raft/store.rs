@@ -1,0 +1,78 @@
+//! Access to Raft's files in the data directory, for the parts of a node that do not write them.
+
+use std::path::PathBuf;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use prometheus_client::registry::Registry;
+use statedb::store::StoreError;
+use statedb::{Limits, LogId};
+use support::metrics::gauge;
+use tokio::sync::oneshot;
+
+use super::acknowledge::Acknowledgements;
+use super::store_status;
+use super::sync_time::SyncTimes;
+use crate::os::LogStore;
+
+/// References to the log and the stored state. openraft owns both stores.
+pub struct Store {
+    pub(super) data_dir: PathBuf,
+    /// The limits of a state that has no settings yet.
+    pub(super) first_limits: Limits,
+    pub(super) status: Arc<store_status::StoreStatus>,
+    pub(super) log: Weak<LogStore>,
+    pub(super) last_position: Arc<Mutex<Option<LogId>>>,
+    pub(super) sync_times: Arc<SyncTimes>,
+    pub(super) acknowledgements: Arc<Acknowledgements>,
+}
+
+impl Store {
+    /// Waits until all entries are on disk. After a failure, the sidecar exits.
+    pub(super) async fn sync_log(&self) -> Result<(), StoreError> {
+        // A closed log is already synced, unless it had failed.
+        let Some(log) = self.log.upgrade() else {
+            return self.status.failure().map_or(Ok(()), |failure| Err(failure.clone()));
+        };
+        let (done, synced) = oneshot::channel();
+        log.sync(Box::new(move |result| drop(done.send(result))))?;
+        drop(log);
+        let synced = synced.await.expect("the log calls each callback");
+        synced.map(drop).inspect_err(|error| _ = self.status.fail(error.clone()))
+    }
+
+    /// The duration of the longest recent sync of the log. A sync in progress counts with its age so far.
+    pub fn sync_time(&self) -> Duration {
+        self.sync_times.longest().max(self.acknowledgements.syncs.age())
+    }
+
+    /// Whether the disk of this node has too little space for new opens.
+    pub(super) fn lacks_space(&self) -> bool {
+        self.status.lacks_space.load(Ordering::Relaxed)
+    }
+
+    /// Returns a warning for the status of this node while its disk lacks space.
+    pub fn space_problem(&self) -> Option<String> {
+        let data_dir = self.data_dir.display();
+        self.lacks_space().then(|| format!("{data_dir} has no space for new opens: make space there"))
+    }
+
+    /// The position of the newest entry in the log.
+    pub(super) fn last_position(&self) -> Option<LogId> {
+        *self.last_position.lock()
+    }
+
+    pub(super) fn register_metrics(&self, registry: &mut Registry) {
+        let help = "Appends to the log that were acknowledged only after their sync";
+        registry.register("log_awaited_syncs", help, self.sync_times.awaited.clone());
+        registry.register(
+            "log_sync_seconds",
+            "How long a sync of the log takes",
+            self.sync_times.all.clone(),
+        );
+        let help = "Whether the disk of this node has too little space for new opens";
+        registry.register("disk_full", help, gauge(self.lacks_space()));
+    }
+}
