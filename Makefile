@@ -109,7 +109,7 @@ test-packages:
 
 # The images `holdfast` and `holdfast-samba`, with Docker or podman.
 images:
-	cargo build --release --locked -p holdfast-node -p holdfast-tdb
+	cargo build --release --locked -p node -p shim
 	packaging/images $${CARGO_TARGET_DIR:-target}/release
 
 # The guides for containers, on Docker, podman and Kubernetes. Installs them, and needs root, pip and

@@ -15,7 +15,7 @@ const SOURCES: [&str; 7] = [
     "../node",
     "../proto/src",
     "../samba/clusterd/src",
-    "../samba/frame/src",
+    "../samba/shim-protocol/src",
     "../samba/shim/src/abi/syslog.rs",
     "../samba/src",
     "../statedb/src",

@@ -7,4 +7,4 @@
 pub mod cli;
 
 pub use daemon::{config, node_file, setup, telemetry};
-pub use {cluster, smbd, steering, support};
+pub use {cluster, smb_service, steering, support};

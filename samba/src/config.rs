@@ -406,7 +406,7 @@ impl SambaConfig {
     /// The file that defines a usershare.
     fn usershare(&self, share: &ShareName) -> Option<PathBuf> {
         // Validate the name before it becomes part of a path, because it may come from another node.
-        frame::paths::RelativePath::new(share.as_str().as_bytes())?;
+        shim_protocol::paths::RelativePath::new(share.as_str().as_bytes())?;
         let file = self.usershares.as_ref()?.directory.join(share.as_str());
         file.is_file().then_some(file)
     }

@@ -28,7 +28,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use frame::{Database, HandleState, RecordKey};
+use shim_protocol::{Database, HandleState, RecordKey};
 use statedb::{
     AppInstance, AppInstanceVersion, ByteRangeLock, CreateAction, CreateGuid, CreateOptions, Durability,
     DurableFileId, FileKey, Lease, LeaseEpoch, LeaseState, LeaseVersion, OpenDescription, Oplock,
@@ -346,7 +346,7 @@ impl OpenImage {
         self.groups = Some(groups.into());
     }
 
-    /// The groups of the session that made the open, as in [`frame::Request::StoreOpen`]. They do not depend
+    /// The groups of the session that made the open, as in [`shim_protocol::Request::StoreOpen`]. They do not depend
     /// on the layout. Returns `None` if they are unknown.
     #[must_use]
     pub fn groups(&self) -> Option<&[u8]> {

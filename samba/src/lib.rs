@@ -46,10 +46,10 @@ pub mod version;
 
 pub use ctdb::CtdbError;
 pub use databases::{LocalDatabases, Location, Orphan, PlaceError, StoreError};
-pub use frame::Layout;
 pub use image::{CaptureResult, ImageChange, ImageError, OpenImage};
 pub use placing::EditError;
 pub use process::CommandError;
 pub use records::RecordError;
+pub use shim_protocol::Layout;
 pub use tdb::LibtdbError;
 pub use version::{SambaVersion, VersionError};

@@ -184,7 +184,7 @@ fn disconnected(image: &OpenImage, disconnected_at: NtTime) -> OpenGlobal {
     let stat = if cookie.allow_reconnect {
         cookie.stat.clone()
     } else {
-        CookieStat { mode: frame::MODE_TO_BE_READ, ..cookie.stat.clone() }
+        CookieStat { mode: shim_protocol::MODE_TO_BE_READ, ..cookie.stat.clone() }
     };
     OpenGlobal {
         server_id: ServerId::DISCONNECTED,

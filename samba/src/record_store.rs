@@ -14,8 +14,8 @@ mod cluster;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use frame::Database;
-use frame::proc_stat;
+use shim_protocol::Database;
+use shim_protocol::proc_stat;
 use thiserror::Error;
 
 pub use self::cluster::ClusterStore;

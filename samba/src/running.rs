@@ -7,7 +7,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use frame::proc_stat::{ProcStat, is_gone};
+use shim_protocol::proc_stat::{ProcStat, is_gone};
 
 /// The file name of the shim.
 const SHIM: &str = "libholdfast_tdb.so";
@@ -75,7 +75,8 @@ impl RunningSmbd {
                 // ld.so(8): separated by spaces or colons.
                 libraries.split(|byte| b" :".contains(byte)).any(|library| is_file(library, SHIM))
             }),
-            run_dir: variable(frame::RUN_DIR_ENV).map(|path| OsString::from_vec(path.to_vec()).into()),
+            run_dir: variable(shim_protocol::RUN_DIR_ENV)
+                .map(|path| OsString::from_vec(path.to_vec()).into()),
         }))
     }
 }
@@ -141,7 +142,7 @@ mod tests {
 
         // A library that the loader cannot find is ignored.
         let preload = ("LD_PRELOAD", "/nowhere/other.so:/nowhere/libholdfast_tdb.so");
-        let ignored = Sleeping::start("smbd", &[preload, (frame::RUN_DIR_ENV, "/run/somewhere")]);
+        let ignored = Sleeping::start("smbd", &[preload, (shim_protocol::RUN_DIR_ENV, "/run/somewhere")]);
         let found = ignored.find().unwrap();
         assert!(found.preloads_shim && !found.has_shim);
         assert_eq!(found.run_dir, Some("/run/somewhere".into()));

@@ -12,7 +12,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use frame::proc_stat::ProcStat;
+use shim_protocol::proc_stat::ProcStat;
 
 use crate::running::maps_of;
 
@@ -136,7 +136,7 @@ fn has_server_databases(pid: u32) -> bool {
 fn has_shim_thread(pid: u32) -> bool {
     let threads = fs::read_dir(of_process(pid, "task")).into_iter().flatten().flatten();
     let mut names = threads.filter_map(|thread| fs::read(thread.path().join("comm")).ok());
-    names.any(|name| name.trim_ascii_end() == frame::THREAD_NAME.to_bytes())
+    names.any(|name| name.trim_ascii_end() == shim_protocol::THREAD_NAME.to_bytes())
 }
 
 /// Whether a process was started by root or by the current user. The saved user id is checked, because it

@@ -29,8 +29,8 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use frame::{Database, TdbError};
 use libloading::Library;
+use shim_protocol::{Database, TdbError};
 use thiserror::Error;
 
 /// The name of the library in every distribution. Its interface has been stable for more than ten years.

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use frame::{CTDB_HEADER_LEN, Database};
+use shim_protocol::{CTDB_HEADER_LEN, Database};
 
 use crate::Layout;
 use crate::ctdb::{Connection, CtdbError};

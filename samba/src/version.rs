@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use derive_more::Display;
-use frame::{PRINT_FIELDS_ENV, Release};
+use shim_protocol::{PRINT_FIELDS_ENV, Release};
 use thiserror::Error;
 
 use crate::process::{self, CommandError};
@@ -136,7 +136,7 @@ pub enum VersionError {
 
 #[cfg(test)]
 mod tests {
-    use frame::Layout;
+    use shim_protocol::Layout;
 
     use super::*;
 

@@ -1,7 +1,7 @@
 //! Measures the longest time for which a single step blocks all others. The cluster has a million opens, and
 //! a node with a fifth of them dies.
 //!
-//! `cargo bench -p holdfast-statedb --bench longest_step`. A node does all of this while it holds the lock of
+//! `cargo bench -p statedb --bench longest_step`. A node does all of this while it holds the lock of
 //! the state, or on the thread that answers all requests. So the longest step matters, not the mean.
 
 #![expect(clippy::print_stdout, reason = "a benchmark prints its results")]

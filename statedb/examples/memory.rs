@@ -1,5 +1,5 @@
 //! The memory that an open takes without its image, and the time to apply its grant and its close:
-//! `cargo run --release -p holdfast-statedb --example memory [OPENS]`.
+//! `cargo run --release -p statedb --example memory [OPENS]`.
 
 #![expect(unsafe_code, reason = "an allocator is unsafe to implement")]
 #![expect(clippy::print_stdout, reason = "it prints its measurement")]

@@ -10,7 +10,7 @@
 //! reference checks the commands, answers and events.
 //!
 //! Each run tries 256 logs. The long version tries more than a million commands in about two minutes:
-//! `HOLDFAST_PROPTEST_CASES=20000 cargo test --release -p holdfast-statedb --test state replay::`.
+//! `HOLDFAST_PROPTEST_CASES=20000 cargo test --release -p statedb --test state replay::`.
 
 mod reference;
 mod steps;

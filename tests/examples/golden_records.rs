@@ -2,7 +2,7 @@
 //! situations that `samba/testdata/README.md` lists.
 //!
 //! ```text
-//! cargo run -p holdfast-harness --example golden_records -- 4.25
+//! cargo run -p harness --example golden_records -- 4.25
 //! ```
 //!
 //! It has to run as root, and needs a root directory with that version.
@@ -21,7 +21,6 @@ use std::thread;
 use std::time::Duration;
 
 use clap::Parser;
-use frame::{BoundService, Database, FileState, FilterKey, FrameBuffer, Limits, PageWriter, Reply, Request};
 use harness::samba::{SambaSite, SambaTools, Smbd, SmbdOptions};
 use harness::smb_client::{
     AccessMask, Client, ClientGuid, CreateDisposition, CreateGuid, CreateOptions, CreateRequest, Durability,
@@ -29,6 +28,9 @@ use harness::smb_client::{
     ShareAccess,
 };
 use samba::tdb::RawRecord;
+use shim_protocol::{
+    BoundService, Database, FileState, FilterKey, FrameBuffer, Limits, PageWriter, Reply, Request,
+};
 use tokio::time;
 
 type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
@@ -79,7 +81,7 @@ impl Scene {
         let shim = holdfast_tdb::built_library_path()?.canonicalize()?;
         let env = vec![
             ("LD_PRELOAD".to_owned(), shim.display().to_string()),
-            (frame::RUN_DIR_ENV.to_owned(), run_directory.display().to_string()),
+            (shim_protocol::RUN_DIR_ENV.to_owned(), run_directory.display().to_string()),
         ];
         let smbd = site.smbd("node", SmbdOptions { env, ..SmbdOptions::default() })?;
         let status = Command::new(net)
@@ -340,9 +342,9 @@ impl Recorder {
     fn start(run_directory: &Path) -> Result<Arc<Self>> {
         // Without a minimum length, the shim reports every store of an open, durable or not.
         let limits = Limits { fence_tick_ns: 1_000_000_000, opens_max: 0 };
-        frame::make_private_dir(run_directory)?;
-        let page = Mutex::new(PageWriter::open(&run_directory.join(frame::PAGE_FILE), limits)?);
-        let listener = UnixListener::bind(run_directory.join(frame::SOCKET_FILE))?;
+        shim_protocol::make_private_dir(run_directory)?;
+        let page = Mutex::new(PageWriter::open(&run_directory.join(shim_protocol::PAGE_FILE), limits)?);
+        let listener = UnixListener::bind(run_directory.join(shim_protocol::SOCKET_FILE))?;
         let recorder = Arc::new(Self { page, stores: Mutex::default() });
         let shared = Arc::clone(&recorder);
         // The thread ends with this program.
@@ -398,7 +400,7 @@ fn serve(mut stream: UnixStream, Recorder { page, stores }: &Recorder) {
                     Reply::Welcome
                 }
                 // Every change counts as announced.
-                Request::StoreOpen { intent: frame::Intent::Claim, .. } => Reply::Claimed {
+                Request::StoreOpen { intent: shim_protocol::Intent::Claim, .. } => Reply::Claimed {
                     known: Some(FileState { changing_until_ns: i64::MAX, ..FileState::default() }),
                 },
                 _ => Reply::Proceed,

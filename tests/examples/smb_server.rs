@@ -1,6 +1,6 @@
 //! A minimal SMB server of your own beside a sidecar, and a failover to a second one.
 //!
-//!     cargo run -p holdfast-harness --example smb_server -- unix:/run/one.sock unix:/run/two.sock
+//!     cargo run -p harness --example smb_server -- unix:/run/one.sock unix:/run/two.sock
 //!
 //! The arguments are the sockets (`[node] handle_socket`) of two sidecars on this machine, which belong to a
 //! running cluster and do not serve a Samba. In plain text, http://HOST:PORT is possible too. The program

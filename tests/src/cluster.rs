@@ -1350,7 +1350,7 @@ impl Node {
         smbd_options.shares_apart.extend(options.unprotected_shares.iter().cloned());
         if options.protected {
             smbd_options.env.extend(protecting(&run_dir, &options.release)?);
-            let data_dir = (frame::DATA_DIR_ENV.to_owned(), dir.join("data").display().to_string());
+            let data_dir = (shim_protocol::DATA_DIR_ENV.to_owned(), dir.join("data").display().to_string());
             smbd_options.env.extend(options.observe.then_some(data_dir));
         }
         let smbd = site.map(|site| site.smbd(&name, smbd_options)).transpose()?;

@@ -16,7 +16,6 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow, bail};
-use frame::proc_stat::ProcStat;
 use nix::{
     errno::Errno,
     sys::{
@@ -28,6 +27,7 @@ use nix::{
     unistd::{Pid, getpgid},
 };
 use node::support::tcp_table::sockets_of;
+use shim_protocol::proc_stat::ProcStat;
 
 /// Pause between two polls of a process that should end.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);

@@ -155,7 +155,7 @@ impl RelayNetwork {
     /// Adds a process of a node.
     pub fn note_process(&self, node: usize, pid: i32) {
         let mut processes = self.processes.lock().expect("no thread panics while holding it");
-        processes.retain(|pid, _| frame::proc_stat::lives(pid.cast_unsigned().into()));
+        processes.retain(|pid, _| shim_protocol::proc_stat::lives(pid.cast_unsigned().into()));
         processes.insert(pid, node);
     }
 

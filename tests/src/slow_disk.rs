@@ -47,7 +47,7 @@ pub fn for_smbd(delay: Duration, log: &Path) -> io::Result<Preload> {
     Preload::compile(&format!(
         "#define DELAY_US {}\n#define LOG {log:?}\n#define BACKGROUND_THREAD {:?}\n{}",
         delay.as_micros(),
-        frame::BACKGROUND_SYNC_THREAD,
+        shim_protocol::BACKGROUND_SYNC_THREAD,
         include_str!("preload/slow_syncs.c")
     ))
 }

@@ -25,8 +25,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use frame::PageReader;
-use frame::page::now_ns;
 use nix::time::{ClockId, clock_gettime};
 use proto::WireError;
 use proto::convert::required;
@@ -35,6 +33,8 @@ use proto::pb::handles::v1::attach_event::Event as Heard;
 use proto::pb::handles::v1::handle_response::Result as Said;
 use proto::pb::handles::v1::handle_service_client::HandleServiceClient;
 use proto::pb::handles::v1::list_share_response::Item;
+use shim_protocol::PageReader;
+use shim_protocol::page::now_ns;
 use statedb::{
     Directory, DurableFileId, Incarnation, Instance, NodeId, Open, OpenDescription, Outcome, Owner, Reclaim,
     Rejection, Request, ShareName, Timestamp, Update,

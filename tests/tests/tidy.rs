@@ -142,24 +142,24 @@ const LAYERS: [(&str, Option<&[&str]>); 23] = [
     ("statedb", Some(&[])),
     ("tests/raft-model", Some(&[])),
     ("tests/record-model", Some(&[])),
-    ("tests/runner", Some(&["frame"])),
+    ("tests/runner", Some(&["shim-protocol"])),
     ("tests/runner/macros", Some(&[])),
     ("tests/seeds", Some(&[])),
     ("tests/wait", Some(&[])),
-    ("samba/frame", Some(&[])),
+    ("samba/shim-protocol", Some(&[])),
     // Whatever smbd preloads must not surprise it.
-    ("samba/shim", Some(&["frame"])),
-    ("samba", Some(&["frame", "statedb"])),
+    ("samba/shim", Some(&["shim-protocol"])),
+    ("samba", Some(&["shim-protocol", "statedb"])),
     ("proto", Some(&["statedb"])),
-    ("tests/fuzz", Some(&["frame", "proto", "samba", "statedb"])),
-    ("samba/clusterd", Some(&["frame", "proto", "samba", "statedb"])),
-    ("node/support", Some(&["frame", "proto", "statedb"])),
+    ("tests/fuzz", Some(&["shim-protocol", "proto", "samba", "statedb"])),
+    ("samba/clusterd", Some(&["shim-protocol", "proto", "samba", "statedb"])),
+    ("node/support", Some(&["shim-protocol", "proto", "statedb"])),
     ("node/remediation", Some(&["statedb", "support"])),
     ("node/verdict", Some(&["proto", "support"])),
     // Of Samba, it knows only the shared page with the service lease.
     ("node/cluster", Some(&["proto", "statedb", "support"])),
     ("node/steering", None),
-    ("node/smbd", None),
+    ("node/smb-service", None),
     ("node/storage", None),
     ("node/daemon", None),
     ("node", None),
@@ -175,7 +175,8 @@ fn dependencies(manifest: &str) -> BTreeSet<String> {
 
 /// The dependencies on other crates of the workspace that a crate may not have.
 fn wrong_layers(manifest: &str, allowed: &[&str]) -> Vec<String> {
-    let of_workspace = ["clusterd", "frame", "holdfast_tdb", "node", "proto", "samba", "statedb", "cluster"];
+    let of_workspace =
+        ["clusterd", "shim-protocol", "holdfast_tdb", "node", "proto", "samba", "statedb", "cluster"];
     let is_wrong = |name: &String| of_workspace.contains(&&**name) && !allowed.contains(&&**name);
     dependencies(manifest).into_iter().filter(is_wrong).collect()
 }
@@ -190,7 +191,7 @@ fn crates_depend_on_each_other_in_one_direction() {
     let workspace: toml::Table = manifest("").parse().unwrap();
     let members = workspace["workspace"]["members"].as_array().unwrap();
     assert!(members.iter().all(|member| LAYERS.iter().any(|(path, _)| member.as_str() == Some(path))));
-    assert_eq!(dependencies(&manifest("samba/shim")), ["frame", "libc"].map(str::to_owned).into());
+    assert_eq!(dependencies(&manifest("samba/shim")), ["libc", "shim-protocol"].map(str::to_owned).into());
     assert_eq!(wrong_layers("[dependencies]\nnode.workspace = true", &["proto"]), ["node"]);
 }
 

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, ensure};
 use cluster::config::{LimitsConfig, Peer, TimingConfig, WrittenTiming};
 use serde::{Deserialize, Serialize};
-use smbd::config::SambaConfig;
+use smb_service::config::SambaConfig;
 use steering::public_addresses::{self, PublicAddressConfig};
 use storage::config::StorageConfig;
 use support::config::{Problems, is_loopback, too_long_for_a_socket};
@@ -233,7 +233,7 @@ impl Config {
     #[must_use]
     pub fn lease_page(&self) -> Option<PathBuf> {
         if let Some(samba) = &self.samba {
-            return Some(samba.run_dir.join(frame::PAGE_FILE));
+            return Some(samba.run_dir.join(shim_protocol::PAGE_FILE));
         }
         let mut page = self.node.handle_socket.clone()?.into_os_string();
         page.push(".lease");

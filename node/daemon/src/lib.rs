@@ -28,19 +28,19 @@ use cluster::raft::{LogLimits, PeerRequestHandler, RaftNode, RaftNodeConfig, Raf
 use cluster::renewal;
 use cluster::replica::Replica;
 use cluster::service_lease::ServiceLease;
-use frame::LeaseWriter;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use proto::WireError;
 use proto::pb::ops::v1::ops_client::OpsClient;
 use proto::pb::ops::v1::{NodeReport, StatusRequest};
 use proto::pb::raft::v1::{ConnectedClients, ReportRequest};
-use smbd::checks::rehearsal::Site;
-use smbd::clusterd_link::Clusterd;
-use smbd::history::History;
-use smbd::lease_page::ShimPage;
-use smbd::lifecycle::mode::{ModeFiles, Switch};
-use smbd::process::processes::Processes;
-use smbd::service::{self, SmbService};
+use shim_protocol::LeaseWriter;
+use smb_service::checks::rehearsal::Site;
+use smb_service::clusterd_link::Clusterd;
+use smb_service::history::History;
+use smb_service::lease_page::ShimPage;
+use smb_service::lifecycle::mode::{ModeFiles, Switch};
+use smb_service::process::processes::Processes;
+use smb_service::service::{self, SmbService};
 use statedb::{ClusterVersion, DurableFileId, NodeId, Owner};
 use steering::dfs;
 use steering::public_addresses::{self, ClusterAddresses, KnownAddresses, OwnAddresses};
@@ -147,7 +147,7 @@ pub fn run_clusterd(config: &Config) -> anyhow::Result<()> {
             // Report readiness before joining the cluster, so that the machine's boot does not wait for other
             // nodes. Samba itself waits until `clusterd` has joined.
             sd_notify::notify(&[sd_notify::NotifyState::Ready])?;
-            smbd::clusterd_link::network::network(transport, &socket)
+            smb_service::clusterd_link::network::network(transport, &socket)
         };
         let server = clusterd::Server::run(node, key, paths, version, network);
         // Spawn the server as a task, so that it is scheduled right after the task that wakes it.
@@ -493,7 +493,11 @@ async fn serve_smb(
 ) -> anyhow::Error {
     let lease = Arc::clone(&parts.smbd.lease);
     if parts.smbd.clusterd.is_none() {
-        spawn_until(stop, "without-clusterd", smbd::clusterd_link::stay_out(parts.smbd.replica.clone()));
+        spawn_until(
+            stop,
+            "without-clusterd",
+            smb_service::clusterd_link::stay_out(parts.smbd.replica.clone()),
+        );
     }
     let Some(samba) = &parts.config.samba else {
         info!("no [samba] section: this node votes, and accepts an SMB server over gRPC");

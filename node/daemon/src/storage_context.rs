@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use samba::config::ShareSection;
-use smbd::service::{self, SmbService};
+use smb_service::service::{self, SmbService};
 use statedb::Owner;
 use storage::context::{Context, SmbServer};
 use support::checks::{Demand, Probe};
@@ -19,7 +19,7 @@ pub(crate) fn new(context: &service::Context, service: &Arc<OnceLock<Arc<SmbServ
         survey: Arc::clone(&context.survey),
         checks: Arc::clone(&context.checks),
         storage_ids: context.storage_ids.clone(),
-        client_wait_max: smbd::HELD_MAX,
+        client_wait_max: smb_service::HELD_MAX,
         server: Box::new(LocalSamba { context: context.clone(), service: Arc::clone(service) }),
     }
 }

@@ -26,6 +26,10 @@ use tracing_subscriber::filter::ParseError;
 /// locked.
 static NAMES: Mutex<BTreeMap<u64, String>> = Mutex::new(BTreeMap::new());
 
+/// The crates of the sidecar. The target of a log message begins with the name of its crate.
+pub const SIDECAR_CRATES: [&str; 9] =
+    ["node", "cluster", "daemon", "remediation", "smb_service", "steering", "storage", "support", "verdict"];
+
 /// The log format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -83,8 +87,19 @@ pub fn init<W: Write + 'static>(
 ///
 /// Fails if the filter is invalid.
 pub fn filter(text: &str) -> Result<EnvFilter, ParseError> {
+    let text = text.split(',').map(with_crate_names).collect::<Vec<_>>().join(",");
     // A mistyped level, such as `warning`, counts as the name of a module. It must not silence the warnings.
     EnvFilter::try_new(format!("warn,{NOISY_TARGETS_FILTER},{text},{}=info", audit::TARGET))
+}
+
+/// Expands the target `node` to all crates of the sidecar, and translates the targets of release 0.2.0.
+fn with_crate_names(directive: &str) -> String {
+    match directive.strip_prefix("node") {
+        Some(level) if level.is_empty() || level.starts_with('=') => {
+            SIDECAR_CRATES.map(|name| format!("{name}{level}")).join(",")
+        }
+        _ => directive.replace("node_smbd", "smb_service").trim_start_matches("node_").to_owned(),
+    }
 }
 
 /// Remembers the names of these nodes for the log. A removed node keeps its name, because no id is reused.
@@ -136,6 +151,14 @@ impl<W: Write> Write for OneLine<W> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_log_filters_of_earlier_releases_still_name_the_crates() {
+        assert!(with_crate_names("node=debug").contains(",smb_service=debug,"));
+        assert_eq!(with_crate_names("node_smbd::opens=trace"), "smb_service::opens=trace");
+        assert_eq!(with_crate_names("node_cluster=debug"), "cluster=debug");
+        assert_eq!(with_crate_names("info"), "info");
+    }
 
     #[test]
     fn the_name_of_a_file_adds_no_line_to_the_log() {

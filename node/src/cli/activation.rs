@@ -17,7 +17,7 @@ use proto::pb::join::v1::Site;
 use proto::pb::ops::v1::SettingsRequest;
 use samba::config::SambaConfig;
 use samba::running::{self, RunningSmbd};
-use smbd::installation::SHIM;
+use smb_service::installation::SHIM;
 use support::error_chain::chain;
 use support::program;
 use tokio::time::sleep;

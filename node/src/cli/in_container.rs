@@ -3,7 +3,7 @@
 use std::env;
 use std::path::PathBuf;
 
-use smbd::installation::SHIM;
+use smb_service::installation::SHIM;
 
 /// An environment variable that is set in every Holdfast container.
 pub(super) const PEERS: &str = "HOLDFAST_PEERS";

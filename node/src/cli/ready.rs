@@ -63,7 +63,7 @@ pub(super) fn run(ready: &Ready) -> anyhow::Result<Severity> {
 
 impl Ready {
     fn answer(&self) -> Answer {
-        if self.data_dir.join(frame::OBSERVE_LINK).is_symlink() {
+        if self.data_dir.join(shim_protocol::OBSERVE_LINK).is_symlink() {
             return Answer::Observing;
         }
         match ask(async { status::fetch_from(&connect_to_socket(&self.socket).await?).await }) {

@@ -17,9 +17,9 @@ use samba::running::{self, RunningSmbd};
 use samba::tdb::Tdb;
 use samba::{CommandError, VersionError};
 use serde_json::json;
-use smbd::config::SambaConfig;
-use smbd::installation::VERSION_ADVICE;
-use smbd::process::unprotected::Flaw;
+use smb_service::config::SambaConfig;
+use smb_service::installation::VERSION_ADVICE;
+use smb_service::process::unprotected::Flaw;
 use steering::dfs;
 use support::error_chain::chain;
 
@@ -59,7 +59,7 @@ pub(super) struct Check {
 }
 
 pub(super) fn run(command: &Samba) -> anyhow::Result<()> {
-    let versions: Vec<_> = frame::Release::ALL.iter().map(ToString::to_string).collect();
+    let versions: Vec<_> = shim_protocol::Release::ALL.iter().map(ToString::to_string).collect();
     print(&match command {
         Samba::Check(check) => return run_checks(check),
         Samba::Versions { output: Output::Json } => json!({ "versions": versions }).to_string(),

@@ -15,11 +15,11 @@ use async_trait::async_trait;
 use cluster::fence_records::FenceRecord;
 use cluster::net::audit;
 use cluster::replica::Replica;
-use frame::proc_stat::ProcStat;
 use parking_lot::Mutex;
 use proto::pb::ops::v1::{Cost, Finding};
 use rustix::process::Signal;
 use serde_json::{Value, json};
+use shim_protocol::proc_stat::ProcStat;
 use statedb::{
     Command, FenceTarget, NodeId, SESSIONS_MAX, State, StorageClient, StorageSession, StorageState,
     TargetChange,

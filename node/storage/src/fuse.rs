@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use frame::proc_stat::ProcStat;
+use shim_protocol::proc_stat::ProcStat;
 use support::{os, processes};
 
 /// The process behind a FUSE mount.

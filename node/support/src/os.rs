@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::LazyLock;
 use std::time::{Duration, SystemTime};
 
-use frame::proc_stat::ProcStat;
+use shim_protocol::proc_stat::ProcStat;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 thread_local! {
@@ -78,7 +78,7 @@ pub fn unix_ms() -> u64 {
 /// The time on the clock of service leases, in nanoseconds. All processes of a machine read the same time.
 #[must_use]
 pub fn lease_clock_ns() -> u64 {
-    frame::page::now_ns()
+    shim_protocol::page::now_ns()
 }
 
 /// When a process started, in clock ticks since the boot. Returns `None` if the process cannot be found.

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use frame::page::now_ns;
 use parking_lot::Mutex;
+use shim_protocol::page::now_ns;
 
 /// The operations of one kind that are in progress. Cheap to clone.
 #[derive(Clone, Debug, Default)]

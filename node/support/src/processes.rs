@@ -4,8 +4,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::{fs, io};
 
-use frame::proc_stat::ProcStat;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use shim_protocol::proc_stat::ProcStat;
 
 /// Sends a signal to the process with this id and start time ([`ProcStat::started_at`]), never to a later
 /// process that reuses the id.

@@ -64,7 +64,7 @@ fn a_changed_byte_of_the_stored_state_is_reported_or_has_no_effect() {
     let sidecar = site.start();
     let mut smbd = Smbd::welcome(&site.run_dir);
     for share in ["data", "home", "scans"] {
-        assert_eq!(smbd.tree_connect(share).expect("an answer"), Some(frame::Reply::Proceed));
+        assert_eq!(smbd.tree_connect(share).expect("an answer"), Some(shim_protocol::Reply::Proceed));
     }
     let shares = site.status()["shares"].clone();
     assert_eq!(shares.as_array().map(Vec::len), Some(3));

@@ -7,8 +7,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use frame::Reply;
 use nix::sched::{CloneFlags, unshare};
+use shim_protocol::Reply;
 
 use crate::sidecar::{Sidecar, Site, assert_says, refused};
 use crate::smbd::Smbd;

@@ -8,8 +8,8 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use frame::frame::{MAX_FRAME, PROTOCOL};
-use frame::{Database, Intent, Record, Reply, Request, TdbError};
+use shim_protocol::frame::{MAX_FRAME, PROTOCOL};
+use shim_protocol::{Database, Intent, Record, Reply, Request, TdbError};
 
 use crate::sidecar::{Sidecar, Site, assert_says};
 use crate::smbd::{Smbd, encoded, hello, hello_of, store_open};
@@ -145,7 +145,7 @@ fn changes_that_cannot_be_refused_are_always_allowed() {
         let asked = Request::Break { receiver: [0xff; 24], message };
         assert_eq!(smbd.ask(&asked).expect("an answer"), Some(Reply::Proceed), "{asked:?}");
     }
-    let unknown = Request::Handle { open: u32::MAX, state: frame::HandleState::default() };
+    let unknown = Request::Handle { open: u32::MAX, state: shim_protocol::HandleState::default() };
     assert_eq!(smbd.ask(&unknown).expect("an answer"), Some(Reply::Proceed));
     sidecar.wait_for_log("cannot decode an oplock break message");
     assert_serves(&mut sidecar, &site);
@@ -226,12 +226,13 @@ fn other_users_are_refused() {
     let site = Site::with_scripted_samba();
     let mut sidecar = site.start();
     assert_serves(&mut sidecar, &site);
-    let private = site.run_dir.join(frame::PRIVATE_DIR);
+    let private = site.run_dir.join(shim_protocol::PRIVATE_DIR);
     as_nobody(&site, "no connection");
 
     // The permissions of the directory protect all files in it that contain the instance.
     fs::set_permissions(&private, Permissions::from_mode(0o755)).expect("it is ours");
-    fs::set_permissions(site.run_dir.join(frame::SOCKET_FILE), Permissions::from_mode(0o777)).expect("ours");
+    fs::set_permissions(site.run_dir.join(shim_protocol::SOCKET_FILE), Permissions::from_mode(0o777))
+        .expect("ours");
     as_nobody(&site, "no answer");
     sidecar.wait_for_log("rejecting a connection from a process of another user");
     assert_serves(&mut sidecar, &site);
@@ -267,7 +268,7 @@ fn another_user_cannot_connect() {
     let run_dir = run_dir_of_stranger();
     let denied = io::ErrorKind::PermissionDenied;
     assert_eq!(Smbd::connect(&run_dir).expect_err("a socket for smbd alone").kind(), denied);
-    for path in ["", "page"].map(|name| run_dir.join(frame::PRIVATE_DIR).join(name)) {
+    for path in ["", "page"].map(|name| run_dir.join(shim_protocol::PRIVATE_DIR).join(name)) {
         assert_eq!(fs::read_dir(&path).expect_err("it is private").kind(), denied, "{}", path.display());
     }
 }
@@ -277,7 +278,7 @@ fn another_user_who_can_connect_is_not_answered() {
     let mut smbd = Smbd::connect(&run_dir).expect("the socket was opened to everybody");
     // The sidecar may close the connection before or after the hello.
     assert!(!matches!(smbd.ask(&hello(PROTOCOL)), Ok(Some(_))), "it was answered");
-    let page = fs::read(run_dir.join(frame::PAGE_FILE));
+    let page = fs::read(run_dir.join(shim_protocol::PAGE_FILE));
     assert_eq!(page.expect_err("it shows a part of the instance").kind(), io::ErrorKind::PermissionDenied);
 }
 

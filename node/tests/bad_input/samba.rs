@@ -3,9 +3,9 @@
 use std::fs;
 use std::process::Command;
 
-use frame::Database;
 use nix::sys::stat::Mode;
 use nix::unistd::mkfifo;
+use shim_protocol::Database;
 
 use crate::sidecar::{Sidecar, Site, assert_says, holdfast};
 use crate::smbd::Smbd;

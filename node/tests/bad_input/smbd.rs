@@ -4,7 +4,7 @@ use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
-use frame::{FrameBuffer, Intent, Record, Reply, Request};
+use shim_protocol::{FrameBuffer, Intent, Record, Reply, Request};
 
 /// The instance of `smbd` to which all processes in these tests belong.
 const INSTANCE: [u8; 16] = *b"one smbd, tested";
@@ -19,7 +19,7 @@ pub(crate) struct Smbd {
 
 /// The request to store the own record of open 1.
 pub(crate) fn store_open(intent: Intent, tree_id: u32, value: Vec<u8>) -> Request {
-    let file_state = frame::FileState::default();
+    let file_state = shim_protocol::FileState::default();
     Request::StoreOpen {
         open: 1,
         intent,
@@ -27,14 +27,14 @@ pub(crate) fn store_open(intent: Intent, tree_id: u32, value: Vec<u8>) -> Reques
         tree_id,
         deletes_file: false,
         file_state,
-        groups: frame::Appended(None),
+        groups: shim_protocol::Appended(None),
     }
 }
 
 impl Smbd {
     /// Connects, and sends nothing.
     pub(crate) fn connect(run_dir: &Path) -> io::Result<Self> {
-        let stream = UnixStream::connect(run_dir.join(frame::SOCKET_FILE))?;
+        let stream = UnixStream::connect(run_dir.join(shim_protocol::SOCKET_FILE))?;
         stream.set_read_timeout(Some(wait::LIMIT))?;
         stream.set_write_timeout(Some(wait::LIMIT))?;
         Ok(Self { stream, received: FrameBuffer::new(), request_id: 0 })
@@ -44,7 +44,10 @@ impl Smbd {
     #[track_caller]
     pub(crate) fn welcome(run_dir: &Path) -> Self {
         let mut smbd = Self::connect(run_dir).expect("the sidecar listens");
-        assert_eq!(smbd.ask(&hello(frame::frame::PROTOCOL)).expect("an answer"), Some(Reply::Welcome));
+        assert_eq!(
+            smbd.ask(&hello(shim_protocol::frame::PROTOCOL)).expect("an answer"),
+            Some(Reply::Welcome)
+        );
         smbd
     }
 
@@ -132,6 +135,6 @@ pub(crate) fn hello_of(protocol: u16, main_pid: u32, pid: u32, samba_version: &s
     }
 }
 
-fn invalid(error: frame::FrameError) -> io::Error {
+fn invalid(error: shim_protocol::FrameError) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
 }

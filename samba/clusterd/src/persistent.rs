@@ -14,11 +14,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::Context;
-use frame::CtdbFlags;
 use proto::pb::storage::v1 as pb;
 use rustix::process::{Pid, Signal, kill_process};
 use samba::ctdb::{Pnn, RecordHeader};
 use samba::tdb::{RawRecord, Tdb, TdbFile};
+use shim_protocol::CtdbFlags;
 use statedb::Instance;
 use tracing::error;
 
@@ -55,7 +55,7 @@ impl Contents {
     pub(crate) fn of_stored(stored: Vec<RawRecord>) -> anyhow::Result<Self> {
         let mut contents = Self::default();
         for RawRecord { key, value } in stored {
-            let value = value.get(frame::CTDB_HEADER_LEN..).context("a record has no CTDB header")?;
+            let value = value.get(shim_protocol::CTDB_HEADER_LEN..).context("a record has no CTDB header")?;
             match key == SEQUENCE_KEY {
                 true => {
                     contents.sequence =
@@ -319,7 +319,7 @@ impl Write {
         let mut stored = contents.stored();
         stored
             .iter_mut()
-            .filter(|record| record.value.len() == frame::CTDB_HEADER_LEN)
+            .filter(|record| record.value.len() == shim_protocol::CTDB_HEADER_LEN)
             .for_each(|record| record.value.clear());
         let mut copy = file.lock().unwrap_or_else(PoisonError::into_inner);
         let was_modified = copy.is_modified();

@@ -8,11 +8,11 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use frame::CtdbFlags;
 use samba::LibtdbError;
 use samba::ctdb::{MIGRATION_MARKER, Pnn, RecordHeader};
 use samba::records::ServerId;
 use samba::tdb::{ChainLock, RawRecord, TdbFile};
+use shim_protocol::CtdbFlags;
 use statedb::{DatabaseMember, NodeId};
 use tracing::error;
 
@@ -505,7 +505,9 @@ impl Value {
 
     /// The value without the server id that precedes it while it is [in progress](CtdbFlags::IN_PROGRESS).
     pub(crate) fn without_writer(&self) -> &[u8] {
-        self.bytes.get(CtdbFlags(self.flags).value_offset() - frame::CTDB_HEADER_LEN..).unwrap_or_default()
+        self.bytes
+            .get(CtdbFlags(self.flags).value_offset() - shim_protocol::CTDB_HEADER_LEN..)
+            .unwrap_or_default()
     }
 }
 
@@ -520,7 +522,7 @@ fn try_lock<'a>(tdb: &'a mut TdbFile, key: &'a [u8]) -> Result<Option<ChainLock<
 fn decode(stored: &[u8], pnn: u32) -> Option<Record<Value>> {
     let (header, _) = RecordHeader::split(stored)?;
     let flags = header.flags();
-    let bytes = stored[frame::CTDB_HEADER_LEN..].to_vec();
+    let bytes = stored[shim_protocol::CTDB_HEADER_LEN..].to_vec();
     let role = match header.master() == Pnn(pnn) {
         false if flags.has(CtdbFlags::IS_READABLE) => Role::Reader,
         false => Role::Copy,

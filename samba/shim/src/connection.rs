@@ -33,9 +33,9 @@ use std::ffi::c_int;
 use std::mem;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use frame::frame::{HEADER_LEN, PROTOCOL};
-use frame::page::now_ns;
-use frame::{FrameBuffer, Record, RecordKey, Reply, Request, TdbError};
+use shim_protocol::frame::{HEADER_LEN, PROTOCOL};
+use shim_protocol::page::now_ns;
+use shim_protocol::{FrameBuffer, Record, RecordKey, Reply, Request, TdbError};
 
 use crate::abi::syslog::Problem;
 use crate::abi::{databases, errno, keeping_errno, version};

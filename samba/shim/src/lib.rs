@@ -2,7 +2,7 @@
 //! the cluster has committed it, and no change through such an open is lost without an error.
 //!
 //! The library hooks into Samba in two ways. First, it interposes libtdb, and so sees the *records* of opens.
-//! For the five databases of [`frame::Database`], it checks in the shared page whether a store or delete
+//! For the five databases of [`shim_protocol::Database`], it checks in the shared page whether a store or delete
 //! concerns the cluster. If so, it asks the sidecar, and makes the real call only after `Proceed`. Second, it
 //! is a *VFS module* on top of each share's modules, and so sees the files.
 //!
@@ -35,7 +35,7 @@
 //!
 //! # What must stay true
 //!
-//! - Without [`frame::RUN_DIR_ENV`], `smbd` works as if the library were not loaded. If the variable is set
+//! - Without [`shim_protocol::RUN_DIR_ENV`], `smbd` works as if the library were not loaded. If the variable is set
 //!   but the library cannot work, the process refuses all tree connects, and writes the reason to syslog
 //!   once.
 //! - In a Samba whose structures are unknown, the library accesses none of them (`module::without_module`).
@@ -50,7 +50,7 @@
 //!   nothing from this library (`self_fence::child`).
 //! - A process waits for the sidecar while it holds the chain lock of a record. So the sidecar must serve
 //!   each process independently of all others, and must not need a chain lock to reply. The exceptions are in
-//!   [`frame::frame`].
+//!   [`shim_protocol::frame`].
 
 #![cfg_attr(not(test), warn(clippy::missing_errors_doc, clippy::too_many_lines))]
 
@@ -81,7 +81,7 @@ pub fn built_library_path() -> std::io::Result<std::path::PathBuf> {
         .max()
         .map(|(_, path)| path)
         .ok_or_else(|| {
-            let message = format!("no {FILE} beside {}: build holdfast-tdb first", program.display());
+            let message = format!("no {FILE} beside {}: build the crate `shim` first", program.display());
             std::io::Error::new(std::io::ErrorKind::NotFound, message)
         })
 }

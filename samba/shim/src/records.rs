@@ -12,8 +12,8 @@ mod recent;
 
 use std::ffi::{CStr, c_char, c_int, c_void};
 
-use frame::page::IN_USE_RECORD_MAX;
-use frame::{Appended, CtdbFlags, Database, DatabaseFile, Intent, Record, Reply, Request, TdbError};
+use shim_protocol::page::IN_USE_RECORD_MAX;
+use shim_protocol::{Appended, CtdbFlags, Database, DatabaseFile, Intent, Record, Reply, Request, TdbError};
 
 use self::concern::TdbWrite;
 use crate::abi::libtdb::{self, Context, Data, Parser};
@@ -32,7 +32,7 @@ use crate::{connection, module, self_fence};
 const HASH_SIZE: c_int = 10007;
 
 /// The longest record whose report is postponed. All records of a report must fit into one frame.
-const POSTPONED_LEN_MAX: usize = frame::frame::MAX_FRAME / 8;
+const POSTPONED_LEN_MAX: usize = shim_protocol::frame::MAX_FRAME / 8;
 
 /// Remembers which database was opened. Opening any of the five watched databases starts the instance.
 ///

@@ -63,8 +63,8 @@ use std::mem::{self, MaybeUninit};
 use std::ptr;
 use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicUsize, Ordering};
 
-use frame::page::{now_ns, on_own_clock};
-use frame::{Mode, PageReader};
+use shim_protocol::page::{now_ns, on_own_clock};
+use shim_protocol::{Mode, PageReader};
 
 use self::event::{Event, NS_PER_SEC, timespec};
 use self::exclusive::Exclusive;
@@ -327,7 +327,7 @@ extern "C" fn run_thread(after_check: *mut c_void) -> *mut c_void {
     // SAFETY: `prctl` gets a C string. Both calls affect only this thread. For an unprivileged user,
     // `setpriority` fails and changes nothing.
     unsafe {
-        libc::prctl(libc::PR_SET_NAME, frame::THREAD_NAME.as_ptr());
+        libc::prctl(libc::PR_SET_NAME, shim_protocol::THREAD_NAME.as_ptr());
         libc::setpriority(libc::PRIO_PROCESS, 0, NICENESS);
     }
     let mut whole_lease_ns = 0;
@@ -382,7 +382,7 @@ fn create_timer() -> Option<libc::timer_t> {
         event.sigev_notify = libc::SIGEV_SIGNAL;
         event.sigev_signo = libc::SIGKILL;
         let mut timer: libc::timer_t = ptr::null_mut();
-        (libc::timer_create(frame::page::CLOCK, &mut event, &mut timer) == 0).then_some(timer)
+        (libc::timer_create(shim_protocol::page::CLOCK, &mut event, &mut timer) == 0).then_some(timer)
     }
 }
 

@@ -8,8 +8,8 @@ mod support;
 use std::io::Read;
 use std::time::{Duration, Instant};
 
-use frame::frame::HEADER_LEN;
-use frame::{Database, FilterKey, NodeSlot, Prelude, Record, RecordKey, Reply, Request, TdbError};
+use shim_protocol::frame::HEADER_LEN;
+use shim_protocol::{Database, FilterKey, NodeSlot, Prelude, Record, RecordKey, Reply, Request, TdbError};
 use support::{CTDB_HEADER, Program, Rig, SELF_FENCE_TICK, TRACKED, clustered, service, store};
 
 /// A lease that is longer than any test.
@@ -179,7 +179,7 @@ fn share_modes_that_stay_the_same_are_stored_without_a_question() {
 #[test(Libtdb, Long)]
 fn a_store_whose_needed_records_fit_no_frame_is_made_after_the_sidecar_knows_that() {
     let (rig, mut program) = Rig::bound(LONG);
-    let half_a_frame = "00".repeat(frame::frame::MAX_FRAME / 2);
+    let half_a_frame = "00".repeat(shim_protocol::frame::MAX_FRAME / 2);
     for (database, key) in [(Database::Locking, FILE_ID), (Database::Leases, &"11".repeat(32))] {
         assert_eq!(program.call(&store(database, key, &half_a_frame)), "ok");
     }
@@ -202,9 +202,10 @@ fn share_modes_that_fit_no_frame_are_stored_after_the_sidecar_knows_that() {
     let (mut rig, mut program) = Rig::bound(LONG);
     let key: Vec<u8> = (1..=24).collect();
     rig.sidecar.page.insert(FilterKey::File(&key));
-    let told = rig
-        .sidecar
-        .request_of(&mut program, &store(Database::Locking, FILE_ID, &"11".repeat(frame::frame::MAX_FRAME)));
+    let told = rig.sidecar.request_of(
+        &mut program,
+        &store(Database::Locking, FILE_ID, &"11".repeat(shim_protocol::frame::MAX_FRAME)),
+    );
     assert_eq!(told.request, Request::Unreported { database: Database::Locking, key });
     told.succeed(&mut program);
 }
@@ -374,7 +375,7 @@ fn a_forked_child_in_a_long_system_call_lives_and_ends_with_its_lease() {
 fn a_process_that_has_become_another_user_connects_again() {
     const NOBODY: u32 = 65_534;
     let mut rig = Rig::start();
-    let private = rig.path().join(frame::PRIVATE_DIR).join("any.tdb");
+    let private = rig.path().join(shim_protocol::PRIVATE_DIR).join("any.tdb");
     for change_user in ["become", "seteuid"] {
         let (mut program, _connection) = rig.bound_program(LONG);
         assert_eq!(program.call(&format!("{change_user} {NOBODY}")), "ok");
@@ -637,7 +638,7 @@ fn no_look_is_requested_under_a_lock() {
 fn a_program_that_is_executed_belongs_to_no_instance() {
     let rig = Rig::start();
     let mut program = rig.program();
-    for variable in [frame::RUN_DIR_ENV, "LD_PRELOAD"] {
+    for variable in [shim_protocol::RUN_DIR_ENV, "LD_PRELOAD"] {
         assert_eq!(program.call(&format!("printenv {variable}")), "-");
     }
 }
@@ -671,5 +672,5 @@ fn store_durable_open(key: &str) -> String {
 
 /// Waits until a process has ended that is not a child of this test. Init may or may not reap it.
 fn wait_until_ended(pid: &str) {
-    wait::blocking_until!(!frame::proc_stat::lives(pid.parse().unwrap()), "the end of process {pid}");
+    wait::blocking_until!(!shim_protocol::proc_stat::lives(pid.parse().unwrap()), "the end of process {pid}");
 }

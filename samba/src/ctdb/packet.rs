@@ -17,7 +17,7 @@
 //! come after all other fixed fields, and the variable-length data follow them.
 
 use derive_more::Display;
-use frame::frame::MAX_FRAME;
+use shim_protocol::frame::MAX_FRAME;
 use thiserror::Error;
 
 /// Bytes before the body.

@@ -1,6 +1,6 @@
 //! The header that CTDB puts in front of every value.
 
-use frame::{CTDB_HEADER_LEN, CtdbFlags};
+use shim_protocol::{CTDB_HEADER_LEN, CtdbFlags};
 
 use super::packet::Pnn;
 

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use frame::{CtdbFlags, proc_stat};
+use shim_protocol::{CtdbFlags, proc_stat};
 
 use super::{RecordStore, StoreError, Table};
 use crate::ctdb::{Connection, CtdbError, DatabaseId, RecordHeader};

@@ -1,6 +1,6 @@
 //! Errors in a stored value.
 
-use frame::Database;
+use shim_protocol::Database;
 use thiserror::Error;
 
 /// A record's value does not match its layout.

@@ -1,6 +1,6 @@
 //! The keys of records: which open, file, lease or tree connect a record describes.
 
-use frame::Database;
+use shim_protocol::Database;
 use statedb::{ClientGuid, DurableFileId, FileKey, LeaseId, LeaseKey};
 
 /// A record that several opens may share.

@@ -10,7 +10,7 @@
 
 use std::ffi::CStr;
 
-use frame::{Database, Layout};
+use shim_protocol::{Database, Layout};
 
 use super::error::{Problem, RecordError};
 

@@ -139,7 +139,7 @@ pub struct CookieStat {
     pub device: u64,
     /// `st_ino`.
     pub inode: u64,
-    /// `st_mode`, or [`frame::MODE_TO_BE_READ`].
+    /// `st_mode`, or [`shim_protocol::MODE_TO_BE_READ`].
     pub mode: u64,
     /// `st_nlink`.
     pub nlink: u64,

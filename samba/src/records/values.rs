@@ -1,6 +1,6 @@
 //! Decodes and encodes the values of whole records.
 
-use frame::Database;
+use shim_protocol::Database;
 
 use super::brlock::BrlockEntry;
 use super::codec::{self, WATCHER_LEN};
@@ -15,7 +15,7 @@ use crate::Layout;
 
 /// The beginning of a record of `locking.tdb`, in all layouts: the number of watchers, the watchers, the
 /// exclusive holder of the lock, and the epochs of the lock and of the data. The shared holders follow.
-pub const LOCKING_PRELUDE: frame::Prelude = frame::Prelude {
+pub const LOCKING_PRELUDE: shim_protocol::Prelude = shim_protocol::Prelude {
     fixed_len: (size_of::<u32>() + ServerId::LEN + 2 * size_of::<u64>()) as u16,
     item_len: WATCHER_LEN as u16,
 };

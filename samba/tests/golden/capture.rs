@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use frame::{Database, RecordKey};
 use samba::image::ImageError;
 use samba::records::{Holder, LeaseRecord, NtTime, OpenGlobal, ServerId, file_key};
 use samba::{CaptureResult, ImageChange, Layout, OpenImage};
+use shim_protocol::{Database, RecordKey};
 use statedb::{
     AccessMask, AppInstance, AppInstanceVersion, ByteRangeLock, CreateAction, CreateGuid, CreateOptions,
     Durability, LeaseEpoch, LeaseKey, LeaseState, LeaseVersion, Millis, OpenDescription, Oplock, OplockState,
@@ -99,7 +99,7 @@ fn position_set_by_a_client_stays_until_smbd_stores_one() {
         let situation = Situation::load(layout, "batch_v2");
         let mut image = situation.image();
         let allocation_size = image.cookie().initial_allocation_size;
-        let at = |position| frame::HandleState { position, allocation_size, ..Default::default() };
+        let at = |position| shim_protocol::HandleState { position, allocation_size, ..Default::default() };
         assert_eq!(image.set_handle_state(&at(image.cookie().position)), Ok(ImageChange::Same));
         assert_eq!(image.set_handle_state(&at(0x1000)), Ok(ImageChange::Changed));
         assert_eq!(image.describe(share()).position, 0x1000);

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use frame::Database;
 use samba::placing::{
     Edit, EditError, EntryRemoval, Removed, Traces, place_byte_range_locks, place_entry, place_lease,
     place_open_global, remove_byte_range_locks, remove_entry, remove_lease_file, remove_open_global,
 };
 use samba::records::{BrlockEntry, LeaseRecord, LockingRecord, NtTime, OpenGlobal, ServerId, ShareModeData};
 use samba::{Layout, OpenImage};
+use shim_protocol::Database;
 use statedb::{ClientGuid, LeaseKey, LeaseState};
 
 use crate::situation::{Situation, entry_placed, images, placed_alone, share_modes_of, situations, stored};
@@ -50,7 +50,7 @@ fn orphan_looks_as_smbd_leaves_an_open_after_a_clean_loss() {
             let placed_cookie = placed.backend_cookie.as_mut().unwrap();
             placed_cookie.update_write_time_triggered = cookie.update_write_time_triggered;
             // The metadata are read at the reclaim, unless smbd has stored them itself.
-            assert_eq!(placed_cookie.stat.mode, frame::MODE_TO_BE_READ);
+            assert_eq!(placed_cookie.stat.mode, shim_protocol::MODE_TO_BE_READ);
             let mut lost_before = image.clone();
             lost_before.update_open_global(lost.value(Database::OpenGlobal)).unwrap();
             let lost_before = stored(place_open_global(None, &lost_before, NtTime(1), alive).unwrap());

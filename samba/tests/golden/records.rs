@@ -1,9 +1,9 @@
 //! Records are decoded and encoded byte for byte, and errors name the damaged field.
 
-use frame::Database;
 use proptest::prelude::*;
 use samba::records::{BrlockEntry, LeaseRecord, LockingRecord, OpenGlobal, Problem, TconGlobal};
 use samba::{Layout, RecordError};
+use shim_protocol::Database;
 
 use crate::situation::{Situation, StoredRecord, is_known};
 

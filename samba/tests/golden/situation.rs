@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 
-use frame::{Database, RecordKey};
 use samba::placing::{Edit, EditError, Traces, place_entry};
 use samba::records::{
     BrlockEntry, DeleteMark, LockingRecord, OpenGlobal, ShareModeEntry, ShareModes, file_key,
 };
 use samba::{CaptureResult, Layout, OpenImage};
+use shim_protocol::{Database, RecordKey};
 
 /// The edit that adds an orphan to the share modes of its file.
 pub(crate) fn entry_placed(

@@ -1,7 +1,7 @@
 //! Golden scripts: each file in `testscripts` contains scenarios, with the answers and changes of every
 //! command.
 //!
-//! `UPDATE_GOLDENFILES=1 cargo test -p holdfast-statedb --test state scripts::` rewrites the expected output,
+//! `UPDATE_GOLDENFILES=1 cargo test -p statedb --test state scripts::` rewrites the expected output,
 //! and a review checks the difference. After every command, the invariants are checked. A second replica is
 //! restored from a snapshot of itself each time, and has to stay equal.
 //!

@@ -1,7 +1,7 @@
-//! See the module of the same name in `holdfast_fuzz`.
+//! See the module of the same name in `fuzz`.
 
 #![no_main]
 
-use holdfast_fuzz::{check_bounded, shim_frames};
+use fuzz::{check_bounded, shim_frames};
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| check_bounded(input, shim_frames::check));

@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-use frame::Database;
 use samba::placing::{
     Edit, Traces, place_byte_range_locks, place_entry, place_lease, place_open_global,
     remove_byte_range_locks, remove_entry,
@@ -16,6 +15,7 @@ use samba::records::{
     BrlockEntry, LeaseRecord, LockingRecord, NtTime, OpenGlobal, RecordError, TconGlobal, file_key,
 };
 use samba::{CaptureResult, ImageError, Layout, OpenImage};
+use shim_protocol::Database;
 use statedb::ShareName;
 
 use crate::Seed;

@@ -4,7 +4,7 @@
 
 use std::fmt::Debug;
 
-use frame::{FrameBuffer, FrameError, Reply, Request, fixtures};
+use shim_protocol::{FrameBuffer, FrameError, Reply, Request, fixtures};
 
 use crate::Seed;
 

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use holdfast_fuzz::{TARGETS, check_bounded};
+use fuzz::{TARGETS, check_bounded};
 
 /// All targets share one test. [`check_bounded`] counts the memory of the whole process, so parallel tests
 /// would disturb each other.

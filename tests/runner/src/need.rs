@@ -13,7 +13,7 @@ use crate::report::LeftOut;
 /// oldest, which CI installs directly.
 pub fn root_versions() -> impl Iterator<Item = &'static str> {
     static VERSIONS: LazyLock<Vec<String>> =
-        LazyLock::new(|| frame::Release::ALL.iter().skip(1).map(ToString::to_string).collect());
+        LazyLock::new(|| shim_protocol::Release::ALL.iter().skip(1).map(ToString::to_string).collect());
     VERSIONS.iter().map(String::as_str)
 }
 

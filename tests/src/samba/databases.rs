@@ -7,7 +7,7 @@ use ::samba::{
     records::{BrlockEntry, OpenGlobal, file_key},
     tdb::{RawRecord, Tdb, TdbFile},
 };
-use frame::{Database, RecordKey, Release};
+use shim_protocol::{Database, RecordKey, Release};
 
 use super::{SambaTools, Smbd};
 use crate::smb_client::{CreateRequest, LockElement, Tree};

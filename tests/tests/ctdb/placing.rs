@@ -5,7 +5,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use frame::Database;
 use harness::{
     samba::{SambaSite, Smbd, SmbdOptions, images_of_opens},
     smb_client::{Client, CreateRequest, Tree},
@@ -17,6 +16,7 @@ use samba::{
     records::{Holder, LockingRecord, OpenGlobal, file_key, open_global_key},
     tdb::Tdb,
 };
+use shim_protocol::Database;
 use statedb::ShareAccess;
 
 use crate::{

@@ -118,8 +118,12 @@ async fn status_names_a_relaxed_tree_connect_whatever_smb_conf_says() {
 #[test(Samba, Long)]
 async fn a_tree_connect_is_strict_if_the_sidecar_cannot_record_it_as_relaxed() {
     let mut scene = Scene::start(Mode::Relaxed).await;
-    let journal =
-        scene.cluster.config_file(scene.node).with_file_name("run").join(frame::PRIVATE_DIR).join("relaxed");
+    let journal = scene
+        .cluster
+        .config_file(scene.node)
+        .with_file_name("run")
+        .join(shim_protocol::PRIVATE_DIR)
+        .join("relaxed");
     let _ = fs::remove_dir_all(&journal);
     fs::write(&journal, "no directory").unwrap();
     let client = scene.client().await;

@@ -7,7 +7,7 @@ use std::{
 
 use futures::future::join_all;
 use harness::workload::ClientWithOpens;
-use node::smbd::HELD_MAX;
+use node::smb_service::HELD_MAX;
 use proto::pb::ops::v1::DrainNodeRequest;
 use serde_json::Value;
 use statedb::ClusterVersion;

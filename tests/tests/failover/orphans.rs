@@ -2,8 +2,8 @@
 //! the file was to be deleted with it. After the death of a node, the result is the same as after the loss of
 //! a connection.
 
-use frame::Database;
 use proto::pb::ops::v1::{Failover, FailoversRequest};
+use shim_protocol::Database;
 use statedb::{DurableFileId, OpenState};
 
 use crate::prelude::*;

@@ -2,7 +2,6 @@
 
 use std::{collections::BTreeSet, time::SystemTime};
 
-use frame::Database;
 use harness::{samba::images_of_opens, smb_client};
 use samba::{
     EditError, ImageChange, Layout, LibtdbError, LocalDatabases, Location, OpenImage, Orphan, PlaceError,
@@ -11,6 +10,7 @@ use samba::{
     records::{BrlockEntry, Holder, LeaseRecord, LockingRecord, ServerId, file_key, open_global_key},
     tdb::Tdb,
 };
+use shim_protocol::Database;
 use statedb::LeaseState;
 
 use crate::prelude::*;
@@ -104,7 +104,7 @@ async fn an_orphan_is_placed_found_and_removed_without_a_trace(server: &Server) 
     server.place(&image).unwrap();
     let placed = server.databases().open_global(id).unwrap().expect("it was placed");
     assert_eq!(placed.holder(), Holder::Disconnected);
-    assert_eq!(placed.backend_cookie.as_ref().unwrap().stat.mode, frame::MODE_TO_BE_READ);
+    assert_eq!(placed.backend_cookie.as_ref().unwrap().stat.mode, shim_protocol::MODE_TO_BE_READ);
     let all = BTreeSet::from([Database::Locking, Database::Brlock, Database::Leases]);
     assert_eq!(server.shared_records(&image), all);
     server.place(&image).unwrap();

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use frame::page::NODE_SLOTS;
 use harness::smbtorture::{self, TestResult};
 use samba::OpenImage;
+use shim_protocol::page::NODE_SLOTS;
 
 use super::placing::{open_databases, orphan};
 use crate::prelude::*;

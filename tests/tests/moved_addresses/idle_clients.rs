@@ -38,7 +38,7 @@ async fn lose_the_server_of_an_idle_client(machines: &[Arc<Machine>]) {
     let stranger = &machines[3];
     let options = separate().on(nodes);
     let options = ClusterOptions { smbd: at_all_addresses(), ..options.with_time_for_sidecars() };
-    let log = "info,node_steering::idle_clients=debug".to_owned();
+    let log = "info,steering::idle_clients=debug".to_owned();
     let mut cluster = Cluster::start(ClusterOptions { log, ..options }).await.unwrap();
     cluster.install(2, started_by(WITHOUT_RAW_PACKETS, cluster.site().dir())).await.unwrap();
 

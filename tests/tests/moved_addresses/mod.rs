@@ -13,7 +13,7 @@ use harness::samba::SMB_PORT;
 use crate::prelude::*;
 
 /// The filter of the sidecars' logs that [`until_known`] needs.
-pub(crate) const LOG_CLIENTS: &str = "info,node_steering::idle_clients=trace";
+pub(crate) const LOG_CLIENTS: &str = "info,steering::idle_clients=trace";
 
 /// Waits until the node of a client has told all others of its connection.
 pub(crate) async fn until_known(cluster: &Cluster, session: &Session) {

@@ -45,7 +45,8 @@ async fn an_observed_smbd_serves_whatever_happens_to_the_sidecars_and_the_self_f
 
     // A boot empties the run directory.
     cluster.kill_smbd(0).unwrap();
-    fs::remove_dir_all(cluster.config_file(0).with_file_name("run").join(frame::PRIVATE_DIR)).unwrap();
+    fs::remove_dir_all(cluster.config_file(0).with_file_name("run").join(shim_protocol::PRIVATE_DIR))
+        .unwrap();
     cluster.smbd_mut(0).start().await.unwrap();
     let (_session, share) = cluster.connect(&client, 0).await.unwrap();
     open(&share, "after a boot").await;

@@ -10,7 +10,7 @@ use crate::{LAYERS as CRATES, files, is_comment};
 /// The top-level modules of a crate that are layers, from the top.
 const LAYERS: [(&str, &[&str]); 2] = [
     (
-        "node/smbd",
+        "node/smb-service",
         &[
             "service",
             "checks",
@@ -21,6 +21,7 @@ const LAYERS: [(&str, &[&str]); 2] = [
             "context",
             "clusterd_link",
             "hooks",
+            "lease_page",
             "key_filter",
             "reporting",
             "config",

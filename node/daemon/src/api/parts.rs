@@ -15,7 +15,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 use proto::pb::ops::v1::Condition;
-use smbd::service::{self, SmbService};
+use smb_service::service::{self, SmbService};
 use statedb::{CopiedOpens, Durability, OpenState, State};
 use steering::idle_clients::IdleClients;
 use steering::public_addresses::{ClusterAddresses, OwnAddresses};

@@ -7,7 +7,7 @@
 use cluster::authentication::Authenticator;
 use proto::pb::ops::v1::{Cost, Facts, Finding, NodeReport};
 use proto::pb::raft::v1::ReportRequest;
-use smbd::checks::probes::is_about_accounts;
+use smb_service::checks::probes::is_about_accounts;
 use statedb::NodeId;
 use support::health_warning::Topic;
 use verdict::facts::Difference;

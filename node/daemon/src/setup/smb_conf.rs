@@ -4,7 +4,7 @@ use std::fmt;
 
 use proto::pb::join::v1::Site;
 use samba::config::DATABASES_OF_OPENS;
-use smbd::config::SambaConfig;
+use smb_service::config::SambaConfig;
 
 /// The options without which Samba grants no durable handle, or loses it.
 const FOR_DURABLE_HANDLES: [[&str; 3]; 4] = [

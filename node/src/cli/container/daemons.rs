@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use daemon::config::Config;
-use smbd::config::SambaConfig;
+use smb_service::config::SambaConfig;
 use support::os::run_blocking;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -209,7 +209,7 @@ impl Daemons<'_> {
                 }
                 let mut command = of_samba(&self.image.smbd);
                 command.env("LD_PRELOAD", libraries).env("HOLDFAST_RUN_DIR", &samba.run_dir);
-                command.env(frame::DATA_DIR_ENV, &self.config.node.data_dir);
+                command.env(shim_protocol::DATA_DIR_ENV, &self.config.node.data_dir);
                 command
             }
         }

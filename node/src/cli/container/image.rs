@@ -13,7 +13,7 @@ use daemon::setup::founding::{SAMPLE, Topology};
 use daemon::setup::smb_conf;
 use proto::pb::join::v1::Site;
 use samba::config::{ConfigError, SambaConfig as SmbConf};
-use smbd::config::{ClusterdConfig, SambaConfig};
+use smb_service::config::{ClusterdConfig, SambaConfig};
 use storage::config::{StorageKind, decisive, recognise};
 use support::mounts::Mounts;
 use support::program::last_lines;

@@ -198,7 +198,10 @@ fn first_word(text: &str) -> &str {
 /// Whether a word is the module that has logged a message.
 fn is_target(word: &str) -> bool {
     let is_path = word.chars().all(|character| is_of_word(character) || character == ':');
-    let is_known = ["node_", "clusterd:", "openraft:", "audit:"].iter().any(|start| word.starts_with(start));
+    let name = word.split(':').next().unwrap_or_default();
+    // The crates of release 0.2.0 have a prefix, and its messages may still be in the journal.
+    let is_of_sidecar = daemon::telemetry::SIDECAR_CRATES.contains(&name) || name.starts_with("node_");
+    let is_known = is_of_sidecar || ["clusterd", "openraft", "audit"].contains(&name);
     is_path && is_known && word.ends_with(':')
 }
 
@@ -241,7 +244,8 @@ mod tests {
 
     use super::*;
 
-    const HEAD: &str = "2026-01-02T03:04:05.678Z WARN node_smbd::opens: reclaim refused; the handle is lost";
+    const HEAD: &str =
+        "2026-01-02T03:04:05.678Z WARN smb_service::opens: reclaim refused; the handle is lost";
 
     #[test]
     fn a_log_keeps_its_messages_and_loses_names_that_look_like_its_words() {
@@ -249,7 +253,7 @@ mod tests {
         for name in ["anna", "node", "quorum/leader.log", "4711", "图表 é.odt", "192.0.2.7", "x term=b"] {
             let text = format!("{HEAD} durable_file_id=1f path={name} term=3");
             let json = json!({
-                "timestamp": "2026-01-02T03:04:05.678Z", "level": "WARN", "target": "node_smbd::opens",
+                "timestamp": "2026-01-02T03:04:05.678Z", "level": "WARN", "target": "smb_service::opens",
                 "message": "reclaim refused; the handle is lost", "durable_file_id": "1f", "path": name, "term": 3,
             });
             for line in [text, json.to_string()] {

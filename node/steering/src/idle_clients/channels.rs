@@ -10,9 +10,9 @@ use std::os::fd::{AsRawFd, RawFd};
 use std::time::Instant;
 use std::{fs, io};
 
-use frame::proc_stat::ProcStat;
 use proto::pb::raft::v1::{ClientChannel, ConnectedClients};
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
+use shim_protocol::proc_stat::ProcStat;
 use socket2::SockRef;
 use support::tcp_table::socket_descriptors;
 

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::PoisonError;
 use std::time::Duration;
 
-use frame::Database;
 use proto::pb::clusterd::v1::peer_message::Kind;
 use proto::pb::clusterd::v1::{self as pb, PeerMessage};
 use rustix::process::{Pid, Signal, kill_process};
 use samba::tdb::RawRecord;
+use shim_protocol::Database;
 use tokio::net::UnixStream;
 use tokio::time::Instant;
 use tracing::error;

@@ -6,7 +6,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use frame::CtdbFlags;
 use prost::Message as _;
 use prost::bytes::BytesMut;
 use proto::pb::clusterd::v1::peer_message::Kind;
@@ -15,6 +14,7 @@ use proto::pb::clusterd::v1::{self as pb, PeerMessage};
 use samba::ctdb::{Pnn, RecordHeader};
 use samba::records::ServerId;
 use samba::tdb::RawRecord;
+use shim_protocol::CtdbFlags;
 use statedb::{DatabaseCluster, DatabaseMember, Instance, Millis, NodeId};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::debug;

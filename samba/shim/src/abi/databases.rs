@@ -6,7 +6,7 @@
 use std::ptr;
 use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicU8, Ordering};
 
-use frame::{Database, DatabaseFile, TdbError};
+use shim_protocol::{Database, DatabaseFile, TdbError};
 
 use super::libtdb::{self, Context};
 

@@ -12,7 +12,7 @@ use std::ffi::{CStr, c_int};
 use std::mem::offset_of;
 use std::ptr::null_mut;
 
-use frame::Release;
+use shim_protocol::Release;
 
 use super::smbd::{ConnStart, Flag, Fsp, FspStart, NameStart, Stat, StatEnd, synthetic_smb_fname};
 use super::tevent::{_talloc_free, Frame, talloc_get_name};

@@ -2,7 +2,7 @@
 
 use std::ffi::{c_char, c_int, c_void};
 
-use frame::TdbError;
+use shim_protocol::TdbError;
 
 use super::real;
 use super::status::Status;

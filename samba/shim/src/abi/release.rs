@@ -4,7 +4,7 @@
 use std::ffi::{CStr, c_char};
 use std::sync::OnceLock;
 
-use frame::Release;
+use shim_protocol::Release;
 
 use super::real;
 

@@ -14,7 +14,7 @@ use std::ptr::{self, NonNull};
 use std::slice;
 use std::sync::atomic::{AtomicPtr, Ordering};
 
-use frame::Release;
+use shim_protocol::Release;
 
 use super::syslog;
 

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use std::io::Write as _;
 use std::sync::OnceLock;
 
-use frame::Release;
+use shim_protocol::Release;
 
 use super::layout::{self, STRUCTURE_LEN_MAX};
 use super::release::name;
@@ -135,7 +135,7 @@ fn field_of(line: &str) -> Option<String> {
 #[unsafe(link_section = ".init_array")]
 static PRINT_FIELDS: extern "C" fn() = {
     extern "C" fn print_fields() {
-        if std::env::var_os(frame::PRINT_FIELDS_ENV).is_some() {
+        if std::env::var_os(shim_protocol::PRINT_FIELDS_ENV).is_some() {
             let _ = std::io::stdout().write_all(fields().as_bytes());
         }
     }

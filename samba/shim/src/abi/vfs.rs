@@ -133,7 +133,7 @@ impl Table {
     }
 
     /// Registers the module. Returns false if Samba refuses it.
-    pub(crate) fn register(self, name: &CStr, version: &frame::Release) -> bool {
+    pub(crate) fn register(self, name: &CStr, version: &shim_protocol::Release) -> bool {
         // SAFETY: Samba keeps a pointer to the table, which is leaked for that reason.
         unsafe {
             smb_register_vfs(version.vfs_interface, name.as_ptr(), Box::leak(Box::new(self))) == SUCCESS

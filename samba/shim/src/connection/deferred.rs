@@ -22,7 +22,7 @@ use std::cell::{Cell, RefCell};
 use std::mem::ManuallyDrop;
 use std::time::{Duration, Instant};
 
-use frame::{Database, FileState, HandleState, Record, Reply, Request};
+use shim_protocol::{Database, FileState, HandleState, Record, Reply, Request};
 
 use super::chain_locks;
 use crate::abi::databases;

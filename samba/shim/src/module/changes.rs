@@ -6,7 +6,7 @@
 
 use std::ffi::c_int;
 
-use frame::Database;
+use shim_protocol::Database;
 
 use super::durability::{self, Change};
 use super::stamp::{self, Found};

@@ -13,7 +13,7 @@
 use std::cell::Cell;
 use std::ffi::{CStr, c_int};
 
-use frame::{FileState, Intent};
+use shim_protocol::{FileState, Intent};
 
 use super::own_opens::own_opens;
 use super::unsynced::{self, Part};
@@ -172,7 +172,7 @@ pub(super) unsafe extern "C" fn create_file(
     }
     // Samba calls this function again for the streams of a file.
     let outer = IS_OPENING.replace(of_client.is_some());
-    let began_ns = frame::time_of_day_ns();
+    let began_ns = shim_protocol::time_of_day_ns();
     let before = name.stat();
     // SAFETY: the caller's arguments are passed through.
     let create = || unsafe {
@@ -257,7 +257,7 @@ unsafe fn is_denied_handle_caching(fsp: Fsp, oplock: u32, lease: Word, contexts:
 fn report_not_granted(fsp: Fsp) {
     let is_regular = fsp.base().is_none() && fsp.name().stat().mode & libc::S_IFMT == libc::S_IFREG;
     if is_regular && matches!(tree_connect::entered(fsp.conn()), Ok(Some(_))) {
-        connection::ask(&frame::Request::NotGranted { tree_id: fsp.conn().tree_id() });
+        connection::ask(&shim_protocol::Request::NotGranted { tree_id: fsp.conn().tree_id() });
     }
 }
 

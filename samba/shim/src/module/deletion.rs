@@ -15,8 +15,8 @@ use std::ffi::{CStr, c_int};
 use std::ptr;
 use std::time::Duration;
 
-use frame::paths::{ConfiguredPath, OUTSIDE_SHARE, RelativePath, ShareRoot};
-use frame::{ANY_FILE, Deleted, Deletion, Refusal, Reply, Request};
+use shim_protocol::paths::{ConfiguredPath, OUTSIDE_SHARE, RelativePath, ShareRoot};
+use shim_protocol::{ANY_FILE, Deleted, Deletion, Refusal, Reply, Request};
 
 use super::impersonation::{as_user, connect, session_of, share_named};
 use super::stamp::Found;

@@ -26,8 +26,8 @@ use std::mem::{self, ManuallyDrop};
 use std::ptr;
 use std::time::Duration;
 
-use frame::page::now_ns;
-use frame::{FileStamp, FileState, Reply, Request, time_of_day_ns};
+use shim_protocol::page::now_ns;
+use shim_protocol::{FileStamp, FileState, Reply, Request, time_of_day_ns};
 
 use super::files::{self, Announced, BackgroundSync, ClockProbe, File, Open, SyncPoint};
 use super::stamp::{Found, is_announced_behind};

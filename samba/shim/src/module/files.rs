@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::ffi::{CString, c_int};
 use std::mem::ManuallyDrop;
 
-use frame::{Database, FileStamp, HandleState};
+use shim_protocol::{Database, FileStamp, HandleState};
 
 use super::sync::{Detached, Waiter};
 use crate::abi::smbd::{FileId, Flag, Fsp};
@@ -81,9 +81,9 @@ pub(super) struct File {
     pub(super) of_clients: u64,
     /// How many of the changes are synced.
     pub(super) synced: u64,
-    /// The time of the last change by a client, on the clock of [`frame::page::now_ns`].
+    /// The time of the last change by a client, on the clock of [`shim_protocol::page::now_ns`].
     pub(super) changed_at_ns: u64,
-    /// When the file got its newest durable open, on the clock of [`frame::page::now_ns`].
+    /// When the file got its newest durable open, on the clock of [`shim_protocol::page::now_ns`].
     pub(super) opened_at_ns: u64,
     /// When the module `unchanged` last examined the file, on the same clock.
     pub(super) examined_at_ns: u64,

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::ffi::{CStr, CString, c_int};
 use std::ptr;
 
-use frame::paths::RelativePath;
+use shim_protocol::paths::RelativePath;
 
 use super::groups;
 use crate::abi::smbd::{self, Conn};

@@ -12,7 +12,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::mem::{self, ManuallyDrop};
 
-use frame::Intent;
+use shim_protocol::Intent;
 
 /// The durable opens of this process. Each is identified by the low 32 bits of its persistent id.
 #[derive(Default)]

@@ -6,7 +6,7 @@
 
 use std::cell::Cell;
 
-use frame::{CtdbFlags, Database};
+use shim_protocol::{CtdbFlags, Database};
 
 use crate::abi::smbd::{self, ServerId};
 use crate::abi::status::Status;

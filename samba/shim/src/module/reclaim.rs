@@ -18,7 +18,7 @@
 use std::cell::Cell;
 use std::ffi::{CStr, CString, c_int};
 
-use frame::{FileState, Intent, Refusal, Request, time_of_day_ns};
+use shim_protocol::{FileState, Intent, Refusal, Request, time_of_day_ns};
 
 use super::own_opens::own_opens;
 use super::stamp::Found;
@@ -119,7 +119,7 @@ pub(crate) fn is_claiming() -> bool {
     matches!(PHASE.get(), Phase::Requested { .. } | Phase::Claimed { .. })
 }
 
-/// Records that the cluster has given the open to this process ([`frame::Reply::Claimed`]).
+/// Records that the cluster has given the open to this process ([`shim_protocol::Reply::Claimed`]).
 pub(crate) fn note_claim(known: Option<FileState>) {
     if !matches!(PHASE.get(), Phase::None | Phase::Decided) {
         PHASE.set(Phase::Claimed { known });

@@ -16,8 +16,8 @@ use std::path::Path;
 use std::time::Duration;
 use std::{io, ptr};
 
-use frame::paths::RelativePath;
-use frame::{Appended, DEVICE_LINE, Refusal, Rehearsal, Rehearsed, Reply, Request, RootDetails};
+use shim_protocol::paths::RelativePath;
+use shim_protocol::{Appended, DEVICE_LINE, Refusal, Rehearsal, Rehearsed, Reply, Request, RootDetails};
 
 use super::impersonation::{as_user, c_string, connect_unchecked, session_of, share_named};
 use super::{moved_file, reclaim, sync};
@@ -118,7 +118,7 @@ fn rehearse(
     let session = if job.owner.is_empty() { system } else { log_on(frame, job)? };
     // SAFETY: the function accepts any share number.
     let share = share_named(frame, &job.share).filter(|share| unsafe { smbd::lp_snum_ok(*share) });
-    let share = share.ok_or(frame::NOT_OFFERED)?;
+    let share = share.ok_or(shim_protocol::NOT_OFFERED)?;
     let directory = c_string(&job.directory).unwrap_or_default();
     // SAFETY: the result is a C string that lives as long as the frame.
     let configured = || unsafe {

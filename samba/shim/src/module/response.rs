@@ -7,7 +7,7 @@
 use std::cell::Cell;
 use std::ffi::{CStr, c_char, c_int};
 
-use frame::{HandleState, Request};
+use shim_protocol::{HandleState, Request};
 
 use super::{create_file, durability, files, reclaim, sticky_time, tree_connect, without_module};
 use crate::abi::smbd::{self, Fsp, Stat};

@@ -7,7 +7,7 @@
 use std::cell::{Cell, RefCell};
 use std::mem::ManuallyDrop;
 
-use frame::{Reply, Request};
+use shim_protocol::{Reply, Request};
 
 use super::tree_connect;
 use crate::abi::smbd::{Conn, FileId, Name};

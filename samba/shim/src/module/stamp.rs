@@ -10,7 +10,7 @@
 //! reads the file within 10 ms. And on CephFS, an eviction can bring back a change time from a node whose
 //! clock is ahead, so that a valid reclaim is refused.
 
-use frame::{FileStamp, FileState, Refusal};
+use shim_protocol::{FileStamp, FileState, Refusal};
 
 use super::dead_mount;
 use crate::abi::smbd::{Fsp, Stat};

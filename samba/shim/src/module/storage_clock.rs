@@ -10,7 +10,7 @@ use std::mem::ManuallyDrop;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use frame::{page, time_of_day_ns};
+use shim_protocol::{page, time_of_day_ns};
 
 use crate::abi::smbd::FileId;
 

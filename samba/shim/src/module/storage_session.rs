@@ -11,7 +11,7 @@ use std::ffi::{CStr, CString};
 use std::fs;
 use std::mem::ManuallyDrop;
 
-use frame::{Request, StorageSession};
+use shim_protocol::{Request, StorageSession};
 
 use super::sync::{self, as_root};
 use crate::abi::smbd::{self, Conn, Fsp};

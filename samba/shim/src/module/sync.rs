@@ -372,7 +372,7 @@ impl Detached {
     pub(super) fn start(sync: impl Fn() -> Synced + Send + Sync + 'static) -> Self {
         let sync = Arc::new(sync);
         let in_thread = Arc::clone(&sync);
-        spawn(frame::BACKGROUND_SYNC_THREAD, move || in_thread())
+        spawn(shim_protocol::BACKGROUND_SYNC_THREAD, move || in_thread())
             .map_or_else(|| Self::Ended(sync()), Self::Running)
     }
 

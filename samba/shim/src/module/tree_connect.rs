@@ -21,7 +21,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::time::Duration;
 
-use frame::{Reply, Request};
+use shim_protocol::{Reply, Request};
 
 use super::{impersonation, other_mounts, storage_session, sync};
 use crate::abi::smbd::{Conn, Name};

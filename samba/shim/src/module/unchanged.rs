@@ -13,8 +13,8 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use frame::page::now_ns;
-use frame::{FileStamp, Request, time_of_day_ns};
+use shim_protocol::page::now_ns;
+use shim_protocol::{FileStamp, Request, time_of_day_ns};
 
 use super::files::{self, File};
 use super::stamp::Found;

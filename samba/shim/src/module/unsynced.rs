@@ -12,7 +12,7 @@ use std::ptr;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use frame::page::{key_hash, now_ns};
+use shim_protocol::page::{key_hash, now_ns};
 
 use crate::abi::smbd::FileId;
 

@@ -16,7 +16,7 @@ use std::mem::ManuallyDrop;
 use std::ptr;
 use std::time::Duration;
 
-use frame::{Reply, Request};
+use shim_protocol::{Reply, Request};
 
 use super::tree_connect;
 use crate::abi::tevent::Events;

@@ -1,8 +1,8 @@
 //! Decides which calls concern the cluster. These are pure functions of the call and the page. They run in
 //! every database call of `smbd`, and cost a few memory loads and no system call.
 
-use frame::page::IN_USE_RECORD_MAX;
-use frame::{CtdbFlags, Database, DatabaseFile, PageReader, Prelude};
+use shim_protocol::page::IN_USE_RECORD_MAX;
+use shim_protocol::{CtdbFlags, Database, DatabaseFile, PageReader, Prelude};
 
 /// A change of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -147,7 +147,7 @@ mod tests {
     use std::ffi::CString;
     use std::os::unix::ffi::OsStrExt;
 
-    use frame::{FilterKey, Limits, NodeSlot, PageWriter};
+    use shim_protocol::{FilterKey, Limits, NodeSlot, PageWriter};
 
     use super::*;
 
@@ -163,8 +163,8 @@ mod tests {
     impl Pages {
         fn new() -> Self {
             let directory = tempfile::tempdir().expect("temporary directory");
-            frame::make_private_dir(directory.path()).expect("private directory");
-            let path = directory.path().join(frame::PAGE_FILE);
+            shim_protocol::make_private_dir(directory.path()).expect("private directory");
+            let path = directory.path().join(shim_protocol::PAGE_FILE);
             let limits = Limits { fence_tick_ns: 1, opens_max: 0 };
             let mut writer = PageWriter::open(&path, limits).expect("page");
             writer.set_open_global_durable_min_len(DURABLE_LEN as u32);

@@ -12,7 +12,7 @@
 
 use std::ffi::c_void;
 
-use frame::{Database, Reply, Request};
+use shim_protocol::{Database, Reply, Request};
 
 use super::{concern, copy_of};
 use crate::abi::smbd::{self, ServerId};

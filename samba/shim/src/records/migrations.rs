@@ -12,7 +12,7 @@ use std::cell::Cell;
 use std::ffi::c_int;
 use std::ptr;
 
-use frame::Database;
+use shim_protocol::Database;
 
 use crate::abi::libtdb::{self, Context};
 use crate::abi::{Opaque, databases, real};

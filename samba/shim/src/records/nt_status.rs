@@ -10,7 +10,7 @@
 
 use std::ffi::c_int;
 
-use frame::{Database, TdbError};
+use shim_protocol::{Database, TdbError};
 
 use crate::abi::status::{FILE_NOT_AVAILABLE, OBJECT_NAME_NOT_FOUND};
 use crate::abi::{databases, libtdb};

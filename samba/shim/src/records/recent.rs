@@ -5,7 +5,7 @@
 
 use std::cell::Cell;
 
-use frame::{Database, RecordKey};
+use shim_protocol::{Database, RecordKey};
 
 thread_local! {
     // All database calls of a process are made in one thread. The self-fence thread makes none.

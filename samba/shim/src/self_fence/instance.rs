@@ -41,7 +41,7 @@ pub(crate) struct Process {
     pub(crate) smb_conf: Vec<u8>,
     /// The interposed functions that Samba's calls bypass.
     pub(crate) unbound_hooks: Vec<u8>,
-    /// The path of [`frame::OBSERVE_LINK`].
+    /// The path of [`shim_protocol::OBSERVE_LINK`].
     observe_link: CString,
     /// The run directory. The observe link counts only if it points here.
     run_dir: PathBuf,
@@ -94,7 +94,8 @@ pub(crate) fn join(begin: fn(), disinherit: extern "C" fn()) -> bool {
     static IS_MEANT_TO_BE_PROTECTED: OnceLock<bool> = OnceLock::new();
     IS_SMBD.load(Ordering::Relaxed)
         && *IS_MEANT_TO_BE_PROTECTED.get_or_init(|| {
-            let run_dir = env::var_os(frame::RUN_DIR_ENV).and_then(|dir| CString::new(dir.into_vec()).ok());
+            let run_dir =
+                env::var_os(shim_protocol::RUN_DIR_ENV).and_then(|dir| CString::new(dir.into_vec()).ok());
             let process = run_dir.map(|run_dir| Process::new(&run_dir));
             clean_environment();
             let Some(process) = process else { return false };
@@ -116,8 +117,8 @@ fn clean_environment() {
     let others = preloaded.map(|(all, own)| without_library(all.as_bytes(), own));
     // SAFETY: `smbd` has only one thread when it starts, so no other thread reads the environment meanwhile.
     unsafe {
-        env::remove_var(frame::RUN_DIR_ENV);
-        env::remove_var(frame::DATA_DIR_ENV);
+        env::remove_var(shim_protocol::RUN_DIR_ENV);
+        env::remove_var(shim_protocol::DATA_DIR_ENV);
         match others {
             Some(others) if others.is_empty() => env::remove_var(PRELOAD),
             Some(others) => env::set_var(PRELOAD, OsStr::from_bytes(&others)),
@@ -145,12 +146,13 @@ impl Process {
         if !run_dir.to_bytes().starts_with(b"/") {
             return Err(Problem::RunDir);
         }
-        let socket = socket_address(&file(frame::SOCKET_FILE)?).ok_or(Problem::RunDir)?;
+        let socket = socket_address(&file(shim_protocol::SOCKET_FILE)?).ok_or(Problem::RunDir)?;
         let instance = random_bytes().ok_or(Problem::NoRandom)?;
         // SAFETY: the function takes no arguments.
         let user = unsafe { libc::geteuid() };
-        let data_dir = env::var_os(frame::DATA_DIR_ENV).unwrap_or_else(|| frame::DEFAULT_DATA_DIR.into());
-        let link = Path::new(&data_dir).join(frame::OBSERVE_LINK).into_os_string().into_vec();
+        let data_dir = env::var_os(shim_protocol::DATA_DIR_ENV)
+            .unwrap_or_else(|| shim_protocol::DEFAULT_DATA_DIR.into());
+        let link = Path::new(&data_dir).join(shim_protocol::OBSERVE_LINK).into_os_string().into_vec();
         Ok(Self {
             smb_conf: smb_conf().map(|path| path.into_os_string().into_vec()).unwrap_or_default(),
             unbound_hooks: bindings::unbound_hooks(),
@@ -158,8 +160,8 @@ impl Process {
             run_dir: OsStr::from_bytes(run_dir.to_bytes()).into(),
             instance,
             main_pid: pid(),
-            started_at_ns: frame::page::now_ns(),
-            page_path: file(frame::PAGE_FILE)?,
+            started_at_ns: shim_protocol::page::now_ns(),
+            page_path: file(shim_protocol::PAGE_FILE)?,
             socket,
             user,
         })

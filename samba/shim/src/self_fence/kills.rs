@@ -14,7 +14,7 @@ use std::ptr;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use frame::page::now_ns;
+use shim_protocol::page::now_ns;
 
 use super::instance;
 

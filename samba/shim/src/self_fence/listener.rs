@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::event::NS_PER_SEC;
 use super::instance;
 
-const TIMER_DELAY_NS: u64 = frame::LISTENER_TIMER_DELAY.as_secs() * NS_PER_SEC;
+const TIMER_DELAY_NS: u64 = shim_protocol::LISTENER_TIMER_DELAY.as_secs() * NS_PER_SEC;
 
 /// Whether this process listens, and has never had a tree connect.
 static ONLY_LISTENS: AtomicBool = AtomicBool::new(false);

@@ -12,12 +12,12 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use frame::{Mode, PageReader};
+use shim_protocol::{Mode, PageReader};
 
 /// Whether the sidecar has replied that this `smbd` does not belong to its node.
 static IS_STRANGER: AtomicBool = AtomicBool::new(false);
 
-/// Whether [`frame::OBSERVE_LINK`] existed at the last check.
+/// Whether [`shim_protocol::OBSERVE_LINK`] existed at the last check.
 static IS_LINKED: AtomicBool = AtomicBool::new(false);
 
 pub(super) fn current(page: Option<&PageReader>) -> Mode {

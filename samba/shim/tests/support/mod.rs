@@ -10,7 +10,7 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use frame::{BoundService, Database, FilterKey, FrameBuffer, Limits, PageWriter, Reply, Request};
+use shim_protocol::{BoundService, Database, FilterKey, FrameBuffer, Limits, PageWriter, Reply, Request};
 
 /// How often the programs check the self-fence.
 pub(crate) const SELF_FENCE_TICK: Duration = Duration::from_millis(20);
@@ -185,12 +185,12 @@ impl Connection {
 impl FakeSidecar {
     fn start(run_dir: &Path) -> Self {
         let limits = Limits { fence_tick_ns: nanos(SELF_FENCE_TICK), opens_max: 0 };
-        frame::make_private_dir(run_dir).expect("private directory");
-        let mut page = PageWriter::open(&run_dir.join(frame::PAGE_FILE), limits).expect("page");
+        shim_protocol::make_private_dir(run_dir).expect("private directory");
+        let mut page = PageWriter::open(&run_dir.join(shim_protocol::PAGE_FILE), limits).expect("page");
         page.set_open_global_durable_min_len(DURABLE_LEN);
         (1..=9).for_each(|key| page.insert(FilterKey::File(&[0, 0, 0, key])));
         let (sender, asked) = mpsc::channel();
-        let socket = run_dir.join(frame::SOCKET_FILE);
+        let socket = run_dir.join(shim_protocol::SOCKET_FILE);
         let sidecar = Self { page, socket, sender, asked, open: Arc::default() };
         sidecar.listen();
         sidecar
@@ -294,7 +294,7 @@ impl Program {
     /// Starts the program under the shim, with this run directory.
     pub(crate) fn start(run_dir: &Path) -> Self {
         let mut command = Self::under_the_shim();
-        command.env(frame::RUN_DIR_ENV, run_dir);
+        command.env(shim_protocol::RUN_DIR_ENV, run_dir);
         Self::spawn(command)
     }
 
@@ -305,7 +305,7 @@ impl Program {
         let (client, server) = UnixStream::pair().expect("sockets");
         let server_fd = server.as_raw_fd();
         let mut command = Self::under_the_shim();
-        command.env(frame::RUN_DIR_ENV, run_dir);
+        command.env(shim_protocol::RUN_DIR_ENV, run_dir);
         // SAFETY: the call takes no pointers.
         let keep = move || match unsafe { libc::fcntl(server_fd, libc::F_DUPFD, 50) } {
             -1 => Err(std::io::Error::last_os_error()),
@@ -398,5 +398,5 @@ fn nanos(duration: Duration) -> u64 {
 
 /// An instant on the clock of the lease.
 fn nanos_from_now(duration: Duration) -> u64 {
-    frame::page::now_ns() + nanos(duration)
+    shim_protocol::page::now_ns() + nanos(duration)
 }

@@ -1,0 +1,564 @@
+//! Periodically rehearses the steps of a takeover, so that the verdict is based on what has recently worked.
+//!
+//! In each round, the sidecar connects to its own `smbd` and sends a NEGOTIATE. The process that `smbd` forks
+//! for this connection is then given *jobs*. A job either enters a share, or tries to reclaim another node's
+//! handle and stops just before the grant.
+//!
+//! A process that hangs is not killed, because it may be unable to exit, and with libcephfs it would leave a
+//! session behind. Its job counts as failed until the process answers. The other jobs continue in new
+//! processes.
+//!
+//! Users and `[homes]` shares are rehearsed only while they have open handles.
+
+mod handles;
+mod job;
+mod plan;
+mod reach;
+mod shares;
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::FutureExt;
+use proto::pb::ops::v1::Cost;
+use shim_protocol::Reply;
+use statedb::{State, StorageState};
+use steering::public_addresses::{ClusterAddresses, PublicAddressConfig};
+use support::checks::{CheckResult, HURRIED_INTERVAL, Probe};
+use support::health_warning::{Kind, Topic, finding};
+use support::mounts::Mounts;
+use support::survey::Found;
+use support::tcp_table::TcpCounters;
+use tokio::io::AsyncReadExt;
+use tokio::net::TcpStream;
+use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
+
+use self::job::Attempt;
+use self::plan::{Key, Plan};
+pub use self::reach::is_reachable;
+use self::reach::{Reach, Unreached};
+use crate::context::{Context, OwnResults, RehearsalRequest};
+use crate::lifecycle::incarnation::Incarnation;
+use crate::lifecycle::registrar::Registrar;
+use crate::opens::orphans::databases::with_databases;
+use crate::process::processes::is_ending_or_killed;
+
+const NEGOTIATE: Kind = Kind {
+    topic: Topic::Negotiate,
+    what: "the response to a NEGOTIATE",
+    advice: "a client would not reconnect: compare `testparm -sv`, and turn off what only a newer Samba has",
+    cost: Cost::Protection,
+    is_complete: false,
+};
+
+/// The pause between two rounds while any node has a fault. A round also starts no further job after this
+/// time.
+const INTERVAL: Duration = Duration::from_secs(2);
+
+/// The pause between two rounds on a node with clients, while no node has a fault. A round costs about 30 ms,
+/// mostly for the new `smbd` process.
+const SERVING_INTERVAL: Duration = Duration::from_secs(5);
+/// The pause between two rounds on a node without clients, while no node has a fault.
+const IDLE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// How often the network links and the mounts are checked between rounds. A change can start the next round
+/// early.
+const MACHINE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How often to look for urgent jobs between rounds.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// A step that takes this long has failed.
+const HANGS_AFTER: Duration = Duration::from_secs(10);
+
+/// No job is started while this many processes hang. The limit is doubled for shares that have clients on
+/// this node.
+const HANGING_MAX: usize = 4;
+
+/// After a routine job, wait this many times its CPU time, but at most [`PAUSE_MAX`]. This limits the
+/// rehearsals of shares and of handles to 0.25 % of a core each.
+const PAUSE_FACTOR: u32 = 400;
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+
+/// After a node's death, its locks can block the storage or CTDB for this long. OCFS2 takes 68 s.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// What a node's rehearsals need to know of its configuration.
+#[derive(Clone, Debug)]
+pub struct Site {
+    /// The addresses at which `smbd` must be able to listen.
+    pub public_addresses: Arc<ClusterAddresses>,
+    /// Whether clients are steered by DFS, in which case the servers may have different names.
+    pub has_dfs: bool,
+    /// Whether `[storage]` says that all nodes have the storage at once.
+    pub shares_storage: bool,
+    /// The file in which the last known root of each share is saved.
+    pub roots: PathBuf,
+}
+
+impl Site {
+    /// Whether a hook or a cluster manager may mount the storage only when this node takes over.
+    fn storage_moves(&self, context: &Context, shares_opens: bool) -> bool {
+        !self.shares_storage
+            && !shares_opens
+            && (self.public_addresses.get().is_empty() || context.hooks.exist())
+    }
+}
+
+/// Runs rehearsals against each successive incarnation of `smbd`. Never returns.
+pub(crate) async fn run(registrar: Arc<Registrar>, site: Site) {
+    let context = &registrar.context;
+    let mut phase = registrar.phase();
+    loop {
+        if !context.replica.read(State::protects) {
+            context.replica.until(State::protects).await;
+            // After observe mode ends, existing clients have to pass the gate, where a client at the wrong
+            // node is held. Let those requests finish first.
+            sleep(INTERVAL / 2).await;
+            while context.requests.age() > POLL_INTERVAL {
+                sleep(POLL_INTERVAL).await;
+            }
+        }
+        let Some(smbd) = registrar.running().filter(|incarnation| !incarnation.ended().is_cancelled()) else {
+            let _ = timeout(POLL_INTERVAL, phase.changed()).await;
+            continue;
+        };
+        let mut rehearser = Rehearser {
+            context,
+            site: &site,
+            smbd: &smbd,
+            reach: Reach::default(),
+            plan: Plan::new(context, &site, &smbd).await,
+            hanging: Hanging::default(),
+            shares_due_at: Instant::now(),
+            handles_due_at: Instant::now(),
+            was_cut_short: false,
+            silent: BTreeMap::new(),
+            has_databases: false,
+            unanswered: 0,
+        };
+        smbd.ended().run_until_cancelled(rehearser.repeat()).await;
+        [Topic::Reach, Topic::Share, Topic::Reclaim]
+            .into_iter()
+            .for_each(|topic| context.survey.forget(topic));
+        context.checks.suspend(is_rehearsed);
+        context.rehearsals.own.send_replace(OwnResults::default());
+        smbd.ended().cancelled().await;
+    }
+}
+
+fn is_rehearsed(probe: &Probe) -> bool {
+    matches!(probe, Probe::Link | Probe::Negotiate | Probe::Share(_))
+}
+
+struct Rehearser<'a> {
+    context: &'a Context,
+    site: &'a Site,
+    smbd: &'a Incarnation,
+    reach: Reach,
+    plan: Plan<'a>,
+    hanging: Hanging,
+    /// How many processes in a row have not asked for a job.
+    unanswered: u32,
+    /// When the next routine job of each kind may begin.
+    shares_due_at: Instant,
+    handles_due_at: Instant,
+    /// Whether the share jobs used up the last round, in which case the next round skips routine share jobs
+    /// in favour of handles. Some VFS modules take seconds to leave a share.
+    was_cut_short: bool,
+    /// When each node was first found to be unreachable.
+    silent: BTreeMap<statedb::NodeId, Instant>,
+    /// Whether this sidecar has been able to open Samba's databases, which it needs in order to place
+    /// orphans.
+    has_databases: bool,
+}
+
+/// A job's place in a round. Jobs are sorted by these fields, from the first to the last.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Position {
+    is_handle: bool,
+    can_wait: bool,
+    urgency: job::Urgency,
+    tried_at: Instant,
+}
+
+/// The processes whose jobs have not returned.
+#[derive(Default)]
+struct Hanging {
+    processes: BTreeMap<Key, Process>,
+    /// How many times the hung processes were abandoned in order to retry their jobs.
+    retries: u32,
+    retried_at: Option<Instant>,
+    /// The mounts that `smbd` had when the processes began to hang.
+    mounts: Mounts,
+}
+
+impl Hanging {
+    fn blocks(&self, key: &Key, plan: &Plan<'_>) -> bool {
+        let max = if plan.is_in_use(key) { 2 * HANGING_MAX } else { HANGING_MAX };
+        self.processes.contains_key(key) || self.processes.len() >= max
+    }
+
+    /// Removes and returns the jobs that can be retried, because their process has answered or the mounts
+    /// have changed. A retry after a change of mounts may leave yet another process hanging, so it uses
+    /// exponential backoff.
+    fn take_retries(&mut self, mounts: &Mounts) -> Vec<Key> {
+        let backoff = HANGS_AFTER.saturating_mul(2_u32.saturating_pow(self.retries));
+        let has_new_mounts = !self.processes.is_empty()
+            && *mounts != self.mounts
+            && self.retried_at.is_none_or(|at| at.elapsed() > backoff);
+        if has_new_mounts {
+            self.retries += 1;
+            self.retried_at = Some(Instant::now());
+        }
+        if has_new_mounts || self.processes.is_empty() {
+            self.mounts.clone_from(mounts);
+        }
+        let ended = self
+            .processes
+            .extract_if(.., |_, process| has_new_mounts || process.next().now_or_never().is_some());
+        ended.map(|(key, _)| key).collect()
+    }
+}
+
+/// The process of `smbd` that serves the sidecar's connection.
+struct Process {
+    stream: TcpStream,
+    requests: mpsc::Receiver<RehearsalRequest>,
+}
+
+impl Process {
+    /// Waits for the next request from the process. Returns `None` if the process has exited.
+    async fn next(&mut self) -> Option<RehearsalRequest> {
+        tokio::select! {
+            biased;
+            request = self.requests.recv() => request,
+            _ = self.stream.read_u8() => None,
+        }
+    }
+}
+
+impl Rehearser<'_> {
+    /// Runs one round after another. Returns when `smbd` is being stopped, so that the stop is not reported
+    /// as a fault.
+    async fn repeat(&mut self) {
+        // Ignore failures at first, because a new `smbd` registers with the sidecar before it listens.
+        let mut counts_at = Instant::now() + HANGS_AFTER / 2;
+        let mut has_failed = false;
+        loop {
+            let began_at = Instant::now();
+            let may_wait = self.may_wait();
+            let connected = timeout(HANGS_AFTER, self.connect()).await.unwrap_or(Err(Unreached::Silent));
+            if is_ending_or_killed(self.smbd.processes.main_process) {
+                return;
+            }
+            match connected {
+                Ok((process, response)) => {
+                    let found = Found { facts: vec![NEGOTIATE.facts([("", response)])], ..Found::default() };
+                    self.context.survey.prove(Topic::Reach, began_at, found);
+                    self.context.checks.note(Probe::Link, began_at, CheckResult::Works, "");
+                    self.context.checks.note(Probe::Negotiate, began_at, CheckResult::Works, "");
+                    counts_at = began_at;
+                    has_failed = false;
+                    let takes_jobs = self.round(process).await;
+                    self.pause(takes_jobs).await;
+                }
+                Err(why) => {
+                    self.reach.has_failed();
+                    let hangs = matches!(why, Unreached::Silent);
+                    // A quick failure counts only the second time, when another source address has been
+                    // tried.
+                    let is_confirmed = has_failed || hangs;
+                    has_failed = true;
+                    if is_confirmed && Instant::now() >= counts_at {
+                        let is_excused = hangs && (may_wait || self.may_wait());
+                        self.report_unreached(began_at, &why, is_excused);
+                        self.pause(false).await;
+                    } else {
+                        sleep(POLL_INTERVAL).await;
+                    }
+                }
+            }
+        }
+    }
+
+    fn report_unreached(&self, began_at: Instant, why: &Unreached, is_excused: bool) {
+        use CheckResult::{Fails, Overloaded, RefusesNewcomers, Unspecified, Works};
+
+        let Context { checks, survey, rehearsals, .. } = self.context;
+        let (link, negotiate) = match why {
+            Unreached::LinkDown(_) | Unreached::NoInterface(..) => (Fails, Unspecified),
+            // These failures concern only the sidecar's own connection. Real clients may well be served.
+            Unreached::Denied(_) | Unreached::Untried(_) => (Works, Unspecified),
+            Unreached::Silent if is_excused => (Works, Unspecified),
+            // These are the symptoms of running out of processes, file descriptors, memory or CPU time.
+            Unreached::Silent | Unreached::Closed(_) => (Works, Overloaded),
+            // Another node can connect, so a firewall may be blocking only local connections.
+            Unreached::Blocked(..) if rehearsals.of_cluster.borrow().is_reached => (Works, Unspecified),
+            // If all of `smbd` was stopped, the self-fence has killed the clients' processes, and nobody is
+            // served.
+            Unreached::Stopped if !self.plan.has_clients() => (Works, Fails),
+            Unreached::Stopped | Unreached::Blocked(..) | Unreached::Other(_) => (Works, RefusesNewcomers),
+        };
+        let reason = why.to_string();
+        checks.note(Probe::Link, began_at, link, if link == Works { "" } else { &reason });
+        checks.note(Probe::Negotiate, began_at, negotiate, &reason);
+        if matches!(why, Unreached::LinkDown(_)) {
+            // A link without a carrier is a real fault, not a setup mistake, even if it has been down since
+            // this sidecar started.
+            checks.note_has_worked(&Probe::Link, 0);
+        }
+        if !matches!(why, Unreached::Blocked(..)) {
+            rehearsals.own.send_modify(|own| own.smb_address = None);
+        }
+        let serves = is_excused || (link == Works && self.plan.has_clients());
+        let cost = if serves { Cost::Protection } else { Cost::Service };
+        let findings = vec![finding(cost, format!("new clients cannot reach it: {reason}"))];
+        survey.prove(
+            Topic::Reach,
+            began_at,
+            Found { findings, faults: (!is_excused).into(), ..Found::default() },
+        );
+    }
+
+    /// Waits until the next round is due. If `smbd` accepts jobs, an urgent job ends the wait early.
+    async fn pause(&mut self, takes_jobs: bool) {
+        let began_at = Instant::now();
+        let mut looked_at = began_at;
+        let mut of_cluster = self.context.rehearsals.of_cluster.subscribe();
+        loop {
+            sleep(POLL_INTERVAL).await;
+            if !self.reach.has_tried(&self.site.public_addresses.get()) {
+                return;
+            }
+            self.plan.scan().await;
+            let has_new_reading = self.plan.has_new_reading();
+            if has_new_reading || looked_at.elapsed() >= MACHINE_INTERVAL {
+                looked_at = Instant::now();
+                if self.reach.has_lost_link() {
+                    return;
+                }
+                self.plan.follow_machine().await;
+            }
+            self.plan.follow_clients();
+            let has_news = (has_new_reading && self.plan.awaits_reading())
+                || of_cluster.borrow_and_update().has_changed();
+            let has_urgent_job =
+                self.plan.due().any(|(key, job)| job.is_urgent() && !self.hanging.blocks(&key, &self.plan));
+            if (takes_jobs && (has_urgent_job || has_news)) || began_at.elapsed() >= self.interval() {
+                return;
+            }
+        }
+    }
+
+    fn interval(&self) -> Duration {
+        let suspects = self.context.checks.suspects.borrow();
+        if suspects.new.iter().any(is_rehearsed) {
+            HURRIED_INTERVAL
+        } else if !suspects.all.is_empty() || !self.plan.has_tried_all_shares {
+            INTERVAL
+        } else if self.plan.has_clients() {
+            SERVING_INTERVAL
+        } else {
+            IDLE_INTERVAL
+        }
+    }
+
+    /// Whether another node has died recently. Its locks may then make a step hang through no fault of this
+    /// node.
+    fn may_wait(&mut self) -> bool {
+        let replica = &self.context.replica;
+        let others = replica.read(|state| Vec::from_iter(state.nodes().map(|(node, _)| node)));
+        for node in others.into_iter().filter(|node| *node != replica.id() && !replica.is_reachable(*node)) {
+            self.silent.entry(node).or_insert_with(Instant::now);
+        }
+        self.silent.retain(|node, since| !replica.is_reachable(*node) || since.elapsed() < RECOVERY_TIMEOUT);
+        self.silent.values().any(|since| since.elapsed() < RECOVERY_TIMEOUT)
+    }
+
+    /// Connects to `smbd` and negotiates. Returns the forked process, and the fields of the response that a
+    /// reconnecting client compares.
+    async fn connect(&mut self) -> Result<(Process, String), Unreached> {
+        let rehearsals = &self.context.rehearsals;
+        let (socket, to) =
+            self.reach.prepare(self.smbd.processes.main_process, self.site.public_addresses.get()).await?;
+        let source = socket.local_addr()?;
+        let requests = rehearsals.expect(source);
+        self.smbd.opens.key_filter.page().set_rehearsal_port(source.port());
+        let connected =
+            timeout(HANGS_AFTER / 2, socket.connect(to)).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        let mut stream = connected.map_err(|error| Unreached::Blocked(to, error))?;
+        TcpCounters::ignore_own_connection();
+        let mut lines = reach::negotiate(&mut stream, to).await?;
+        rehearsals.admit(source);
+        rehearsals.own.send_modify(|own| own.smb_address = Some(to).filter(|to| !to.ip().is_loopback()));
+        lines.extend(self.reach.port());
+        // With DFS, the servers may have different ServerGuids, so the first line is left out.
+        Ok((Process { stream, requests }, lines[usize::from(self.site.has_dfs)..].join("\n")))
+    }
+
+    /// Does the jobs that are due, and publishes all results. Returns whether `smbd` takes jobs now.
+    async fn round(&mut self, process: Process) -> bool {
+        let Context { replica, hooks, .. } = self.context;
+        let opens = &self.smbd.opens;
+        let storage = replica.read(|state| state.storage(replica.id()).map(|own| own.state));
+        if opens.smbd.layout().is_err()
+            || !matches!(
+                storage,
+                None | Some(StorageState::Attached | StorageState::Released | StorageState::Due)
+            )
+        {
+            return false;
+        }
+        if !opens.smbd.shares.is_complete() {
+            return true;
+        }
+        self.plan.scan().await;
+        self.plan.follow_machine().await;
+        self.plan.follow_clients();
+        for key in self.hanging.take_retries(self.plan.mounts()) {
+            self.plan.job(&key).into_iter().for_each(job::Job::try_again);
+        }
+        if let Some(_in_use) = hooks.use_storage() {
+            self.run_jobs(process).await;
+        }
+        let may_wait = self.may_wait();
+        for key in self.hanging.processes.keys() {
+            let may_wait = may_wait || self.plan.is_on_declared_mount(key);
+            self.plan.job(key).into_iter().for_each(|job| job.note_hang(may_wait));
+        }
+        if !self.has_databases {
+            let opened = with_databases(&opens.smbd, replica, &opens.key_filter, |_| ());
+            self.has_databases = matches!(timeout(HANGS_AFTER, opened).await, Ok(Some(())));
+        }
+        let takes_jobs = self.unanswered < 2;
+        let text = "its smbd does not rehearse (after an upgrade, it needs a restart)";
+        let about_shares = (!takes_jobs).then(|| Topic::Standby.finding(Cost::Attention, text));
+        let about_handles = self.other_failure().map(|text| finding(Cost::Protection, text));
+        self.plan.publish(about_shares, about_handles).await;
+        self.plan.follow_clients();
+        takes_jobs
+    }
+
+    /// Checks what a reclaim needs apart from `smbd`, such as a route to the client, and describes the first
+    /// problem.
+    fn other_failure(&mut self) -> Option<String> {
+        // Also use the client of an arbitrary open. The serving node has no handles to rehearse, but it still
+        // has to learn which link leads to the clients.
+        let first = |state: &State| state.opens().next().map(|open| open.description.client_address.clone());
+        let any = self.context.replica.read(first);
+        let sampled =
+            self.plan.handles.iter().filter_map(|(_, job)| str::from_utf8(&job.rehearsal.client).ok());
+        let clients = sampled
+            .chain(any.as_deref())
+            .filter_map(|client| Some(client.parse::<IpAddr>().ok()?.to_canonical()));
+        let mut clients =
+            clients.filter(|client| !matches!(client, IpAddr::V6(ip) if ip.is_unicast_link_local()));
+        // A missing route to the subnet of a public address is fine, because adding the address adds the
+        // route.
+        let subnets =
+            Vec::from_iter(self.site.public_addresses.get().iter().filter_map(PublicAddressConfig::subnet));
+        let lacks_route = |client: &IpAddr| {
+            self.reach.route_to(*client).is_err() && !subnets.iter().any(|subnet| subnet.contains(client))
+        };
+        Some(match clients.find(lacks_route) {
+            Some(client) => format!("it has no route to a client: see `ip route get {client}`"),
+            None if !self.has_databases => {
+                "it cannot open Samba's databases: run `holdfast samba check`".into()
+            }
+            None if self.hanging.processes.len() >= HANGING_MAX => {
+                "its rehearsals hang: check the storage".into()
+            }
+            None => return None,
+        })
+    }
+
+    /// Returns the jobs for a round in the order in which they run. The flag says whether a job is urgent.
+    fn order(&self) -> Vec<(Key, bool)> {
+        let suspects = self.context.checks.suspects.borrow();
+        let mut due = Vec::new();
+        for (key, job) in self.plan.due().filter(|(key, _)| !self.hanging.blocks(key, &self.plan)) {
+            let probe = match &key {
+                Key::Share(share) => Some(Probe::Share(share.clone())),
+                Key::Handle(_) => None,
+            };
+            // Remediation is waiting for a fresh result for a suspected share, so that share must not wait
+            // for its turn.
+            let is_awaited = probe.as_ref().is_some_and(|probe| {
+                suspects.new.contains(probe)
+                    || (suspects.all.contains(probe) && job.tried_at.elapsed() > PAUSE_MAX)
+            });
+            let is_urgent = is_awaited || job.is_urgent();
+            let is_handle = probe.is_none();
+            if is_urgent || is_handle || !self.was_cut_short {
+                let is_first = is_awaited || (is_urgent && self.plan.is_in_use(&key));
+                let position =
+                    Position { is_handle, can_wait: !is_first, urgency: job.urgency, tried_at: job.tried_at };
+                due.push((position, (key, is_urgent)));
+            }
+        }
+        due.sort();
+        due.into_iter().map(|(_, job)| job).collect()
+    }
+
+    async fn run_jobs(&mut self, mut process: Process) {
+        let round_at = Instant::now();
+        let next_round_at = round_at + self.interval();
+        let order = self.order();
+        self.was_cut_short = false;
+        let mut is_first = true;
+        let mut has_begun_with_share = false;
+        for (key, is_urgent) in order {
+            let is_handle = matches!(key, Key::Handle(_));
+            let due_at = if is_handle { &mut self.handles_due_at } else { &mut self.shares_due_at };
+            if !is_urgent && *due_at > next_round_at {
+                continue;
+            }
+            // Wait only briefly between jobs, because the process may be slow to leave the previous share.
+            let request = timeout(if is_first { HANGS_AFTER } else { POLL_INTERVAL }, process.next()).await;
+            let has_time = is_first || round_at.elapsed() < INTERVAL;
+            let Some((None, reply)) = request.ok().flatten().filter(|_| has_time) else {
+                self.unanswered += u32::from(is_first);
+                self.was_cut_short = has_begun_with_share;
+                return;
+            };
+            has_begun_with_share |= !is_handle;
+            self.unanswered = 0;
+            is_first = false;
+            let job = self.plan.job(&key).expect("the plan does not change during a round");
+            let _ = reply.send(Reply::Rehearse(Box::new(job.rehearsal.clone())));
+            let began_at = Instant::now();
+            let has_failed_before = job.failure().is_some();
+            match timeout(HANGS_AFTER, process.next()).await {
+                Ok(Some((Some(result), _))) => {
+                    if !is_urgent {
+                        let pause = Duration::from_nanos(result.cpu_ns).saturating_mul(PAUSE_FACTOR);
+                        *due_at = (round_at.max(*due_at) + pause.min(PAUSE_MAX)).min(round_at + PAUSE_MAX);
+                    }
+                    job.note(began_at, Attempt::Answered(result));
+                    match job.failure() {
+                        None if has_failed_before && !is_urgent => self.plan.retry_failures(),
+                        Some(_) if !has_failed_before && !is_handle => self.plan.retry_shares_in_use(),
+                        _ => {}
+                    }
+                }
+                Ok(_) => {
+                    // Slow down if the job keeps crashing `smbd`, because each panic may write a core dump
+                    // and send a mail.
+                    if has_failed_before {
+                        *due_at = round_at + PAUSE_MAX;
+                    }
+                    return job.note(began_at, Attempt::Died);
+                }
+                Err(_) => {
+                    self.hanging.processes.insert(key, process);
+                    return self.plan.retry_shares_in_use();
+                }
+            }
+        }
+    }
+}

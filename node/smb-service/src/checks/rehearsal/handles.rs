@@ -1,0 +1,370 @@
+//! Which handles are rehearsed, and what their results say.
+//!
+//! Each user of a share is tried as soon as they appear, and again after each change to `smb.conf` or the
+//! local accounts. After that, the handles take turns, starting with those that have never been tried.
+//!
+//! If a handle fails here, the node that holds it rehearses it too. If it fails there as well, the problem
+//! lies with that one handle. Otherwise the problem lies with this node.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::hash::{BuildHasher, RandomState};
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use cluster::replica::Replica;
+use proto::pb::ops::v1::{Cost, Finding};
+use samba::OpenImage;
+use samba::config::SambaConfig;
+use samba::records::file_key;
+use shim_protocol::{Appended, FileState, Rehearsal};
+use statedb::{CopiedOpens, DurableFileId, NodeId, Open, OpenDescription, ShareName, Sid};
+use support::health_warning::{Topic, finding};
+
+use super::job::{Job, Urgency};
+use crate::process::file_state;
+
+/// The maximum number of routine jobs that wait for their turn.
+const ROUTINE_MAX: usize = 4;
+
+/// The maximum number of urgent jobs at a time, which is roughly what fits into one round.
+const URGENT_MAX: usize = 64;
+
+/// The maximum number of failed handles that are tracked.
+const FAILED_MAX: usize = 256;
+/// The maximum number of failed handles for each user, so that one user cannot fill the list.
+const FAILED_OF_USER_MAX: usize = 2;
+
+/// How long a successful rehearsal is remembered for a user who no longer has any handles.
+const PROOF_KEPT_FOR: Duration = Duration::from_secs(60);
+
+/// How long to wait for the node that holds a failed handle to rehearse it too. A node with an older release
+/// never does.
+const OWNER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// FILE_WRITE_DATA and FILE_APPEND_DATA (MS-SMB2 2.2.13.1.1).
+const WRITES: u32 = 0x2 | 0x4;
+
+/// A user of a share, as a reader or as a writer.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct User {
+    share: ShareName,
+    sid: Sid,
+    writes: bool,
+}
+
+impl User {
+    fn of(open: &OpenDescription) -> Self {
+        Self {
+            share: open.share.clone(),
+            sid: open.durable_owner.clone(),
+            writes: open.granted_access.0 & WRITES != 0,
+        }
+    }
+}
+
+/// A handle that could be tried next.
+struct Candidate {
+    rank: Rank,
+    open: OpenDescription,
+}
+
+/// Orders the candidates. The handle with the lowest rank is tried first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    was_tried: bool,
+    /// Files that are being changed are avoided, because on a cluster file system, examining a file slows
+    /// down its writer.
+    is_changing: bool,
+    random: u64,
+}
+
+struct HandleJob {
+    job: Job,
+    user: User,
+    /// Whether this node holds the handle, and rehearses it only because it has failed on another node.
+    is_own: bool,
+    failing_since: Option<Instant>,
+}
+
+impl HandleJob {
+    /// Updates the job from the current state of its open. If the open has been closed, the job only tries
+    /// the user's access to the share. This way, users with only short-lived handles are covered too.
+    fn follow(&mut self, open: Option<&OpenDescription>) {
+        let Job { rehearsal, urgency, last, .. } = &mut self.job;
+        let path = open.map_or("", |open| &open.path).as_bytes();
+        let state = open.map_or(rehearsal.state, expected_state);
+        let is_renamed_or_closed = rehearsal.path != path;
+        // A single failure does not count if the client has changed, renamed or closed the file in the
+        // meantime.
+        let is_explained =
+            *urgency == Urgency::FailedOnce && (is_renamed_or_closed || rehearsal.state != state);
+        if is_explained || (is_renamed_or_closed && last.is_some()) {
+            *urgency = Urgency::Untried;
+        }
+        rehearsal.path = path.into();
+        rehearsal.state = state;
+    }
+}
+
+/// Whose fault it is that a handle fails here.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Cause {
+    Unknown,
+    Handle,
+    Node,
+}
+
+#[derive(Default)]
+pub(super) struct HandleJobs {
+    jobs: BTreeMap<DurableFileId, HandleJob>,
+    /// For each user with handles on other nodes, the handle to try next, as of the last scan.
+    candidates: BTreeMap<User, Candidate>,
+    /// All users with handles on other nodes, as of the last scan.
+    users: BTreeSet<User>,
+    /// When each user was last tried with success.
+    proved_at: BTreeMap<User, Instant>,
+    tried: HashSet<DurableFileId>,
+    /// The shares that have handles on any node.
+    pub(super) shares: BTreeSet<ShareName>,
+}
+
+impl HandleJobs {
+    /// Finds the users that have handles on other nodes. The call blocks for about a microsecond per open.
+    pub(super) fn scan(&mut self, opens: &CopiedOpens, here: NodeId) {
+        let random = RandomState::new();
+        let tried = std::mem::take(&mut self.tried);
+        self.candidates.clear();
+        self.users.clear();
+        self.shares.clear();
+        for open in opens.iter() {
+            let description = &open.description;
+            let id = description.durable_file_id;
+            self.shares.insert(description.share.clone());
+            self.tried.extend(tried.get(&id));
+            if node_of(open).is_none_or(|node| node == here) || description.is_only_listed() {
+                continue;
+            }
+            let user = User::of(description);
+            let rank = Rank {
+                was_tried: tried.contains(&id),
+                is_changing: description.file_state.is_none_or(|state| state.changing_until_ns != 0),
+                random: random.hash_one(id),
+            };
+            if !self.jobs.contains_key(&id) && self.candidates.get(&user).is_none_or(|best| rank < best.rank)
+            {
+                self.candidates.insert(user.clone(), Candidate { rank, open: description.clone() });
+            }
+            self.users.insert(user);
+        }
+        self.proved_at.retain(|user, at| self.users.contains(user) || at.elapsed() < PROOF_KEPT_FOR);
+    }
+
+    /// Forgets all successes, so that everything is tried again after a change to the configuration or the
+    /// accounts.
+    pub(super) fn invalidate(&mut self) {
+        self.proved_at.clear();
+        self.tried.clear();
+        self.jobs.values_mut().for_each(|handle| handle.job.try_again());
+    }
+
+    /// Makes the jobs follow the replicated state. `asked` are the handles that have failed on other nodes.
+    /// `is_usable` says whether handles can be tried in a share.
+    pub(super) fn plan(
+        &mut self,
+        replica: &Replica,
+        config: &SambaConfig,
+        asked: &BTreeSet<DurableFileId>,
+        is_usable: impl Fn(&ShareName) -> bool,
+    ) {
+        let find = |id, is_own| {
+            let is_there = |open: &Open| node_of(open).is_some_and(|node| (node == replica.id()) == is_own);
+            let open = replica.verified_open(id).filter(is_there)?.description;
+            (!open.image.is_empty()).then_some(open)
+        };
+        let new_job = |open: OpenDescription, is_own, urgency| {
+            let job = Job::new(reclaim_of(&open, config)?, urgency);
+            Some((
+                open.durable_file_id,
+                HandleJob { job, user: User::of(&open), is_own, failing_since: None },
+            ))
+        };
+        for id in asked {
+            if !self.jobs.contains_key(id) {
+                self.jobs.extend(find(*id, true).and_then(|open| new_job(open, true, Urgency::Untried)));
+            }
+        }
+        self.candidates.retain(|user, _| is_usable(&user.share));
+        for (user, urgency) in self.next_users() {
+            let candidate = self.candidates.remove(&user).expect("only candidates are chosen");
+            self.jobs.extend(new_job(replica.authenticator().verified(candidate.open), false, urgency));
+        }
+        self.jobs.retain(|id, handle| {
+            let open = find(*id, handle.is_own);
+            let is_needed = match handle.is_own {
+                true => open.is_some() && asked.contains(id),
+                false => self.users.contains(&handle.user),
+            };
+            handle.follow(open.as_ref());
+            is_needed && is_usable(&handle.user.share)
+        });
+    }
+
+    /// Chooses the users who get a new job, within the limits for urgent and routine jobs.
+    fn next_users(&self) -> Vec<(User, Urgency)> {
+        let waiting = Vec::from_iter(self.jobs.values().filter(|handle| handle.job.last.is_none()));
+        let urgent = waiting.iter().filter(|handle| handle.job.is_urgent()).count();
+        let has_room = self.failed().count() < FAILED_MAX;
+        let mut users = Vec::from_iter(self.eligible().filter(|_| has_room));
+        users.sort_by_key(|(user, candidate)| (candidate.rank.was_tried, self.proved_at.get(user)));
+        let (proved, new): (Vec<_>, Vec<_>) =
+            users.into_iter().map(|(user, _)| user).partition(|user| self.proved_at.contains_key(user));
+        let new = new.into_iter().take(URGENT_MAX.saturating_sub(urgent));
+        let proved = proved.into_iter().take(ROUTINE_MAX.saturating_sub(waiting.len() - urgent));
+        let new = new.map(|user| (user.clone(), Urgency::Untried));
+        new.chain(proved.map(|user| (user.clone(), Urgency::Routine))).collect()
+    }
+
+    /// The candidates whose user has no job waiting and has not reached [`FAILED_OF_USER_MAX`].
+    fn eligible(&self) -> impl Iterator<Item = (&User, &Candidate)> {
+        let mut taken = BTreeMap::<_, usize>::new();
+        for handle in self.jobs.values().filter(|handle| !handle.is_own) {
+            *taken.entry(&handle.user).or_default() +=
+                if handle.job.last.is_none() { FAILED_OF_USER_MAX } else { 1 };
+        }
+        self.candidates
+            .iter()
+            .filter(move |(user, _)| taken.get(user).is_none_or(|count| *count < FAILED_OF_USER_MAX))
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (DurableFileId, &Job)> {
+        self.jobs.iter().map(|(id, handle)| (*id, &handle.job))
+    }
+
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (DurableFileId, &mut Job)> {
+        self.jobs.iter_mut().map(|(id, handle)| (*id, &mut handle.job))
+    }
+
+    pub(super) fn get_mut(&mut self, id: DurableFileId) -> Option<&mut Job> {
+        self.jobs.get_mut(&id).map(|handle| &mut handle.job)
+    }
+
+    /// Records the successes of a round and removes their jobs. Failed jobs stay, so that they are retried.
+    pub(super) fn settle(&mut self) {
+        self.jobs.retain(|id, handle| {
+            // The shim of release 0.2.0 cannot try a user without a file.
+            let is_unsupported = handle.job.rehearsal.path.is_empty()
+                && handle.job.answer().is_some_and(|result| result.details.0.is_none());
+            if handle.job.failure().is_some() && !is_unsupported {
+                if handle.failing_since.is_none() {
+                    handle.failing_since = Some(Instant::now());
+                    // Try another handle of this user soon, to find out whether all of the user's handles
+                    // fail.
+                    self.proved_at.remove(&handle.user);
+                }
+            } else if handle.job.last.is_some() && !handle.is_own {
+                self.proved_at.insert(handle.user.clone(), handle.job.tried_at);
+                self.tried.insert(*id);
+                return false;
+            }
+            true
+        });
+    }
+
+    fn failed(&self) -> impl Iterator<Item = (&DurableFileId, &HandleJob)> {
+        self.jobs.iter().filter(|(_, handle)| !handle.is_own && handle.job.failure().is_some())
+    }
+
+    /// See `NodeReport.failed_handles`.
+    pub(super) fn failed_ids(&self) -> Vec<u64> {
+        self.failed().filter(|(_, handle)| !handle.job.hangs()).map(|(id, _)| id.0).collect()
+    }
+
+    /// See `NodeReport.own_handles`.
+    pub(super) fn own_results(&self) -> BTreeMap<u64, bool> {
+        let tried = self.jobs.iter().filter(|(_, handle)| handle.is_own && handle.job.last.is_some());
+        tried.map(|(id, handle)| (id.0, handle.job.failure().is_none())).collect()
+    }
+
+    /// Returns a share in which some user has no conclusive rehearsal yet. `of_owners` combines the
+    /// `own_handles` from the other nodes' reports.
+    pub(super) fn untried(&self, of_owners: &BTreeMap<u64, bool>) -> Option<&ShareName> {
+        let urgent = self.jobs.values().filter(|handle| !handle.is_own && handle.job.is_urgent());
+        let undecided = self.failed().filter(|(id, handle)| cause(**id, handle, of_owners) == Cause::Unknown);
+        let in_jobs = urgent.chain(undecided.map(|(_, handle)| handle)).map(|handle| &handle.user);
+        let without_room =
+            self.eligible().map(|(user, _)| user).filter(|user| !self.proved_at.contains_key(user));
+        in_jobs.chain(without_room).next().map(|user| &user.share)
+    }
+
+    /// Describes the failed handles. `may_get_storage` says whether a share's storage may be mounted only
+    /// when it is needed.
+    pub(super) fn findings(
+        &self,
+        of_owners: &BTreeMap<u64, bool>,
+        may_get_storage: impl Fn(&ShareName) -> bool,
+    ) -> Vec<Finding> {
+        let (absent, failed): (Vec<_>, Vec<_>) = self.failed().partition(|(_, handle)| {
+            handle.job.answer().is_some_and(|result| result.is_empty) && may_get_storage(&handle.user.share)
+        });
+        let mut findings = Vec::from_iter(absent.first().map(|(_, handle)| {
+            Topic::Standby
+                .finding(Cost::Attention, format!("it lacks the storage of share {}", handle.user.share))
+        }));
+        let mut describe = |wanted, finding_with: &dyn Fn(String) -> Finding| {
+            let mut matching = failed.iter().filter(|(id, handle)| cause(**id, handle, of_owners) == wanted);
+            let Some((id, handle)) = matching.next() else { return };
+            let more = if matching.next().is_some() { ", nor some others" } else { "" };
+            let why = handle.job.failure().unwrap_or_default();
+            findings
+                .push(finding_with(format!("the handle {id} of share {}{more}: {why}", handle.user.share)));
+        };
+        describe(Cause::Node, &|what| finding(Cost::Protection, format!("it could not give back {what}")));
+        // If several users fail and none succeeds, the cause is a general one rather than the individual
+        // handles.
+        let failed_users = BTreeSet::from_iter(failed.iter().map(|(_, handle)| &handle.user.sid));
+        let do_all_fail = failed_users.len() > 1 && self.proved_at.is_empty();
+        let (topic, cost) =
+            if do_all_fail { (Topic::Reclaim, Cost::Protection) } else { (Topic::Handle, Cost::Attention) };
+        describe(Cause::Handle, &|what| topic.finding(cost, format!("no node could give back {what}")));
+        findings
+    }
+}
+
+fn cause(id: DurableFileId, handle: &HandleJob, of_owners: &BTreeMap<u64, bool>) -> Cause {
+    let may_get_answer = handle.failing_since.is_none_or(|since| since.elapsed() < OWNER_TIMEOUT);
+    match of_owners.get(&id.0) {
+        _ if handle.job.hangs() => Cause::Node,
+        Some(false) => Cause::Handle,
+        None if may_get_answer => Cause::Unknown,
+        Some(true) | None => Cause::Node,
+    }
+}
+
+/// The node whose death would make the client reclaim an open.
+fn node_of(open: &Open) -> Option<NodeId> {
+    open.connected_through().filter(|_| !open.description.delete_on_close).map(|owner| owner.node)
+}
+
+/// The dry run of a reclaim. Returns `None` if this node does not know the share.
+fn reclaim_of(open: &OpenDescription, config: &SambaConfig) -> Option<Rehearsal> {
+    let image = OpenImage::decode(&open.image).ok()?;
+    Some(Rehearsal {
+        share: open.share.as_str().into(),
+        has_fixed_path: config.section_of(&open.share)?.has_fixed_path(),
+        owner: image.open_global().open_owner.to_string().into(),
+        client: open.client_address.parse::<IpAddr>().map(|ip| ip.to_string()).unwrap_or_default().into(),
+        directory: image.cookie().service_path.clone().into(),
+        path: open.path.as_bytes().into(),
+        file: file_key(open.file),
+        state: expected_state(open),
+        access: image.entry().access_mask.0,
+        groups: Appended(image.groups().map(Vec::from)),
+    })
+}
+
+/// The file state that the rehearsal expects to find. Any state is accepted for a file that is being changed.
+fn expected_state(open: &OpenDescription) -> FileState {
+    let any_state = FileState { changing_until_ns: i64::MAX, ..FileState::default() };
+    let at_rest = open.file_state.filter(|state| state.changing_until_ns == 0 && !state.is_dirty);
+    at_rest.map_or(any_state, |_| file_state::for_smbd(at_rest, 0))
+}

@@ -1,0 +1,124 @@
+//! Connects the rehearsal of a takeover with the `smbd` processes that perform it, and with the node reports.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::time::Instant;
+
+use shim_protocol::{Rehearsed, Reply};
+use statedb::{DurableFileId, ShareName};
+use support::checks::{Demand, Probe};
+use tokio::sync::{mpsc, oneshot, watch};
+
+/// The result that a process sent in a [`shim_protocol::Request::Rehearse`], and the channel for the reply. If the
+/// channel is dropped, the process gets `Proceed`.
+pub(crate) type RehearsalRequest = (Option<Rehearsed>, oneshot::Sender<Reply>);
+
+/// Forwards requests to the rehearsal from the `smbd` processes that serve the sidecar's own SMB connections.
+#[derive(Debug, Default)]
+pub struct Rehearsals {
+    /// The expected processes, keyed by the source address of their connection. The port alone is not enough,
+    /// because any local user can connect from the same port on another loopback address.
+    processes: watch::Sender<BTreeMap<SocketAddr, ExpectedProcess>>,
+    pub own: watch::Sender<OwnResults>,
+    pub of_cluster: watch::Sender<ClusterResults>,
+}
+
+/// The `smbd` process that serves one of the rehearsal's connections.
+#[derive(Clone, Debug)]
+struct ExpectedProcess {
+    sender: mpsc::Sender<RehearsalRequest>,
+    /// Whether the connection has completed its SMB negotiation. Until then, the process is told to retry.
+    has_negotiated: bool,
+}
+
+/// What this node's rehearsals add to its report. `NodeReport` describes the fields of the same names.
+#[derive(Clone, Debug, Default)]
+pub struct OwnResults {
+    pub storage_moves: bool,
+    pub smb_address: Option<SocketAddr>,
+    pub reaches: BTreeMap<u64, bool>,
+    pub failed_handles: Vec<u64>,
+    pub own_handles: BTreeMap<u64, bool>,
+    /// The shares and mounts that clients of this node use, or have asked for.
+    pub demand: BTreeMap<Probe, Demand>,
+    pub untried: Option<Untried>,
+}
+
+/// Describes the shares and users that have not been rehearsed yet.
+#[derive(Clone, Debug)]
+pub struct Untried {
+    /// A description of one such share or user.
+    pub what: String,
+    /// The start of the period during which something has been waiting for a rehearsal.
+    pub since: Instant,
+}
+
+/// The information that the rehearsals need from the reports of all nodes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClusterResults {
+    /// Whether another node can connect to this node's `smbd`.
+    pub is_reached: bool,
+    /// The shares whose roots differ between the nodes.
+    pub differing_shares: BTreeSet<ShareName>,
+    /// The shares that are on a local disk of each node.
+    pub local_shares: BTreeSet<ShareName>,
+    /// The `failed_handles` of the other nodes.
+    pub failed_handles: BTreeSet<DurableFileId>,
+    /// The `own_handles` of the other nodes.
+    pub own_handles: BTreeMap<u64, bool>,
+}
+
+impl Rehearsals {
+    pub(crate) fn expect(&self, source: SocketAddr) -> mpsc::Receiver<RehearsalRequest> {
+        let (sender, requests) = mpsc::channel(1);
+        self.processes.send_modify(|all| {
+            all.retain(|_, process| !process.sender.is_closed());
+            all.insert(canonical(source), ExpectedProcess { sender, has_negotiated: false });
+        });
+        requests
+    }
+
+    pub(crate) fn admit(&self, source: SocketAddr) {
+        self.processes.send_modify(|all| {
+            if let Some(process) = all.get_mut(&canonical(source)) {
+                process.has_negotiated = true;
+            }
+        });
+    }
+
+    pub(crate) async fn reply(&self, source: SocketAddr, result: Option<Rehearsed>) -> Reply {
+        let (reply, replied) = oneshot::channel();
+        let known = self.processes.borrow().get(&canonical(source)).cloned();
+        match known.filter(|process| !process.sender.is_closed()) {
+            Some(process) if !process.has_negotiated => return Reply::Retry,
+            Some(process) => drop(process.sender.try_send((result, reply))),
+            None => drop(reply),
+        }
+        replied.await.unwrap_or(Reply::Proceed)
+    }
+}
+
+/// Removes the scope and any IPv6 mapping from an address, so that both ends of a connection agree on it.
+fn canonical(address: SocketAddr) -> SocketAddr {
+    SocketAddr::new(address.ip().to_canonical(), address.port())
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn a_connection_from_the_same_port_of_another_address_is_no_rehearsal() {
+        let [own, other] = [1, 2].map(|host| SocketAddr::from(([127, 0, 0, host], 40_000)));
+        let rehearsals = Rehearsals::default();
+        let mut requests = rehearsals.expect(own);
+        rehearsals.admit(own);
+
+        assert_eq!(rehearsals.reply(other, None).now_or_never(), Some(Reply::Proceed));
+        assert!(requests.try_recv().is_err());
+        assert_eq!(rehearsals.reply(own, None).now_or_never(), None);
+        assert!(requests.try_recv().is_ok());
+    }
+}

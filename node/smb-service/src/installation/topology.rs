@@ -1,0 +1,179 @@
+//! The topology says how the `smbd`s of the nodes work together: as separate servers, or as a Samba cluster
+//! that shares its opens. In this crate, "CTDB" includes `clusterd`, which serves the same socket.
+//!
+//! Callers never ask which topology they run in. They use two interfaces, each of which has one
+//! implementation per topology. [`Topology`] contains the rules, and keeps no state.
+//! [`Coordination`](crate::opens::coordination::Coordination) performs the steps that involve other nodes.
+
+pub(crate) mod samba_cluster;
+pub(crate) mod separate_servers;
+
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::fmt::Debug;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cluster::replica::Replica;
+use futures::future::BoxFuture;
+use samba::config::{DATABASES_OF_OPENS, SambaConfig};
+use samba::{Layout, Location};
+use shim_protocol::{NodeSlot, Reply};
+use statedb::{Arbiter, Instance, Open, Owner, ShareName, State};
+
+use self::samba_cluster::SambaCluster;
+use self::separate_servers::SeparateServers;
+use super::host::Host;
+use super::shares::Shares;
+use crate::key_filter::KeyFilter;
+
+/// The rules that differ between separate servers and a Samba cluster.
+pub(crate) trait Topology: Debug + Send + Sync {
+    /// Where Samba's databases of opens are.
+    fn location(&self) -> Location;
+
+    /// Who decides whether two opens conflict. The node reports this when it registers with the cluster.
+    fn arbiter(&self) -> Arbiter;
+
+    /// Reads the clustering options again if the last reading is too old to admit or refuse a new `smbd`.
+    fn refresh_options<'a>(&'a self, shares: &'a Arc<Shares>) -> BoxFuture<'a, ()>;
+
+    /// Whether the last reading of `smb.conf` describes a different topology. If `testparm` has failed, the
+    /// previous reading counts, because such a failure must not stop the service.
+    fn is_contradicted_by(&self, shares: &Shares) -> bool;
+
+    /// Whether a file is a database that only an `smbd` with a different topology would open.
+    fn is_foreign_database(&self, file: &Path) -> bool;
+
+    /// Ensures that no two nodes give the same persistent id to different opens.
+    fn keep_ids_unique(&self, key_filter: &KeyFilter, slot: NodeSlot, layout: Layout);
+
+    /// Whether a process id from one of Samba's records certainly names a live process on this machine.
+    fn is_live_local_process(&self, host: &dyn Host, process: u32) -> bool;
+
+    /// Whether a store on the node `here` can affect an open that this node does not hold.
+    fn can_affect(&self, state: &State, open: &Open, here: Owner) -> bool;
+
+    /// Whether the report of a change may wait for a later change, so that both share a commit.
+    fn may_defer(&self, change: MinorChange) -> bool;
+
+    /// Whether a client's first reclaim may also claim the client's other orphans.
+    fn may_claim_ahead(&self) -> bool;
+
+    /// What the cluster must check before it accepts this node's update of one of its own opens.
+    fn update_condition(&self) -> UpdateCondition;
+
+    /// Explains why an entry is missing from share modes that were not stored by the open's own process.
+    fn explain_missing_entry(&self) -> MissingEntry;
+
+    /// The reply to a process that has waited in vain for the previous holder to give up an open.
+    fn reply_to_timed_out_lookup(&self) -> Reply;
+
+    /// Decides whether the node `here` places the orphans of a share.
+    fn placer(&self, state: &State, share: &ShareName, here: Owner) -> Placer;
+
+    /// Waits until this node knows enough of the log to edit Samba's records. The caller needs a timeout.
+    fn prepare_edit<'a>(&self, replica: &'a Replica) -> BoxFuture<'a, ()>;
+
+    /// Decides what happens to records that remain after an open has moved, or after the sidecar has
+    /// restarted.
+    fn leftovers(&self) -> Leftovers;
+
+    /// The incarnations and `clusterd` instances whose death can destroy records that this node needs.
+    fn record_holders(&self, state: &State) -> BTreeSet<Instance>;
+
+    /// Decides what happens to a pending deletion whose storage is not mounted on this node.
+    fn if_unmounted(&self) -> IfUnmounted;
+
+    /// How a drain ends the processes that serve clients.
+    fn drain_rules(&self) -> DrainRules;
+}
+
+/// Returns the topology that `smb.conf` describes.
+pub(crate) fn of(config: &SambaConfig) -> Arc<dyn Topology> {
+    match config.clustering.as_ref().filter(|clustering| clustering.shares_opens) {
+        Some(clustering) => Arc::new(SambaCluster { socket: clustering.ctdbd_socket.clone() }),
+        None => Arc::new(SeparateServers { lock_directory: config.lock_directory.clone() }),
+    }
+}
+
+/// A change to an open that does not have to be replicated at once to make a failover safe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum MinorChange {
+    /// The open's lease has lost caching rights.
+    LeaseLostCaching,
+    /// The open's oplock has lost caching rights.
+    OplockLostCaching,
+    /// The open's share-mode entry no longer names a process.
+    Disconnected,
+    /// A new process is reclaiming the open.
+    NewProcess,
+    /// The client has closed the open.
+    Closed,
+}
+
+/// The condition under which the cluster accepts an update of an open.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum UpdateCondition {
+    /// The update is unconditional, because only the sender changes the open.
+    None,
+    /// No other node may have changed the open's image since the sender read it.
+    ImageUnchanged,
+}
+
+/// Why an open's entry is missing from the share modes of its file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum MissingEntry {
+    /// The process that stores the share modes has purged the open for another client.
+    Purged,
+    /// Any node may have removed or lost the entry. `opens::ctdb::remote_opens` examines this case.
+    Inconclusive,
+}
+
+/// What the reconciler does with records that this node may no longer need.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Leftovers {
+    /// It removes them once they are obsolete. They are private copies, which no other node can remove.
+    CleanUp,
+    /// It leaves them alone, because another node may be using the same records.
+    Leave,
+}
+
+/// What happens to a pending deletion if the storage of its share is not mounted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum IfUnmounted {
+    /// The deletion is retried when a client enters the share, because the storage may arrive only then.
+    WaitForClient,
+    /// The deletion fails, because the storage should already be mounted.
+    GiveUp,
+}
+
+/// Which node places an orphan.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Placer {
+    /// Only this node places the orphan.
+    OnlyHere,
+    /// This node places the orphan. Other nodes may place copies in their own databases.
+    Here,
+    /// Another node places the orphan.
+    Elsewhere,
+}
+
+/// How a drain ends the processes of clients.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct DrainRules {
+    /// How many clients are disconnected at a time.
+    pub batch_max: usize,
+    /// How long a process may take to finish its requests and exit before it is killed.
+    pub exit_timeout: Duration,
+    /// Whether to kill a process that is still disconnecting its opens, without waiting for `exit_timeout`.
+    /// This shortens the client's wait: the process handles one open at a time, whereas the sidecar
+    /// disconnects a dead process's opens concurrently.
+    pub kills_disconnecting: bool,
+}
+
+/// Whether a file name from `/proc/PID/fd` names one of the databases in which Samba keeps its opens.
+fn is_database_of_opens(name: &OsStr) -> bool {
+    DATABASES_OF_OPENS.contains(&name.to_string_lossy().trim_end_matches(" (deleted)"))
+}

@@ -1,0 +1,232 @@
+//! Keeps the bits in the shared page in sync with the replicated state. The bits tell the shim for which keys
+//! it must ask the sidecar.
+//!
+//! The keys of an open are tracked from before its client gets the response to its CREATE until the open is
+//! closed everywhere. A change of a key that is not tracked would not be replicated.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+use samba::Layout;
+use samba::records::{BrlockEntry, LOCKING_PRELUDE, file_key, lease_record_key};
+use shim_protocol::{FilterKey, PageWriter};
+use statedb::{DurableFileId, FileKey, OpenDescription};
+
+use crate::drop_one;
+
+/// Owns the shared page, and remembers which opens each of its keys belongs to.
+#[derive(Debug)]
+pub(crate) struct KeyFilter {
+    inner: Mutex<Inner>,
+}
+
+#[derive(Debug)]
+struct Inner {
+    page: PageWriter,
+    opens: BTreeMap<DurableFileId, Keys>,
+    files: BTreeMap<FileKey, usize>,
+    leases: BTreeMap<[u8; 32], usize>,
+    /// The files that are to be deleted. Each counts as one more open in `files`.
+    deleted: BTreeSet<FileKey>,
+}
+
+/// The keys of an open that the shim checks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Keys {
+    file: FileKey,
+    lease: Option<[u8; 32]>,
+}
+
+impl Keys {
+    fn of(description: &OpenDescription) -> Self {
+        let lease = description.lease_id().map(|lease| lease_record_key(lease.client_guid, lease.key));
+        Self { file: description.file, lease }
+    }
+}
+
+impl KeyFilter {
+    /// Takes over a page that may still have bits from an earlier run of the sidecar. Those bits stay set
+    /// until [`Self::begin_with`].
+    pub(crate) fn new(page: PageWriter) -> Self {
+        let inner = Inner {
+            page,
+            opens: BTreeMap::new(),
+            files: BTreeMap::new(),
+            leases: BTreeMap::new(),
+            deleted: BTreeSet::new(),
+        };
+        Self { inner: Mutex::new(inner) }
+    }
+
+    /// Tracks the opens that exist at the start of this sidecar, and drops the keys of its earlier run.
+    pub(crate) fn begin_with<'a>(&self, opens: impl Iterator<Item = &'a OpenDescription>) {
+        for description in opens {
+            self.track(description);
+            // Every open starts as remote, and the reconciler later unmarks this node's opens. Until then the
+            // shim asks more often than necessary.
+            self.mark_remote_open(description.durable_file_id, true);
+        }
+        self.inner.lock().page.clear_stale_bits();
+    }
+
+    /// Tells the shim the record lengths that the running version of Samba uses.
+    pub(crate) fn set_layout(&self, layout: Layout) {
+        let page = &mut self.inner.lock().page;
+        page.set_open_global_durable_min_len(samba::allocator::open_global_durable_min_len(layout));
+        page.set_locking_prelude(LOCKING_PRELUDE);
+        page.set_lock_len(u32::try_from(BrlockEntry::encoded_len(layout)).unwrap_or_default());
+    }
+
+    /// Whether an open is tracked.
+    pub(crate) fn has(&self, id: DurableFileId) -> bool {
+        self.inner.lock().opens.contains_key(&id)
+    }
+
+    /// Whether a file has tracked opens, or is to be deleted.
+    pub(crate) fn has_file(&self, file: FileKey) -> bool {
+        self.inner.lock().files.contains_key(&file)
+    }
+
+    /// Sets the files that have a pending deletion. `smbd` asks the sidecar before it opens or changes such a
+    /// file.
+    pub(crate) fn set_deleted_files(&self, files: BTreeSet<FileKey>) {
+        let mut inner = self.inner.lock();
+        let before = std::mem::take(&mut inner.deleted);
+        for file in files.difference(&before) {
+            inner.count_up(Keys { file: *file, lease: None });
+            inner.page.insert(FilterKey::DeletedFile(&file_key(*file)));
+        }
+        for file in before.difference(&files) {
+            inner.page.remove(FilterKey::DeletedFile(&file_key(*file)));
+            inner.count_down(Keys { file: *file, lease: None });
+        }
+        inner.deleted = files;
+    }
+
+    /// Locks the shared page, so that the caller can set fields other than the keys.
+    pub(crate) fn page(&self) -> MappedMutexGuard<'_, PageWriter> {
+        MutexGuard::map(self.inner.lock(), |inner| &mut inner.page)
+    }
+
+    /// The opens that are tracked.
+    pub(crate) fn opens(&self) -> Vec<DurableFileId> {
+        self.inner.lock().opens.keys().copied().collect()
+    }
+
+    /// Tracks an open, or updates its keys.
+    pub(crate) fn track(&self, description: &OpenDescription) {
+        let mut inner = self.inner.lock();
+        let id = description.durable_file_id;
+        let keys = Keys::of(description);
+        if inner.opens.get(&id) == Some(&keys) {
+            return;
+        }
+        // Add the new keys before removing the old keys, so that a key that is in both sets never disappears
+        // from the page.
+        let before = inner.opens.insert(id, keys);
+        if let Some(id) = samba_id(id) {
+            inner.page.insert(FilterKey::Open(id));
+        }
+        inner.count_up(keys);
+        if let Some(before) = before {
+            inner.count_down(before);
+        }
+    }
+
+    /// Marks a tracked open as remote, which means that this node's `smbd` does not hold it. Under CTDB,
+    /// `smbd` asks the sidecar before it reads the record of a remote open.
+    pub(crate) fn mark_remote_open(&self, id: DurableFileId, is_elsewhere: bool) {
+        let Some(key) = samba_id(id).map(FilterKey::RemoteOpen) else { return };
+        let page = &mut self.inner.lock().page;
+        if is_elsewhere { page.insert(key) } else { page.remove(key) }
+    }
+
+    /// Forgets an open.
+    pub(crate) fn forget(&self, id: DurableFileId) {
+        self.mark_remote_open(id, false);
+        let mut inner = self.inner.lock();
+        let Some(keys) = inner.opens.remove(&id) else { return };
+        if let Some(id) = samba_id(id) {
+            inner.page.remove(FilterKey::Open(id));
+        }
+        inner.count_down(keys);
+    }
+}
+
+impl Inner {
+    fn count_up(&mut self, keys: Keys) {
+        let opens = self.files.entry(keys.file).or_default();
+        *opens += 1;
+        match *opens {
+            1 => self.page.insert(FilterKey::File(&file_key(keys.file))),
+            2 => self.page.insert(FilterKey::SharedFile(&file_key(keys.file))),
+            _ => {}
+        }
+        if let Some(lease) = keys.lease {
+            *self.leases.entry(lease).or_default() += 1;
+            self.page.insert(FilterKey::Lease(&lease));
+        }
+    }
+
+    fn count_down(&mut self, keys: Keys) {
+        match drop_one(&mut self.files, &keys.file) {
+            0 => self.page.remove(FilterKey::File(&file_key(keys.file))),
+            1 => self.page.remove(FilterKey::SharedFile(&file_key(keys.file))),
+            _ => {}
+        }
+        if let Some(lease) = keys.lease
+            && drop_one(&mut self.leases, &lease) == 0
+        {
+            self.page.remove(FilterKey::Lease(&lease));
+        }
+    }
+}
+
+/// The persistent id in Samba's databases. `None` for an id that Samba cannot have assigned.
+fn samba_id(id: DurableFileId) -> Option<u32> {
+    u32::try_from(id.0).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ffi::CString;
+    use std::os::unix::ffi::OsStrExt;
+
+    use shim_protocol::{Limits, PageReader};
+    use statedb::fixtures;
+
+    use super::*;
+
+    #[test]
+    fn a_file_is_marked_as_shared_while_several_opens_have_it() {
+        let directory = tempfile::tempdir().expect("a directory");
+        shim_protocol::make_private_dir(directory.path()).expect("a private directory");
+        let path = directory.path().join(shim_protocol::PAGE_FILE);
+        let limits = Limits { fence_tick_ns: 1, opens_max: 0 };
+        let key_filter = KeyFilter::new(PageWriter::open(&path, limits).expect("a page"));
+        let page =
+            PageReader::open(&CString::new(path.as_os_str().as_bytes()).expect("a path")).expect("a page");
+
+        let one = fixtures::description(1);
+        let other = OpenDescription { file: one.file, ..fixtures::description(2) };
+        let file = file_key(one.file);
+        let seen = || (page.may_track_file(&file), page.may_share_file(&file));
+        key_filter.track(&one);
+        assert_eq!(seen(), (true, false));
+        key_filter.track(&other);
+        assert_eq!(seen(), (true, true));
+        key_filter.forget(one.durable_file_id);
+        assert_eq!(seen(), (true, false));
+        let restart_with = |opens: &[&OpenDescription]| {
+            let key_filter = KeyFilter::new(PageWriter::open(&path, limits).expect("a page"));
+            key_filter.begin_with(opens.iter().copied());
+            key_filter
+        };
+        restart_with(&[&one, &other]);
+        assert_eq!(seen(), (true, true));
+        let key_filter = restart_with(&[&one]);
+        assert_eq!(seen(), (true, false));
+        key_filter.forget(one.durable_file_id);
+        assert_eq!(seen(), (false, false));
+    }
+}

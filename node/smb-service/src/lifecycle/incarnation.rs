@@ -1,0 +1,254 @@
+//! An incarnation is one registered run of `smbd`. This module handles the requests from its processes, and
+//! cleans up after a process has died.
+
+mod storage;
+mod waits;
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use samba::records::{file_of_key, open_of_key};
+use shim_protocol::{Database, RecordKey, Reply, Request, TdbError};
+use statedb::{Directory, FileSynced, Instance, Owner, ShareName};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, error, info};
+
+use crate::context::Context;
+use crate::opens::capture::degrade::{Scope, degrade};
+use crate::opens::capture::file_changes::{file_synced, renew_announcements};
+use crate::opens::capture::{Capture, stale_leases};
+use crate::opens::coordination::Coordination;
+use crate::opens::local_opens::LocalOpens;
+use crate::opens::orphans::deletions::Deletions;
+use crate::opens::orphans::progress::Reconciled;
+use crate::opens::tree_connects::TreeConnect;
+use crate::opens::tree_connects::gate::{Gate, Root};
+use crate::process::connection::{ConnectionError, SmbdConnection};
+use crate::process::file_state::{file_of, open_of, stamp_of};
+use crate::process::processes::Processes;
+use crate::process::refused::Refused;
+use crate::process::unconnected_processes::UnconnectedProcesses;
+
+/// How long the other processes may take to exit when the whole service is dying. They get their signals
+/// within microseconds, and the last one exits within milliseconds.
+const SERVICE_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long the end of an incarnation waits for changes that are blocked in the storage.
+const LAST_CHANGE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// One registered start of the SMB service.
+#[derive(Debug)]
+pub(crate) struct Incarnation {
+    /// The processes that a drain has killed, but that did not exit in time.
+    pub(crate) stuck_processes: parking_lot::Mutex<Vec<u32>>,
+    pub(crate) instance: Instance,
+    pub(crate) processes: Arc<Processes>,
+    pub(crate) unconnected: UnconnectedProcesses,
+    pub(crate) gate: Arc<Gate>,
+    pub(crate) opens: Arc<LocalOpens>,
+    pub(crate) capture: Capture,
+    pub(crate) deletions: Arc<Deletions>,
+    pub(crate) reconciled: Reconciled,
+    pub(crate) coordination: Arc<dyn Coordination>,
+    pub(crate) context: Context,
+    /// Whether the process of every open is known. After a restart of this sidecar, the processes must first
+    /// be read from Samba's records.
+    pub(crate) is_known: watch::Sender<bool>,
+}
+
+impl Incarnation {
+    pub(crate) fn owner(&self) -> Owner {
+        self.opens.proposer.owner()
+    }
+
+    /// Returns a token that is cancelled when the incarnation ends, for whatever reason.
+    pub(crate) fn ended(&self) -> &CancellationToken {
+        self.opens.proposer.ended()
+    }
+
+    /// Handles a request from a process and returns the reply, or `None` if no reply is to be sent.
+    pub(crate) async fn decide(
+        &self,
+        request: &Request,
+        connection: &mut SmbdConnection,
+    ) -> Result<Option<Reply>, ConnectionError> {
+        let process = connection.pid();
+        self.capture.note_request(process);
+        if self.capture.may_have_lost_records(connection) {
+            info!(process, "disconnecting a client so that it retries: a node has left during its reclaim");
+            return Ok(Some(Reply::Fence));
+        }
+        let replied = match Scope::of(request) {
+            Some(scope) => match self.capture.replicate(request, scope, connection).await {
+                Err(refused) => degrade(&self.opens, scope, refused, process).await,
+                replied => replied,
+            },
+            None => self.reply_to(request, connection).await,
+        };
+        replied.map(Some).or_else(|refused| refused.into_reply(process, request))
+    }
+
+    /// Handles a request that can fail without any open losing its protection.
+    async fn reply_to(&self, request: &Request, connection: &mut SmbdConnection) -> Result<Reply, Refused> {
+        let process = connection.pid();
+        let connect = |tree_id| TreeConnect { process, tree_id };
+        let share_of = |name| ShareName::new(&String::from_utf8_lossy(name));
+        match *request {
+            Request::TreeConnect { tree_id, ref share, is_home, is_smb1 } => {
+                let share = share_of(share);
+                let client = connection.client_address();
+                return Ok(self.tree_connect(connect(tree_id), &share, client, is_home, is_smb1).await?);
+            }
+            Request::EnterShare { tree_id, ref directory, device, follows_wide_links } => {
+                let directory = Directory::new(&String::from_utf8_lossy(directory));
+                let root = Root {
+                    directory,
+                    device: Some(device).filter(|device| *device != 0),
+                    follows_wide_links,
+                };
+                return Ok(self.enter_share(connect(tree_id), &root).await?);
+            }
+            Request::Relaxed { tree_id } => {
+                let allowed = self.gate.tree_connects().note_relaxed(connect(tree_id), &self.opens.smbd);
+                return Ok(allowed.into());
+            }
+            Request::LeaveShare { tree_id } => self.gate.leave(&connect(tree_id)).await?,
+            Request::Look { database: Database::OpenGlobal, ref key } => {
+                // The scavenger reads the record of an open only to delete it, so it does not wait.
+                if let Some(open) = open_of_key(key).filter(|_| !connection.is_scavenger()) {
+                    return Ok(self.look_up(open, connection).await);
+                }
+            }
+            Request::Look { database: Database::Locking, ref key } => {
+                self.before_share_modes(key, connection).await?;
+            }
+            Request::ReclaimRefused { open, tree_id, refusal } => {
+                self.capture.reclaim_is_refused(open_of(open), tree_id, refusal, connection).await?;
+            }
+            Request::OpenNotFound { open } => self.capture.report_late_reclaim(open_of(open)),
+            Request::LeaseRefused { ref lease, file, ref path } => {
+                let path = String::from_utf8_lossy(path).into_owned();
+                return stale_leases::remove_if_renamed(&self.opens, lease, file_of(file), path).await;
+            }
+            Request::Synced { file, ref opens, until_ns, synced } => {
+                let opens = opens.iter().copied().map(open_of).collect();
+                let report = FileSynced { file: file_of(file), opens, until_ns, synced: stamp_of(synced) };
+                file_synced(&self.opens, report).await?;
+            }
+            Request::Mirror { database, ref key, ref stored } => {
+                let record = RecordKey { database, key: key.clone() };
+                return Ok(self.coordination.mirror(record, stored.clone()).await);
+            }
+            Request::Opening { file: shim_protocol::ANY_FILE, ref path, .. } => {
+                let share = share_of(path);
+                tokio::join!(self.coordination.wait_for_deletions(), self.deletions.finish_in(&share));
+            }
+            Request::Opening { file, ref path, may_write } => {
+                if !self.deletions.may_open(file_of(file), path, may_write).await? {
+                    return Ok(Reply::Refuse { tdb_error: TdbError::Exists });
+                }
+            }
+            Request::NextDeletion => return Ok(self.deletions.next(process).await),
+            Request::Deleted { file, result, status } => {
+                self.deletions.ended(file_of(file), result, status).await?
+            }
+            Request::Rehearse { port, ref result } => {
+                if let Ok(client) = connection.client_address().parse::<IpAddr>() {
+                    return Ok(self.context.rehearsals.reply((client, port).into(), result.clone()).await);
+                }
+            }
+            Request::UsesStorage { ref share, is_home, ref session } => {
+                self.record_session(process, share_of(share), is_home, session).await;
+            }
+            Request::AwaitWrites { file } => self.await_writes(file_of(file), connection).await?,
+            Request::NotGranted { tree_id } => self.gate.note_not_granted(&connect(tree_id)),
+            Request::Break { .. } => return Err(Refused::Message),
+            // The record's key does not belong to an open, so there is nothing to replicate.
+            Request::Store { .. }
+            | Request::Delete { .. }
+            | Request::Locks { .. }
+            | Request::Unreported { .. } => {}
+            _ => return Err(connection.unexpected(request.name(), "a request").into()),
+        }
+        Ok(Reply::Proceed)
+    }
+
+    /// Holds a process until the file's orphans are placed. All errors except a lost connection are ignored,
+    /// because `smbd` panics if a refusal keeps it from unlocking the share modes.
+    async fn before_share_modes(&self, key: &[u8], connection: &mut SmbdConnection) -> Result<(), Refused> {
+        let Some(file) = file_of_key(key) else { return Ok(()) };
+        match self.coordination.before_share_modes(file, connection).await {
+            Err(lost @ Refused::Connection(_)) => Err(lost),
+            _ => Ok(()),
+        }
+    }
+
+    /// Kills the remaining processes, and extends their announcements to cover their last changes.
+    ///
+    /// On a cluster file system, a write can be blocked until long after its announcement has expired, and a
+    /// killed process exits only when the write is done. Without the extension, the reclaim would mistake
+    /// that write for another program's change.
+    pub(crate) async fn cover_last_changes(&self) {
+        if self.context.fences_storage {
+            self.processes.kill_all();
+            let covered = async {
+                let _ = tokio::time::timeout(LAST_CHANGE_TIMEOUT, self.processes.all_ended()).await;
+                tokio::time::timeout(SERVICE_EXIT_TIMEOUT, renew_announcements(&self.opens, None)).await
+            };
+            self.ended().run_until_cancelled(covered).await;
+        }
+    }
+
+    /// Disconnects the opens and tree connects of a process that has exited. This is idempotent.
+    pub(crate) async fn process_has_ended(&self, pid: u32) {
+        self.opens.index().extend_announced(pid);
+        if self.opens.smbd.host.is_ending_or_killed(self.processes.main_process) {
+            // If the whole service is dying, all its opens become orphans and there is nothing to do here.
+            // The wait tells the two cases apart: if only this process has died, the main process is still
+            // alive afterwards.
+            tokio::select! {
+                () = tokio::time::sleep(SERVICE_EXIT_TIMEOUT) => {}
+                () = self.ended().cancelled() => {}
+            }
+        }
+        if self.ended().is_cancelled() || self.opens.smbd.host.is_ending(self.processes.main_process) {
+            return;
+        }
+        // The process's opens and shares must not move while its last write can still reach the storage.
+        if self.context.fences_storage && !self.gate.entered(pid).is_empty() {
+            let crashes = &self.context.crashes;
+            renew_announcements(&self.opens, Some(pid)).await;
+            crashes.send_modify(|crashes| crashes.reported += 1);
+            let number = crashes.borrow().reported;
+            let _ = crashes.subscribe().wait_for(|crashes| crashes.released >= number).await;
+        }
+        let left = async {
+            self.capture.process_ended(pid).await?;
+            self.gate.leave_all(pid).await
+        };
+        if left.await.is_err() {
+            debug!(pid, "a process has exited after the end of its incarnation");
+        }
+        self.unconnected.ended(pid);
+    }
+
+    /// Kills all processes of an incarnation whose lease is no longer extended. Waits until they have exited,
+    /// or until the lease is over (`lease_timeout`). By then the kernel has also killed processes that this
+    /// sidecar does not know. A process that is stuck in a system call still exists, but does nothing when
+    /// the call returns.
+    pub(crate) async fn end_processes(&self, lease_timeout: Duration) {
+        self.processes.kill_all();
+        if tokio::time::timeout(lease_timeout, self.processes.all_ended()).await.is_err() {
+            let stuck = self.processes.ids();
+            error!(incarnation = %self.owner().incarnation, ?stuck, "these processes of smbd were killed but are stuck in the kernel (state D in ps); other nodes take over their handles, and without a storage fence, data that they were writing may still reach the disk");
+        }
+    }
+}
+
+/// Converts the fields of a [`Request::EnterShare`]. The shim sends the device number 0 if it is unknown.
+fn root_of(directory: &[u8], device: u64, follows_wide_links: bool) -> Root {
+    let directory = Directory::new(&String::from_utf8_lossy(directory));
+    Root { directory, device: (device != 0).then_some(device), follows_wide_links }
+}

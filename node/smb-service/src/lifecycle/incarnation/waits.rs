@@ -1,0 +1,158 @@
+//! The steps at which a returning client is held. Every step comes after Samba's access checks, and no step
+//! runs while a record is locked.
+//!
+//! | step | before | waits for | after [`crate::HELD_MAX`] |
+//! |---|---|---|---|
+//! | `tree_connect` | `smbd` uses the storage | a drain, the storage, its fence | a retryable status |
+//! | `enter_share` | the response | the serving node, the share's orphans | the same |
+//! | `look_up` | a reclaim reads its open | its previous process or node | in a Samba cluster, a reset |
+//!
+//! If the client is waiting for a dead node, the timeout is extended by the grace period of that node's
+//! fence.
+//!
+//! The timeouts of disconnected opens are paused while a client is held, unless the client has connected to
+//! the wrong node.
+
+use cluster::proposer::RequestError;
+use shim_protocol::{Reply, TdbError};
+use statedb::{DurableFileId, ShareName};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tracing::{info, warn};
+
+use super::Incarnation;
+use crate::opens::tree_connects::TreeConnect;
+use crate::opens::tree_connects::gate::{GateDecision, Root};
+use crate::process::answers::UnprotectedShare;
+use crate::process::connection::SmbdConnection;
+use crate::{CLIENT_POLL_INTERVAL, history};
+
+impl Incarnation {
+    /// Holds a tree connect until the storage of its share is available on this node.
+    pub(super) async fn tree_connect(
+        &self,
+        connect: TreeConnect,
+        share: &ShareName,
+        client: &str,
+        is_home: bool,
+        is_smb1: bool,
+    ) -> Result<Reply, RequestError> {
+        let process = connect.process;
+        let shares = &self.opens.smbd.shares;
+        let reply = if shares.is_unprotected(share, is_home) {
+            Reply::from(UnprotectedShare)
+        } else if is_smb1 {
+            // The requests of SMB1 bypass the functions that the shim intercepts.
+            warn!(%share, pid = process, "refusing an SMB1 client, which could see outdated files; to admit it, add the share to unprotected_shares");
+            Reply::Refuse { tdb_error: TdbError::Io }
+        } else {
+            shares.note_use(share);
+            let _held = self.gate.hold(process);
+            reply_to(&self.bring_storage(connect, share, client).await?)
+        };
+        // A restarted sidecar may already have read this tree connect from Samba's records. Remove it now,
+        // because `smbd` reports a tree disconnect only if the tree connect was answered with `Proceed`.
+        if reply != Reply::Proceed && self.gate.share_of(&connect).is_some() {
+            self.gate.leave(&connect).await?;
+        }
+        Ok(reply)
+    }
+
+    async fn bring_storage(
+        &self,
+        connect: TreeConnect,
+        share: &ShareName,
+        client: &str,
+    ) -> Result<GateDecision, RequestError> {
+        self.gate.wait_while_drained(share).await;
+        if self.gate.keeps_clients_out() {
+            return Ok(GateDecision::Drained);
+        }
+        let waiting = self.context.waiting_clients.begin();
+        self.coordination.wait_for_declaration().await;
+        if timeout(self.context.held_max(), self.gate.until_storage_is_ready(client)).await.is_err() {
+            warn!(%share, "refusing a tree connect: timed out waiting for this node to attach the storage, or for the storage fence of a dead node; see `holdfast status`");
+            return Ok(GateDecision::Undecided);
+        }
+        drop(waiting);
+        Ok(match self.gate.take_over(share).await? {
+            GateDecision::Enter => self.gate.admit(connect, share),
+            refusal => refusal,
+        })
+    }
+
+    /// Holds a tree connect until this node serves its directory, and has placed the orphans.
+    pub(super) async fn enter_share(&self, connect: TreeConnect, root: &Root) -> Result<Reply, RequestError> {
+        let Some(share) = self.gate.share_of(&connect) else { return Ok(reply_to(&GateDecision::Undecided)) };
+        let deadline = Instant::now() + self.context.held_max();
+        // Become the serving node before waiting for orphans, because only the serving node may close an
+        // orphan that it cannot place.
+        let decision = self.gate.enter(&share, root).await?;
+        // If the process died during the wait, its cleanup ran before this node had the share. Release the
+        // share now.
+        if self.gate.share_of(&connect).is_none() {
+            self.gate.release([share.clone()].into()).await?;
+        }
+        if decision != GateDecision::Enter {
+            return Ok(reply_to(&decision));
+        }
+        let _waiting = self.context.waiting_clients.begin();
+        if timeout_at(deadline, self.until_crashed_opens_are_placed(&share)).await.is_err() {
+            self.gate.note_unplaced(&[share].into());
+            return Ok(reply_to(&GateDecision::Undecided));
+        }
+        self.context.problems.note_entry(&share);
+        // An unknown version of Samba cannot complete deletions. They stay pending until a node with a known
+        // version serves the share.
+        if self.opens.smbd.layout().is_ok() {
+            self.deletions.note_entry(&share);
+        }
+        self.context.history.failovers.admitted();
+        Ok(Reply::Proceed)
+    }
+
+    /// Waits until the opens of crashed processes can be reclaimed. A client may reconnect before its old
+    /// process has even finished exiting.
+    async fn until_crashed_opens_are_placed(&self, share: &ShareName) {
+        // The sender lives in `self`, so the wait cannot fail.
+        let _ = self.is_known.subscribe().wait_for(|is_known| *is_known).await;
+        // Yield first, so that other tasks on this thread can record the connections that have just closed.
+        tokio::task::yield_now().await;
+        while self.unconnected.any(|process| {
+            self.opens.index().serves(process, share) && self.opens.smbd.host.is_ending(process)
+        }) {
+            sleep(CLIENT_POLL_INTERVAL).await;
+        }
+        self.reconciled.through(share, self.capture.dead_process_index()).await;
+    }
+
+    /// Holds a process that looks up an open for a reclaim, until the open's record is final. Before that,
+    /// Samba would refuse the reclaim, and the client would give up its handle.
+    pub(super) async fn look_up(&self, open: DurableFileId, connection: &SmbdConnection) -> Reply {
+        let _waiting = self.context.waiting_clients.begin();
+        let disconnected = self.capture.wait_for_previous_process(open, connection.pid(), &self.reconciled);
+        let settled = self.coordination.until_settled(open, Box::pin(disconnected));
+        let is_final = timeout(self.context.held_max(), settled).await.is_ok();
+        let found = self.opens.replica.read(|state| history::opens::found(state.open(open)));
+        self.context.history.opens.asked(open, connection.client_address(), found);
+        if is_final {
+            return Reply::Proceed;
+        }
+        warn!(durable_file_id = %open, "a durable reconnect has timed out: the smbd process or node that had the handle has not released it, so the client may lose the handle; see `holdfast status`");
+        self.opens.smbd.topology.reply_to_timed_out_lookup()
+    }
+}
+
+/// The reply to `smbd` about a tree connect. On a refusal, the shim either returns an NTSTATUS or resets the
+/// connection, depending on what the client would lose.
+fn reply_to(decision: &GateDecision) -> Reply {
+    match decision {
+        GateDecision::Enter => Reply::Proceed,
+        GateDecision::NotMounted => Reply::Retry,
+        GateDecision::ServedBy(_) => Reply::Unavailable { is_served_elsewhere: true },
+        GateDecision::Drained => {
+            info!("refusing a tree connect: this node is drained or unhealthy; see `holdfast status`");
+            Reply::Unavailable { is_served_elsewhere: false }
+        }
+        GateDecision::Undecided => Reply::Unavailable { is_served_elsewhere: false },
+    }
+}

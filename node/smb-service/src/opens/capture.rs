@@ -1,0 +1,616 @@
+//! Turns the records that `smbd` is about to store into requests to the cluster.
+//!
+//! **Commit before response.** `smbd` blocks in its store until the sidecar replies, and only then responds
+//! to its client. The sidecar normally replies after the commit. It replies earlier to a CLOSE and to the end
+//! of a reclaim, because losing either in a failure breaks no promise to the client. In a `relaxed` share,
+//! the shim may defer the request for a new open.
+//!
+//! This module handles the open's own record: a new open, a claim, the loss of a client, a close. Its
+//! submodules handle the records that several opens share, and the state that is in no record. Changes that
+//! concern no durable open of a protected share need no commit.
+//!
+//! Limit: if the node dies during a CLOSE, the open may stay reclaimable. Under CTDB, it may have lost its
+//! locks by then.
+
+mod breaks;
+mod claims;
+mod decision;
+pub(crate) mod degrade;
+pub(crate) mod file_changes;
+mod handle_state;
+mod locks;
+mod previous_process;
+mod scavenger;
+mod shared_records;
+pub(crate) mod stale_leases;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use cluster::proposer::RequestError;
+use futures::{StreamExt, TryStreamExt, stream};
+use parking_lot::Mutex;
+use samba::records::{BrlockEntry, OpenGlobal, ServerId, SharedRecord, file_key};
+use samba::{CaptureResult, OpenImage};
+use shim_protocol::{Database, Intent, RecordKey, Reply};
+use statedb::{
+    ClusterVersion, CreateOptions, DurableFileId, FileChanging, OpenDescription, Outcome, Rejection, Request,
+    ShareName, Subject,
+};
+use support::error_chain::chain;
+use support::tasks;
+use tokio::time::{Instant, sleep};
+use tracing::{debug, info, warn};
+
+use self::decision::{Action, Standing, decide};
+use self::degrade::Scope;
+use self::shared_records::shared_record_changed;
+use super::coordination::Coordination;
+use super::local_opens::{LocalOpen, LocalOpens, UNKNOWN_PROCESS, process_of};
+use super::orphans::crashed_processes::CrashedProcesses;
+use super::persistent::PersistentHandles;
+use super::tree_connects::TreeConnect;
+use super::tree_connects::gate::Gate;
+use crate::installation::topology::MinorChange;
+use crate::process::connection::{ConnectionError, SmbdConnection};
+use crate::process::file_state::{self, file_of, open_of};
+use crate::process::refused::Refused;
+use crate::reporting::degraded::Unprotected;
+
+/// The maximum number of attempts to build the image of a new open. The first attempt fetches the share
+/// modes, the second fetches the lease, and the third completes the image.
+const FETCH_ROUNDS_MAX: usize = 3;
+
+/// The TreeId that the shim reports if its VFS module has not seen the open. Samba never assigns this id.
+const NO_TREE_CONNECT: u32 = 0;
+
+/// How many opens of a crashed process are disconnected at the same time.
+const DISCONNECT_CONCURRENCY: usize = 64;
+
+/// How long a node that has deleted a file may take to report that its opens are closed: one commit, or the
+/// failure detection if the node dies.
+const DELETED_FILE_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The pause before a grant that conflicts with a deleted file is retried. It limits the rate of cluster
+/// events, because each refusal creates one.
+const GRANT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Details of a process's last CREATE that are not in Samba's records. See [`shim_protocol::Request::StoreOpen`].
+#[derive(Clone, Copy, Debug)]
+struct Create<'a> {
+    tree_id: u32,
+    deletes_file: bool,
+    file_state: shim_protocol::FileState,
+    groups: Option<&'a [u8]>,
+}
+
+/// Turns changes to Samba's records into requests to the cluster.
+#[derive(Debug)]
+pub(crate) struct Capture {
+    opens: Arc<LocalOpens>,
+    gate: Arc<Gate>,
+    coordination: Arc<dyn Coordination>,
+    crashed_processes: Arc<CrashedProcesses>,
+    persistent: Arc<PersistentHandles>,
+    /// Whether Samba calls all functions that the shim interposes. Otherwise no open can be protected.
+    has_all_hooks: bool,
+    /// Index of the newest log entry that disconnected an open of a crashed process.
+    dead_process_index: AtomicU64,
+    /// Maps each process that is disconnecting its opens to the last open that it disconnected, as long as
+    /// the process may not have stored that open's record yet. The entry is removed after the process has
+    /// exited.
+    last_disconnected: Mutex<BTreeMap<u32, Option<DurableFileId>>>,
+}
+
+impl Capture {
+    /// Creates the capture for the incarnation that has `opens`.
+    pub(crate) fn new(
+        opens: Arc<LocalOpens>,
+        gate: Arc<Gate>,
+        coordination: Arc<dyn Coordination>,
+        crashed_processes: Arc<CrashedProcesses>,
+        persistent: Arc<PersistentHandles>,
+        has_all_hooks: bool,
+    ) -> Self {
+        Self {
+            opens,
+            gate,
+            coordination,
+            crashed_processes,
+            persistent,
+            has_all_hooks,
+            dead_process_index: AtomicU64::new(0),
+            last_disconnected: Mutex::default(),
+        }
+    }
+
+    /// Disconnects the opens of a process that has exited while the rest of `smbd` lives, as after a clean
+    /// loss of the connection. The reconciler rewrites their records. This is idempotent.
+    pub(crate) async fn process_ended(&self, process: u32) -> Result<(), RequestError> {
+        let mut served = self.opens.index().of_process(process);
+        let last_disconnected = self.last_disconnected.lock().get(&process).copied().flatten();
+        // A process that exits normally ends its tree connects first, so this process has crashed.
+        if !self.gate.entered(process).is_empty() {
+            self.crashed_processes.report_stale_locks();
+            // The process may have been killed before it stored its last disconnect.
+            served.extend(last_disconnected);
+        }
+        let _disconnecting = (!served.is_empty()).then(|| self.crashed_processes.begin());
+        let disconnect = |id| self.disconnect_for_dead_process(id, process);
+        let served = stream::iter(served).map(Ok);
+        served.try_for_each_concurrent(DISCONNECT_CONCURRENCY, disconnect).await?;
+        // Until this entry is removed, a client that wants to reclaim the open waits.
+        self.last_disconnected.lock().remove(&process);
+        Ok(())
+    }
+
+    /// The log index up to which the databases must be reconciled before clients can reclaim all opens of
+    /// crashed processes.
+    pub(crate) fn dead_process_index(&self) -> u64 {
+        self.dead_process_index.load(Ordering::Acquire)
+    }
+
+    /// Records that a process has sent a new request, which proves that it has completed its previous store.
+    pub(crate) fn note_request(&self, process: u32) {
+        self.last_disconnected.lock().entry(process).and_modify(|last| *last = None);
+    }
+
+    /// Whether a process has begun to disconnect its opens, because its client is gone.
+    pub(crate) fn disconnects_opens(&self, process: u32) -> bool {
+        self.last_disconnected.lock().contains_key(&process)
+    }
+
+    /// Disconnects an open of a process that has exited, and has the reconciler rewrite its records. The last
+    /// request of the process may already have disconnected the open in the cluster, but not in its record.
+    async fn disconnect_for_dead_process(&self, id: DurableFileId, process: u32) -> Result<(), RequestError> {
+        // Skips an open that is closed, or that another process has reclaimed meanwhile.
+        let is_left = |local: &&LocalOpen| local.process.is_none_or(|served_by| served_by == process);
+        let file = self.opens.index().get(id).filter(is_left).map(|local| local.description.file);
+        let Some(file) = file else { return Ok(()) };
+        // The last request of the process may still be in progress.
+        let _in_order = self.opens.lock_file(file).await;
+        let is_done = |local: &LocalOpen| local.process.is_none() && self.crashed_processes.contains(id);
+        if self.opens.index().get(id).filter(is_left).is_none_or(is_done) {
+            return Ok(());
+        }
+        self.crashed_processes.add(id);
+        let (log_id, outcome) = self.opens.proposer.propose(Request::Disconnect(id)).await?;
+        info!(durable_file_id = %id, process, %outcome, "disconnecting an open of a crashed smbd process");
+        if !matches!(outcome, Outcome::Disconnected { .. }) {
+            self.crashed_processes.remove(id);
+        }
+        // Publish the index before `mark_disconnected` forgets the process. Any task that no longer finds the
+        // process must see the new index.
+        self.dead_process_index.fetch_max(log_id.index, Ordering::AcqRel);
+        self.mark_disconnected(id, &outcome);
+        Ok(())
+    }
+
+    /// Replicates a step that changes the opens in `scope`.
+    pub(crate) async fn replicate(
+        &self,
+        request: &shim_protocol::Request,
+        scope: Scope,
+        connection: &mut SmbdConnection,
+    ) -> Result<Reply, Refused> {
+        use shim_protocol::Request::*;
+        let opens = &*self.opens;
+        if matches!(request, Store { .. } | Delete { .. } | Locks { .. })
+            && connection.is_scavenger()
+            && scavenger::ends_open_too_early(opens, request)?
+        {
+            return Ok(Reply::Skip);
+        }
+        match (request, scope) {
+            (&StoreOpen { intent, ref value, tree_id, deletes_file, file_state, ref groups, .. }, _) => {
+                let create = Create { tree_id, deletes_file, file_state, groups: groups.0.as_deref() };
+                return self.open_stored(intent, value, create, connection).await;
+            }
+            (Delete { .. }, Scope::Open(open)) => self.open_deleted(open, connection).await?,
+            (Handle { state, .. }, Scope::Open(open)) => {
+                handle_state::handle_changed(opens, open, state).await?
+            }
+            (CatchUp { .. }, Scope::Open(open)) => shared_records::catch_up(opens, open, connection).await?,
+            (Store { value, .. }, Scope::Record(record)) => {
+                let reply = shared_record_changed(opens, record, Some(value), connection).await?;
+                self.coordination.record_changed(opens, record, Some(value), connection).await?;
+                return Ok(reply);
+            }
+            (Delete { .. }, Scope::Record(record)) => {
+                shared_record_changed(opens, record, None, connection).await?;
+                self.coordination.record_changed(opens, record, None, connection).await?;
+            }
+            (Locks { released, taken, .. }, Scope::Record(SharedRecord::Locks(file))) => {
+                locks::locks_changed(opens, file, released, taken, connection.is_first_request()).await?;
+            }
+            (Break { receiver, message }, _) => {
+                return breaks::before_break(opens, ServerId::from_bytes(*receiver), message, connection)
+                    .await;
+            }
+            (&Changing { file, opens: ref own, until_ns, changes_data, is_dirty }, _) => {
+                let own = own.iter().copied().map(open_of).collect();
+                let report =
+                    FileChanging { file: file_of(file), opens: own, until_ns, changes_data, is_dirty };
+                return Ok(file_changes::file_changing(opens, report).await?.into());
+            }
+            (Unreported { .. }, _) => return Err(Refused::Unreported),
+            _ => return Err(connection.unexpected(request.name(), "StoreOpen").into()),
+        }
+        Ok(Reply::Proceed)
+    }
+
+    /// Decides whether the record of an open may be stored.
+    async fn open_stored(
+        &self,
+        intent: Intent,
+        value: &[u8],
+        create: Create<'_>,
+        connection: &mut SmbdConnection,
+    ) -> Result<Reply, Refused> {
+        let record = OpenGlobal::decode(self.opens.smbd.layout()?, value)?;
+        let id = record.open_persistent_id;
+        let process = connection.pid();
+        let claim = connection.claim.take();
+        // Samba protects persistent handles itself, in its persistent databases. Holdfast only lists them.
+        if record.persistent {
+            match (intent, self.gate.share_of(&TreeConnect { process, tree_id: create.tree_id })) {
+                (Intent::New | Intent::Grant, Some(share)) => {
+                    self.persistent.note_grant(&record, share, Arc::clone(connection.client_address()));
+                }
+                _ => self.persistent.note_store(id),
+            }
+            return Ok(if intent == Intent::Claim { Reply::Claimed { known: None } } else { Reply::Proceed });
+        }
+        let Some(cookie) = record.backend_cookie.as_ref().filter(|_| record.durable) else {
+            // The open is not durable, so the cluster can forget it. The exception is an open whose file smbd
+            // is about to delete. It is kept until its record is deleted, so that another node deletes the
+            // file if smbd dies first.
+            let is_tracked = self.opens.index().get(id).is_some();
+            if is_tracked && !handle_state::deletes_its_file(&self.opens, id).await? {
+                self.opens.close(id).await?;
+            }
+            return Ok(Reply::Proceed);
+        };
+        let is_connected = process_of(record.holder()).is_some();
+        if intent == Intent::Claim && is_connected && create.tree_id == NO_TREE_CONNECT {
+            // The VFS module has not seen this request. Without the module, a new open looks like a claim,
+            // and a real reclaim would skip the check that its file is unchanged.
+            return Err(if cookie.allow_reconnect { Refused::not_found(id) } else { Refused::NoTreeConnect });
+        }
+        let share = self.gate.share_of(&TreeConnect { process, tree_id: create.tree_id });
+        let in_order = match intent {
+            Intent::Claim => self.opens.lock_file_to_claim(cookie.file, id).await,
+            _ => self.opens.lock_file(cookie.file).await,
+        };
+        let (standing, local) = self.standing(intent, &record, connection).await?;
+        // If the open has merely lost its protection since it was claimed, the reclaim may still succeed.
+        let is_degraded = intent == Intent::Grant && self.opens.degraded.in_use_from(id, 1) == [id];
+        match (decide(intent, standing, share.is_some() && !is_degraded, is_connected), local, share) {
+            (Action::Protect, _, Some(share)) => {
+                drop(in_order);
+                let reply = self.protect_new(share, value, create, connection).await;
+                if !matches!(reply, Ok(Reply::Proceed) | Err(Refused::Connection(_))) {
+                    // If the request was deferred, the client already has the open, and believes that it is
+                    // durable.
+                    if self.opens.stored_open(id, connection).await?.is_some_and(|stored| stored.durable) {
+                        self.opens.degraded.found(vec![id]);
+                    }
+                }
+                return reply;
+            }
+            (Action::Claim, Some(local), _) => return self.claim(local, value, in_order, connection).await,
+            (Action::Grant, Some(local), _) => self.reclaim_is_granted(local, value, claim, in_order)?,
+            (Action::Update, Some(local), _) => self.opens.report_record(local, value).await?,
+            (Action::Disconnect, Some(local), _) => self.disconnected(local, value, process).await?,
+            (Action::Reset, ..) => {
+                info!(durable_file_id = %id, "disconnecting a client so that it retries: its previous process still has the open, or the open was closed during its reclaim");
+                return Ok(Reply::Fence);
+            }
+            (Action::Proceed, ..) => {}
+            (Action::NotDurable, ..) => return Ok(Reply::NotDurable),
+            (Action::Skip, ..) => return Err(Refused::NotOwned(id)),
+            _ => return Err(Refused::not_found(id)),
+        }
+        Ok(Reply::Proceed)
+    }
+
+    /// Determines who currently holds the open of `record`, and returns what this node knows about the open.
+    async fn standing(
+        &self,
+        intent: Intent,
+        record: &OpenGlobal,
+        connection: &mut SmbdConnection,
+    ) -> Result<(Standing, Option<LocalOpen>), Refused> {
+        let id = record.open_persistent_id;
+        let process = connection.pid();
+        // Another node may have closed the open since it was claimed. The local replica is recent enough to
+        // tell, because it would have learnt of the close when the process stored its share modes.
+        if intent == Intent::Grant && self.opens.replica.read(|state| state.open(id).is_none()) {
+            self.opens.index().remove(id);
+        }
+        let local = self.opens.index().get(id).cloned();
+        let local = match local.ok_or_else(|| self.opens.replica.verified_open(id)) {
+            Ok(local @ LocalOpen { process: None, .. }) => return Ok((Standing::Kept, Some(local))),
+            Ok(local) => Some(local),
+            Err(None) => None,
+            // The previous run of this sidecar proposed the open, but the commit came after this run had
+            // started.
+            Err(Some(open)) if open.connected_through() == Some(self.opens.proposer.owner()) => {
+                Some(LocalOpen::committed(open.description, Some(UNKNOWN_PROCESS)))
+            }
+            Err(Some(open)) => {
+                return Ok((Standing::Elsewhere, Some(LocalOpen::committed(open.description, None))));
+            }
+        };
+        let holder = match local.as_ref().and_then(|local| local.process) {
+            Some(holder) if ![process, UNKNOWN_PROCESS].contains(&holder) => Some(holder),
+            // For a deferred open, or after a restart of this sidecar, only the stored record says which
+            // process holds the open. The record also distinguishes a repeated request from a second claim.
+            _ if intent == Intent::Claim => {
+                let stored = self.opens.stored_open(id, connection).await?;
+                // A missing record means that the open is closed. Report a holder, so that the open cannot be
+                // claimed.
+                stored.map_or(Some(process), |record| process_of(record.holder()))
+            }
+            _ => None,
+        };
+        // The client should retry if the holder is about to give up the open. This does not apply to a
+        // deferred open whose process is dead, because that open is lost.
+        if let Some(other) =
+            holder.filter(|pid| *pid != process && (local.is_some() || self.lives_here(*pid)))
+            && self.opens.smbd.host.has_lost_client(other).await
+        {
+            return Ok((Standing::Leaving, None));
+        }
+        Ok(match (local, holder) {
+            (None, _) => (Standing::Unknown, None),
+            (Some(_), Some(_)) => (Standing::OtherProcess, None),
+            (Some(local), None) => (Standing::Own, Some(LocalOpen { process: Some(process), ..local })),
+        })
+    }
+
+    /// Whether the process that a record names is running on this node.
+    fn lives_here(&self, process: u32) -> bool {
+        let smbd = &self.opens.smbd;
+        !self.gate.entered(process).is_empty() || smbd.topology.is_live_local_process(smbd.host, process)
+    }
+
+    /// Commits a new open, or replies that it cannot be durable.
+    async fn protect_new(
+        &self,
+        share: ShareName,
+        value: &[u8],
+        create: Create<'_>,
+        connection: &mut SmbdConnection,
+    ) -> Result<Reply, Refused> {
+        // A process cannot read a record that another process has locked, and that process may be waiting for
+        // this file. So the records are fetched before the file is locked.
+        let mut image = self.image_of_new(value, connection).await?;
+        // An older release cannot decode an image with groups, and does not know relaxed opens.
+        let is_upgraded = self.opens.replica.timeouts().version() >= ClusterVersion::REMEDIATION;
+        let is_relaxed = is_upgraded && self.gate.tree_connects().is_relaxed(connection.pid(), &share);
+        if let Some(groups) = create.groups.filter(|_| is_upgraded) {
+            image.set_groups(groups);
+        }
+        let create_options =
+            CreateOptions(if create.deletes_file { CreateOptions::DELETE_ON_CLOSE } else { 0 });
+        let client_address = Arc::clone(connection.client_address());
+        let file_state = Some(file_state::from_smbd(create.file_state, is_relaxed));
+        let description =
+            OpenDescription { create_options, client_address, file_state, ..image.describe(share) };
+        let id = description.durable_file_id;
+        let subject = Some(Subject::from(&description));
+        let Err(refused) = self.granted(description, connection.pid()).await else {
+            return Ok(Reply::Proceed);
+        };
+        let Some(reason) = refused.cannot_protect() else { return Err(refused) };
+        self.opens
+            .degraded
+            .not_durable(Unprotected { open: id, reason, subject }, &chain(&refused).to_string());
+        Ok(Reply::NotDurable)
+    }
+
+    /// Commits a new open of `process`, and starts tracking it.
+    async fn granted(&self, description: OpenDescription, process: u32) -> Result<(), Refused> {
+        if !self.has_all_hooks {
+            return Err(Refused::UnboundHook);
+        }
+        // The cluster checks the budget too. This check keeps an over-budget client from filling the log.
+        let room = self.opens.replica.read(|state| state.check_room_for(&description));
+        room.map_err(|rejection| Refused::Rejected(Outcome::Rejected(rejection)))?;
+        let _in_order = self.opens.lock_file(description.file).await;
+        // Track the open before the grant: smbd may change the open as soon as its store proceeds.
+        self.opens.key_filter.track(&description);
+        let outcome = self.grant(&description).await?;
+        if outcome != Outcome::Granted {
+            self.opens.key_filter.forget(description.durable_file_id);
+            return Err(Refused::Rejected(outcome));
+        }
+        // Track the open again: the reconciler may have dropped it from the filter before it was granted.
+        self.opens.key_filter.track(&description);
+        // A restarted sidecar may have counted a deferred open as unprotected, if it found the record before
+        // this request arrived.
+        self.opens.degraded.ended(&[description.durable_file_id]);
+        self.opens.index().insert(LocalOpen::committed(description, Some(process)));
+        Ok(())
+    }
+
+    /// Proposes the grant of a new open.
+    ///
+    /// `smbd` deletes a file before it reports that the last open is closed. Until then, another node may
+    /// create a file that gets the same inode, in another share of the same file system. So a grant that
+    /// conflicts with an open of a file to be deleted is retried. Any other conflict is retried once, because
+    /// the other open's CLOSE may not be committed yet.
+    async fn grant(&self, description: &OpenDescription) -> Result<Outcome, Refused> {
+        let deadline = Instant::now() + DELETED_FILE_CLOSE_TIMEOUT;
+        let mut is_first = true;
+        loop {
+            let (_, outcome) = self.opens.propose(Request::Grant(Box::new(description.clone()))).await?;
+            match outcome {
+                Outcome::Rejected(Rejection::SharingViolation { with })
+                    if std::mem::take(&mut is_first)
+                        || (Instant::now() < deadline && self.is_of_deleted_file(with)) =>
+                {
+                    debug!(durable_file_id = %description.durable_file_id, %with, "waiting for a conflicting open of another node to close");
+                    sleep(GRANT_RETRY_INTERVAL).await;
+                }
+                outcome => return Ok(outcome),
+            }
+        }
+    }
+
+    /// Whether the open is closed, or its file is marked for deletion and may already be gone.
+    fn is_of_deleted_file(&self, id: DurableFileId) -> bool {
+        self.opens.replica.read(|state| {
+            state.open(id).is_none_or(|open| {
+                let mut opens = state.opens_of_file(open.description.file);
+                opens.any(|open| open.description.deletes_its_file())
+            })
+        })
+    }
+
+    async fn image_of_new(
+        &self,
+        value: &[u8],
+        connection: &mut SmbdConnection,
+    ) -> Result<OpenImage, Refused> {
+        let mut records = BTreeMap::new();
+        for _ in 0..FETCH_ROUNDS_MAX {
+            match OpenImage::capture(self.opens.smbd.layout()?, value, &records)? {
+                CaptureResult::Complete(mut image) => {
+                    let opened_as = image.cookie().base_name.clone();
+                    image.restore_name(&opened_as, |share, path| self.opens.smbd.host.name_hash(share, path));
+                    let locks = match connection.sent_ahead() {
+                        // The process sends no records at all if any of them is too large, so fetch the locks
+                        // now.
+                        [] => connection.fetch_one(Database::Brlock, &file_key(image.file())).await?,
+                        sent => sent
+                            .iter()
+                            .find(|record| record.database == Database::Brlock)
+                            .and_then(|record| record.value.clone()),
+                    };
+                    let locks =
+                        BrlockEntry::decode_all(self.opens.smbd.layout()?, &locks.unwrap_or_default())?;
+                    let own = BrlockEntry::ranges_of(image.open_global().open_persistent_id, &locks);
+                    return Ok(image.with_byte_range_locks(own));
+                }
+                CaptureResult::Need(keys) => {
+                    let fetched = connection.fetch(keys).await?;
+                    records.extend(fetched.into_iter().map(|record| {
+                        let key = RecordKey { database: record.database, key: record.key };
+                        (key, record.value)
+                    }));
+                }
+            }
+        }
+        // This happens only if the process returns records other than those requested.
+        Err(ConnectionError::Abandoned.into())
+    }
+
+    /// Reports a clean loss of the connection: `smbd` keeps the open for its client.
+    async fn disconnected(&self, local: LocalOpen, value: &[u8], process: u32) -> Result<(), Refused> {
+        let id = local.description.durable_file_id;
+        let was_connected = local.process.is_some();
+        let disconnect = async {
+            match was_connected {
+                true => Some(self.opens.proposer.propose(Request::Disconnect(id)).await),
+                false => None,
+            }
+        };
+        // Runs the report and the disconnect concurrently: the client may be waiting to reclaim its opens.
+        let report = self.opens.report(local, |image| image.update_open_global(value));
+        let (reported, disconnected) = tokio::join!(report, disconnect);
+        let local = match reported {
+            // The open is closed or on another node. smbd would crash on a refusal (4.17: smbXsrv_open_close
+            // uses the record after it is freed).
+            Err(Refused::Rejected(outcome)) => {
+                debug!(durable_file_id = %id, %outcome, "skipping the disconnect of an open that this node no longer holds");
+                self.opens.index().remove(id);
+                return Err(Refused::NotOwned(id));
+            }
+            reported => reported?,
+        };
+        self.opens.index().insert(local);
+        if let Some(disconnected) = disconnected {
+            let (_, outcome) = disconnected?;
+            debug!(durable_file_id = %id, %outcome, "disconnected an open");
+            self.last_disconnected.lock().insert(process, Some(id));
+            self.mark_disconnected(id, &outcome);
+        }
+        Ok(())
+    }
+
+    fn mark_disconnected(&self, id: DurableFileId, outcome: &Outcome) {
+        let mut opens = self.opens.index();
+        match outcome {
+            Outcome::Disconnected { .. } => opens.set_disconnected(id),
+            // The open was closed because it does not outlive its connection, or another node owns it.
+            _ => drop(opens.remove(id)),
+        }
+    }
+
+    /// Handles the deletion of an open's record, which means that the open was closed, has expired or was
+    /// purged. If the process that served the open has died, the open is only disconnected, because its
+    /// client never closed it.
+    ///
+    /// The process that serves the open does not wait for the commit. If the node dies before the commit, the
+    /// open becomes an orphan until it times out or another client wants the file. If only this sidecar
+    /// exits, the next one sees from the missing record that the open is closed
+    /// ([`Self::record_is_missing`]).
+    async fn open_deleted(&self, id: DurableFileId, connection: &mut SmbdConnection) -> Result<(), Refused> {
+        let process = connection.pid();
+        connection.claim.take_if(|claim| claim.open == id);
+        let served_by = self.opens.index().get(id).and_then(|local| local.process);
+        let is_dead = |served_by: &u32| {
+            ![process, UNKNOWN_PROCESS].contains(served_by)
+                && self.opens.smbd.host.is_ending_or_killed(*served_by)
+        };
+        if let Some(dead) = served_by.filter(is_dead) {
+            return Ok(self.disconnect_for_dead_process(id, dead).await?);
+        }
+        let file = match self.opens.index().get(id) {
+            Some(local) => Some(local.description.file),
+            None => self.opens.replica.read(|state| state.open(id).map(|open| open.description.file)),
+        };
+        let Some(file) = file else { return Ok(()) };
+        let in_order = self.opens.lock_file(file).await;
+        if served_by != Some(process) {
+            return Ok(self.opens.close(id).await?);
+        }
+        let opens = Arc::clone(&self.opens);
+        // A delete-on-close open is not marked as closing, so later changes still wait for its commit.
+        // Otherwise the client could create a new file with the same name, and another node would delete that
+        // file if this node died before the commit.
+        let keeps_file = opens.index().get(id).is_some_and(|local| !local.description.deletes_its_file());
+        if keeps_file {
+            opens.index().set_closing(id);
+        }
+        // Delay the commit only if the file is unlikely to be opened again at once, because its next open has
+        // to wait for this commit.
+        let is_repeated = connection.last_closed.replace(file) == Some(file);
+        let may_wait = keeps_file && !is_repeated && opens.smbd.topology.may_defer(MinorChange::Closed);
+        tasks::spawn("capture-close", async move {
+            if may_wait {
+                opens.until_next_change().await;
+            }
+            let closed = opens.close(id).await;
+            drop(in_order);
+            if let Err(error @ (RequestError::Refused { .. } | RequestError::AnswerLost)) = closed {
+                warn!(durable_file_id = %id, %error, "cannot confirm the commit of a CLOSE; if it was lost, the open stays in the cluster until its client disconnects");
+            }
+        });
+        Ok(())
+    }
+
+    /// Closes an open from an earlier run of this sidecar, because `smbd` has deleted the open's record. Does
+    /// nothing if a process has stored the record again meanwhile.
+    pub(crate) async fn record_is_missing(&self, id: DurableFileId) -> Result<(), RequestError> {
+        let Some((local, _in_order)) = self.opens.lock_open(id).await else { return Ok(()) };
+        if local.process == Some(UNKNOWN_PROCESS) {
+            self.opens.close(id).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,121 @@
+//! Replicates the lease breaks that `smbd` does not wait for.
+//!
+//! Before `smbd` changes a file, it sends a message to each process whose client caches reads of the file,
+//! and does not wait. The receiver breaks the lease. If the receiver dies before it has notified its client,
+//! the client would reclaim a stale cache. So the break is committed before the message is sent, with the
+//! lease state that the receiver will store later.
+//!
+//! An open with a break in progress is closed when its connection is lost (MS-SMB2 3.3.7.1). If the
+//! connection is lost during the break, the open is not placed again
+//! ([`LeaseRecord::may_be_outdated`](samba::records::LeaseRecord::may_be_outdated)).
+//!
+//! A disconnected open has no process that could get the message. Such an open is closed (MS-SMB2 3.3.4.7). A
+//! *claimed* open is closed too. The cluster has given such an open to a process, but its share-mode entry is
+//! still marked as disconnected. The process may already have checked that the file is unchanged, so
+//! `decision` stops the reclaim at its grant.
+
+use samba::records::{LockingRecord, OplockBreak, ServerId, SharedRecord};
+use samba::{ImageChange, ImageError, OpenImage};
+use shim_protocol::Reply;
+use statedb::{ImageDigest, LeaseId, OpenDescription};
+use tracing::{debug, info};
+
+use crate::opens::local_opens::{LocalOpens, described};
+use crate::process::connection::SmbdConnection;
+use crate::process::refused::Refused;
+
+/// Reports that a process of `smbd` is about to ask `receiver` to break an oplock or a lease.
+pub(crate) async fn before_break(
+    opens: &LocalOpens,
+    receiver: ServerId,
+    message: &[u8],
+    connection: &mut SmbdConnection,
+) -> Result<Reply, Refused> {
+    let request = OplockBreak::decode(message).ok_or(Refused::Message)?;
+    // `smbd` waits for this break. Its result is reported when the receiver stores it, or when `smbd`
+    // continues without an acknowledgement.
+    if request.break_to.has_read_caching() {
+        return Ok(Reply::Proceed);
+    }
+    let share_modes = opens.share_modes_of(request.file, connection).await?;
+    let lease = request.entry_in(&share_modes, receiver).and_then(|entry| entry.lease());
+    let Some((client_guid, key)) = lease else { return Ok(Reply::Proceed) };
+    let lease = LeaseId { client_guid, key };
+    let record = SharedRecord::Lease(lease);
+    let _in_order = opens.lock_sharing(record, connection.pid()).await;
+    let sharing: Vec<_> = opens.index().concerned(record, connection.pid()).cloned().collect();
+    for local in sharing {
+        let id = local.description.durable_file_id;
+        if local.process.is_none() || share_modes.has_disconnected(id) {
+            close_outdated(opens, &local.description, request).await?;
+            continue;
+        }
+        match opens.report(local, |image| break_lease(image, request)).await {
+            Ok(local) => opens.index().insert(local),
+            // The open was closed meanwhile, or has moved to another node.
+            Err(Refused::Rejected(outcome)) => {
+                debug!(durable_file_id = %id, %outcome, "skipping a lease break: the open is closed or on another node");
+            }
+            Err(Refused::Unprotected(_)) => {}
+            Err(refused) => return Err(refused),
+        }
+    }
+    report_break_of_others(opens, record, request, &share_modes).await?;
+    // Samba sends only one break per lease, to the lease's first entry, and disconnected entries come first.
+    // Redirect the break to a connected open, so that the client receives it.
+    let connected =
+        share_modes.entries_of_lease(lease).find(|entry| entry.server_id != ServerId::DISCONNECTED);
+    Ok(match connected.filter(|_| receiver == ServerId::DISCONNECTED) {
+        Some(entry) => {
+            Reply::Redirect { receiver: entry.server_id.to_bytes(), share_file_id: entry.share_file_id }
+        }
+        None => Reply::Proceed,
+    })
+}
+
+/// Reports the break for the other opens under the same lease: opens on other nodes, and orphans.
+async fn report_break_of_others(
+    opens: &LocalOpens,
+    record: SharedRecord,
+    request: OplockBreak,
+    share_modes: &LockingRecord,
+) -> Result<(), Refused> {
+    loop {
+        let mut changed = Vec::new();
+        for open in opens.others_sharing(record, |_| true) {
+            let is_away = open.deadline().is_some();
+            let description = open.description;
+            if is_away || share_modes.has_disconnected(description.durable_file_id) {
+                close_outdated(opens, &description, request).await?;
+                continue;
+            }
+            let mut image = OpenImage::of(&description, opens.smbd.layout()?)?;
+            if break_lease(&mut image, request)? == ImageChange::Changed {
+                changed.push((ImageDigest::of(&description.image), described(&image, &description)));
+            }
+        }
+        if opens.update_others(&changed).await? {
+            return Ok(());
+        }
+    }
+}
+
+async fn close_outdated(
+    opens: &LocalOpens,
+    description: &OpenDescription,
+    request: OplockBreak,
+) -> Result<(), Refused> {
+    let id = description.durable_file_id;
+    let mut image = OpenImage::of(description, opens.smbd.layout()?)?;
+    if break_lease(&mut image, request)? == ImageChange::Changed {
+        info!(durable_file_id = %id, "closing a disconnected open: another client is changing the file");
+        opens.purge(id).await?;
+    }
+    Ok(())
+}
+
+/// Applies a break to an image. If `smbd` awaits an acknowledgement, the holder's process reports the result.
+fn break_lease(image: &mut OpenImage, request: OplockBreak) -> Result<ImageChange, ImageError> {
+    let is_waited_for = image.lease().is_none_or(|lease| lease.current_state.has_write_caching());
+    if is_waited_for { Ok(ImageChange::Same) } else { image.break_lease(request.break_to) }
+}

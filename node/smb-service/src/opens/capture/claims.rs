@@ -1,0 +1,280 @@
+//! A reclaim, from its claim until Samba has granted or refused it.
+//!
+//! Samba stores the record of the open with its new process first, and checks the file afterwards. That store
+//! is the *claim*: the cluster gives the open to this node, so that no other node can take it meanwhile. The
+//! reclaim is complete when Samba stores the open with a new cookie. If Samba refuses, the open is closed,
+//! unless a corrected request could still reclaim it.
+//!
+//! The client waits for the commit of the claim, unless its first reclaim has claimed the open already
+//! (`local_opens::claims_ahead`). The grant is committed in the background. A surviving node would not need
+//! it, because that node replaces the process and the cookie anyway.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use futures::FutureExt;
+use samba::OpenImage;
+use samba::records::OpenGlobal;
+use shim_protocol::{Refusal, Reply};
+use statedb::{
+    AccessMask, CloseReason, CreateGuid, DurableFileId, Instance, Millis, Open, OpenDescription, Outcome,
+    Reclaim, Rejection, Request, State,
+};
+use support::error_chain::chain;
+use support::tasks;
+use tokio::sync::OwnedMutexGuard;
+use tracing::{info, warn};
+
+use super::Capture;
+use super::degrade::{Scope, degrade};
+use crate::installation::topology::MinorChange;
+use crate::opens::local_opens::{LocalOpen, described};
+use crate::opens::orphans::databases::with_databases;
+use crate::opens::tree_connects::TreeConnect;
+use crate::process::connection::{Claim, SmbdConnection};
+use crate::process::file_state;
+use crate::process::refused::Refused;
+
+impl Capture {
+    /// Claims a disconnected open in the cluster for a process, which is about to store `value`.
+    pub(super) async fn claim(
+        &self,
+        local: LocalOpen,
+        value: &[u8],
+        in_order: OwnedMutexGuard<()>,
+        connection: &mut SmbdConnection,
+    ) -> Result<Reply, Refused> {
+        let opens = &self.opens;
+        let id = local.description.durable_file_id;
+        let record_holders = self.record_holders();
+        let is_orphan =
+            opens.replica.read(|state| state.open(id).is_some_and(|open| open.holder().is_none()));
+        let claimed_ahead = opens.use_claim(local.description.file);
+        let left = match claimed_ahead {
+            Some(left) => left,
+            None => self.commit_claim(&local.description).await?,
+        };
+        let known = opens.replica.read(|state| Some(state.open(id)?.description.file_state));
+        let known = known.ok_or(Refused::not_found(id))?;
+        let timeout = local.description.durable_open_timeout;
+        // The cluster does not check a claim again that an earlier run of this sidecar has made.
+        if known.is_some_and(|known| known.is_dirty || known.is_stale) {
+            let (log_id, _) = opens.proposer.propose(Request::Disconnect(id)).await?;
+            opens.replica.applied_through(log_id.index).await;
+            opens.index().remove(id);
+            return Err(Refused::not_found(id));
+        }
+        connection.claim = Some(Claim { open: id, record_holders, left, is_ahead: claimed_ahead.is_some() });
+
+        let local = LocalOpen { process: Some(connection.pid()), ..local };
+        self.note_record(&local, value)?;
+        if is_orphan {
+            opens.claim_ahead(&local.description).await?;
+        }
+        // Other nodes find the open's entry in the share modes by its process.
+        if !opens.smbd.topology.may_defer(MinorChange::NewProcess) {
+            self.report_later(local, value.to_vec(), None, async {}, in_order);
+        }
+        let away_ns = timeout.0.saturating_sub(left.0).saturating_mul(1_000_000);
+        let lost_at_ns = shim_protocol::time_of_day_ns().saturating_sub_unsigned(away_ns);
+        Ok(Reply::Claimed { known: Some(file_state::for_smbd(known, lost_at_ns)) })
+    }
+
+    /// Commits the claim of an open, and returns how much of its timeout was left.
+    async fn commit_claim(&self, open: &OpenDescription) -> Result<Millis, Refused> {
+        let opens = &self.opens;
+        let id = open.durable_file_id;
+        let deadline = opens.replica.read(|state| state.open(id).and_then(Open::deadline));
+        let reclaim = Reclaim { durable_file_id: id, create_guid: open.create_guid };
+        let (log_id, outcome) = opens.propose(Request::Claim(reclaim)).await?;
+        match outcome {
+            Outcome::Reclaimed => {}
+            // This is a retry after a restart of this sidecar. The first response was lost, but the
+            // open was claimed.
+            Outcome::Rejected(Rejection::OpenConnected { owner, .. }) if owner == opens.proposer.owner() => {}
+            outcome => {
+                if matches!(outcome, Outcome::Rejected(Rejection::OpenNotFound(_))) {
+                    opens.index().remove(id);
+                }
+                return Err(Refused::Rejected(outcome));
+            }
+        }
+        self.crashed_processes.remove(id);
+        opens.replica.applied_through(log_id.index).await;
+        let now = opens.replica.read(State::now);
+        Ok(deadline.map_or(open.durable_open_timeout, |deadline| deadline.since(now)))
+    }
+
+    /// Whether a process is in a reclaim whose records may have been lost with another node. Samba would
+    /// refuse the reclaim, or grant it without its locks. So the process has to end, and the open is placed
+    /// again.
+    pub(crate) fn may_have_lost_records(&self, connection: &SmbdConnection) -> bool {
+        // An open may be closed during its reclaim.
+        let claim = connection.claim.as_ref().filter(|claim| self.opens.index().get(claim.open).is_some());
+        claim.is_some_and(|claim| !claim.record_holders.is_subset(&self.record_holders()))
+    }
+
+    fn record_holders(&self) -> BTreeSet<Instance> {
+        self.opens.replica.read(|state| self.opens.smbd.topology.record_holders(state))
+    }
+
+    /// Reports that Samba gives a claimed open to its client. `claim` is `None` if an earlier run of this
+    /// sidecar has made it.
+    pub(super) fn reclaim_is_granted(
+        &self,
+        local: LocalOpen,
+        value: &[u8],
+        claim: Option<Claim>,
+        in_order: OwnedMutexGuard<()>,
+    ) -> Result<(), Refused> {
+        let open = local.description.durable_file_id;
+        // The client's next reclaim is likely to follow. The grant shares its messages with the next claim,
+        // or with the next grants if no claim has to be committed.
+        let opens = Arc::clone(&self.opens);
+        let delay = match &claim {
+            Some(claim) if claim.is_ahead => opens.until_next_flush().left_future(),
+            _ => async move { opens.until_next_change().await }.right_future(),
+        };
+        let left = claim.map_or(local.description.durable_open_timeout, |claim| claim.left);
+        self.note_record(&local, value)?;
+        info!(durable_file_id = %open, share = %local.description.share, "a client has reclaimed its open");
+        self.report_later(local, value.to_vec(), Some(Request::GrantClaim { open, left }), delay, in_order);
+        Ok(())
+    }
+
+    /// Reports the grants that an earlier run of this sidecar has allowed, but not committed. `records` are
+    /// those of this node's connected opens. Only the cookie of a disconnected open allows a reconnect.
+    pub(crate) async fn report_missed_grants(&self, records: &[OpenGlobal]) {
+        let history = self.opens.replica.history();
+        let missed = records.iter().filter(|record| {
+            history.failover_of(record.open_persistent_id).is_some()
+                && record.backend_cookie.as_ref().is_some_and(|cookie| !cookie.allow_reconnect)
+        });
+        let grants =
+            missed.map(|it| Request::GrantClaim { open: it.open_persistent_id, left: it.durable_timeout });
+        // After an error, the incarnation is over.
+        let _ = self.opens.proposer.propose_all(grants.collect()).await;
+    }
+
+    /// Updates this node's image of an open, without a commit.
+    fn note_record(&self, local: &LocalOpen, value: &[u8]) -> Result<(), Refused> {
+        let mut image = OpenImage::of(&local.description, self.opens.smbd.layout()?)?;
+        image.update_open_global(value)?;
+        self.opens.index().insert(LocalOpen { description: described(&image, &local.description), ..*local });
+        Ok(())
+    }
+
+    /// Commits the record of an open, and perhaps its grant, after the reply. The file's next change waits.
+    fn report_later(
+        &self,
+        local: LocalOpen,
+        value: Vec<u8>,
+        grant: Option<Request>,
+        delay: impl Future<Output = ()> + Send + 'static,
+        in_order: OwnedMutexGuard<()>,
+    ) {
+        let (opens, id) = (Arc::clone(&self.opens), local.description.durable_file_id);
+        tasks::spawn("capture-reclaim", async move {
+            delay.await;
+            opens.group_commit.run(async || ()).await;
+            let (process, granted) = (local.process, opens.proposer.propose_all(Vec::from_iter(grant)));
+            if let (_, Err(refused)) = tokio::join!(granted, opens.report_record(local, &value)) {
+                // After another error, this node no longer has the open.
+                let _ = degrade(&opens, Scope::Open(id), refused, process.unwrap_or_default()).await;
+            }
+            drop(in_order);
+        });
+    }
+
+    /// Handles a reclaim that `smbd` has refused: closes the open and removes its records, unless the client
+    /// may retry. `smbd` has already stored the open as disconnected again.
+    pub(crate) async fn reclaim_is_refused(
+        &self,
+        open: DurableFileId,
+        tree_id: u32,
+        refusal: Refusal,
+        connection: &mut SmbdConnection,
+    ) -> Result<(), Refused> {
+        let opens = &self.opens;
+        let Some(local) = opens.index().get(open).cloned().filter(|local| local.process.is_none()) else {
+            self.report_late_reclaim(open);
+            return Ok(());
+        };
+        let (file, share, path) = (local.description.file, &local.description.share, &local.description.path);
+        let Some(reason) = self.reason_to_close(&local, tree_id, refusal, connection).await? else {
+            info!(durable_file_id = %open, %share, %path, "a durable reconnect does not match its open (share, name, ClientGuid or lease key); keeping the open");
+            self.report_late_reclaim(open);
+            return Ok(());
+        };
+        let in_order = opens.lock_file(file).await;
+        // Another process may have claimed the open meanwhile.
+        if opens.index().get(open).is_none_or(|local| local.process.is_some()) {
+            return Ok(());
+        }
+        let (log_id, outcome) = opens.proposer.propose(Request::RefuseClaim { open, reason }).await?;
+        if outcome != Outcome::Closed {
+            return Ok(());
+        }
+        opens.index().remove(open);
+        drop(in_order);
+        warn!(durable_file_id = %open, %share, %path, %reason, "reclaim refused; the handle is lost");
+        opens.replica.applied_through(log_id.index).await;
+        // Removes the records before the client gets its response: its next request may be for the same file.
+        let removed = with_databases(&opens.smbd, &opens.replica, &opens.key_filter, move |databases| {
+            databases.remove(open, file)
+        });
+        if let Some(Err(error)) = removed.await {
+            warn!(durable_file_id = %open, error = %chain(&error), "cannot remove the records of a refused open yet");
+        }
+        Ok(())
+    }
+
+    /// Tells the history that a client has asked in vain for an open which the cluster had closed, or which
+    /// was claimed ahead. The history learns of that from a rejected claim, as for any other SMB server.
+    pub(crate) fn report_late_reclaim(&self, open: DurableFileId) {
+        /// Matches no open, in case a new one has got the same id.
+        const NO_CREATE_GUID: CreateGuid = CreateGuid([0xFF; 16]);
+        let history = self.opens.replica.history();
+        if history.is_unclaimed(open) || history.awaits_claim(open) {
+            let opens = Arc::clone(&self.opens);
+            let claim = Request::Claim(Reclaim { durable_file_id: open, create_guid: NO_CREATE_GUID });
+            tasks::spawn("capture-late-reclaim", async move { drop(opens.propose(claim).await) });
+        }
+    }
+
+    /// The reason to close an open that no request can reclaim. `None` if a request with the right share,
+    /// ClientGuid and lease key could still reclaim it (MS-SMB2 3.3.5.9.12).
+    async fn reason_to_close(
+        &self,
+        local: &LocalOpen,
+        tree_id: u32,
+        refusal: Refusal,
+        connection: &mut SmbdConnection,
+    ) -> Result<Option<CloseReason>, Refused> {
+        let open = &local.description;
+        let writes = open.granted_access.0 & (AccessMask::WRITE_DATA | AccessMask::APPEND_DATA) != 0;
+        let share = self.gate.share_of(&TreeConnect { process: connection.pid(), tree_id });
+        Ok(Some(match refusal {
+            Refusal::FileChanged => CloseReason::FileChanged,
+            Refusal::FileRolledBack => CloseReason::FileRolledBack,
+            // The other refusals depend on the options of the share.
+            _ if share.as_ref() != Some(&open.share) => return Ok(None),
+            Refusal::FileMissing => CloseReason::FileMissing,
+            Refusal::OtherDevice => CloseReason::OtherDevice,
+            Refusal::NotOpened => CloseReason::SambaRefused,
+            Refusal::NotTriedReadOnly if writes => CloseReason::SambaRefused,
+            Refusal::OtherSharePath => CloseReason::OtherSharePath,
+            Refusal::NotTried | Refusal::NotTriedReadOnly => {
+                let record = self.opens.share_modes_of(open.file, connection).await?;
+                let opens = record.share_modes().map_or(0, |modes| modes.entries.len());
+                if opens > 1 && !self.opens.smbd.layout()?.reclaims_beside_other_opens {
+                    CloseReason::SeveralOpens
+                } else if record.has_disconnected(open.durable_file_id) && open.lease_id().is_some() {
+                    return Ok(None);
+                } else {
+                    CloseReason::SambaRefused
+                }
+            }
+        }))
+    }
+}

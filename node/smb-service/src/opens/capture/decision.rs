@@ -1,0 +1,80 @@
+//! Decides what to do when `smbd` stores the record of a durable open. This module performs no I/O.
+
+use shim_protocol::Intent;
+
+/// Who has the open before the store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Standing {
+    /// The cluster does not know the open: it is new, unprotected or closed.
+    Unknown,
+    /// The process that is storing the record holds the open.
+    Own,
+    /// Another process on this node holds the open. A claim also gets this standing if the claiming process
+    /// already holds the open through another handle.
+    OtherProcess,
+    /// Another process on this node holds the open, but has died or lost its client.
+    Leaving,
+    /// The open is disconnected, and this node is keeping it for its client.
+    Kept,
+    /// Another node holds the open, or the open is an orphan.
+    Elsewhere,
+}
+
+/// What the sidecar does in response to a store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Action {
+    /// Commit a new open, or withhold its durability.
+    Protect,
+    /// Withhold durability: another open has the same id.
+    NotDurable,
+    /// Ask the cluster for the open.
+    Claim,
+    /// Fail the reclaim.
+    Refuse,
+    /// Reset the connection, so that the client retries. A refusal would make the client give up its handle.
+    Reset,
+    /// Report the end of a reclaim.
+    Grant,
+    /// Commit the changed record.
+    Update,
+    /// Commit the changed record, and mark the open as disconnected.
+    Disconnect,
+    /// Store the record: it does not concern the cluster.
+    Proceed,
+    /// Report success without storing the record, because the store would overwrite the current holder's
+    /// record.
+    Skip,
+}
+
+/// Chooses the action for a store. `is_protected` says whether the current CREATE is in a protected share.
+/// `is_connected` says whether the new record names a process.
+pub(super) fn decide(intent: Intent, standing: Standing, is_protected: bool, is_connected: bool) -> Action {
+    use Standing::*;
+    match (intent, standing) {
+        // After a failed claim, Samba stores the open as disconnected. A refusal would crash it (4.17:
+        // smbXsrv_open_close uses the record after it is freed).
+        (Intent::Claim, Unknown) if !is_connected => Action::Proceed,
+        (Intent::Claim, _) if !is_connected => Action::Skip,
+        (Intent::New, Unknown) if is_protected => Action::Protect,
+        // The cluster has closed the open, but its record is still there.
+        (Intent::Claim, Unknown) if is_protected => Action::Refuse,
+        // The cluster has closed the open since it was claimed. Samba cannot undo a grant, so the client is
+        // reset, and its next attempt is refused.
+        (Intent::Grant, Unknown) if is_protected => Action::Reset,
+        (_, Unknown) => Action::Proceed,
+
+        // A process repeats its request after the sidecar has restarted. Each of these arms therefore also
+        // accepts the standing that results from its own action.
+        (Intent::New | Intent::Change, Own) => Action::Update,
+        (Intent::Claim, Kept | Elsewhere | Own) => Action::Claim,
+        (Intent::Grant, Own) => Action::Grant,
+        (Intent::Disconnect, Own | Kept) => Action::Disconnect,
+
+        // The lookup did not wait for the previous process, because that process's last request was not yet
+        // committed.
+        (Intent::Claim, Leaving) => Action::Reset,
+        (Intent::New, _) => Action::NotDurable,
+        (Intent::Claim | Intent::Grant, _) => Action::Refuse,
+        (Intent::Change | Intent::Disconnect, _) => Action::Skip,
+    }
+}

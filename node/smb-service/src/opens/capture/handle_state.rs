@@ -1,0 +1,58 @@
+//! Replicates the state that a client sets on its handle. While the client is connected, no Samba record
+//! contains it.
+//!
+//! When a client is disconnected, Samba closes those of its opens that have marked their files for deletion
+//! (FileDispositionInformation), and deletes the files unless they have other opens. If a different open has
+//! marked the file, Samba keeps the open: a program on Linux can go on using a file that it has unlinked. The
+//! share modes do not say which open has set the mark, so `delete_on_close` is set in the description of that
+//! open.
+//!
+//! Limit: the lock sequence, and CreateOptions other than FILE_DELETE_ON_CLOSE, are not replicated.
+
+use samba::OpenImage;
+use shim_protocol::HandleState;
+use statedb::{DurableFileId, OpenDescription, Outcome, Rejection};
+
+use crate::opens::local_opens::{LocalOpen, LocalOpens};
+use crate::process::refused::Refused;
+
+/// Reports the new state of a handle, before its process responds to the client.
+pub(crate) async fn handle_changed(
+    opens: &LocalOpens,
+    id: DurableFileId,
+    state: &HandleState,
+) -> Result<(), Refused> {
+    let Some((local, _in_order)) = opens.lock_open(id).await else { return Ok(()) };
+    let local = opens.report(local, |image| image.set_handle_state(state)).await?;
+    opens.index().insert(local);
+    if state.has_marked_file { report_mark(opens, id).await } else { Ok(()) }
+}
+
+/// Whether the file of an open will be deleted after its last CLOSE. If so, this call ensures that the
+/// cluster knows it, so that the file is deleted even if the open's process dies.
+pub(super) async fn deletes_its_file(opens: &LocalOpens, id: DurableFileId) -> Result<bool, Refused> {
+    let Some((local, _in_order)) = opens.lock_open(id).await else { return Ok(false) };
+    if OpenImage::decode(&local.description.image)?.is_marked_for_deletion() {
+        report_mark(opens, id).await?;
+        return Ok(true);
+    }
+    Ok(local.description.deletes_its_file())
+}
+
+/// Reports that an open has marked its file for deletion. Retries after an update by another node.
+async fn report_mark(opens: &LocalOpens, id: DurableFileId) -> Result<(), Refused> {
+    loop {
+        let Some(local) = opens.index().get(id).cloned() else { return Ok(()) };
+        if local.description.delete_on_close {
+            return Ok(());
+        }
+        let description = OpenDescription { delete_on_close: true, ..local.description };
+        match opens.update_one(local.committed, description.clone()).await {
+            Ok(()) => opens.index().insert(LocalOpen::committed(description, local.process)),
+            Err(Refused::Rejected(Outcome::Rejected(Rejection::OpenChanged(_)))) => {
+                opens.refresh(id);
+            }
+            Err(refused) => return Err(refused),
+        }
+    }
+}

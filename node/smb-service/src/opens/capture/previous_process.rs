@@ -1,0 +1,63 @@
+//! Makes a returning client wait until its previous process has disconnected its opens.
+//!
+//! When a connection breaks, its client reconnects at once to the same node. The new process of `smbd` may
+//! look for the open before the old one has disconnected it. `smbd` would respond that there is no such open,
+//! and the client would give up its handle. So the new process asks before it reads the record
+//! ([`shim_protocol::Request::Look`]), and waits here for the old one.
+//!
+//! Under CTDB the shim also asks about opens of other nodes (`ctdb::open_lookup`).
+//!
+//! # What must stay true
+//!
+//! - A client never waits for a process that still has its own client. That process keeps the open, and
+//!   `smbd` correctly refuses the claim. After a LOGOFF, the wait ends with that process's next request.
+//! - The waiting process holds no lock that the old process needs: the shim never asks while holding a lock.
+
+use statedb::DurableFileId;
+use tokio::time::sleep;
+
+use super::Capture;
+use crate::CLIENT_POLL_INTERVAL;
+use crate::opens::orphans::progress::Reconciled;
+
+impl Capture {
+    /// Waits until the process that served an open has disconnected it. Returns at once if that process is
+    /// `requester`, or still has a client. The caller needs a timeout.
+    pub(crate) async fn wait_for_previous_process(
+        &self,
+        id: DurableFileId,
+        requester: u32,
+        reconciled: &Reconciled,
+    ) {
+        let mut leaving = None;
+        while let Some(process) = self.served_by(id).filter(|process| *process != requester) {
+            // A process that has lost its client never gets another, so one check is enough.
+            if leaving != Some(process) && !self.opens.smbd.host.has_lost_client(process).await {
+                return;
+            }
+            leaving = Some(process);
+            sleep(CLIENT_POLL_INTERVAL).await;
+        }
+        // The process may still be killed before it stores that the open is disconnected. Its record is then
+        // rewritten after `process_ended`.
+        while self.last_disconnected.lock().values().any(|last| *last == Some(id)) {
+            sleep(CLIENT_POLL_INTERVAL).await;
+        }
+        // Wait for the reconciler, in case it has to rewrite or remove the record.
+        reconciled.placed(id, self.record_changed_at(id)).await;
+    }
+
+    fn served_by(&self, id: DurableFileId) -> Option<u32> {
+        self.opens.index().get(id).and_then(|local| local.process)
+    }
+
+    /// The log index that the reconciler must reach before an open's record is final: the applied index if
+    /// the open is closed, otherwise [`Self::dead_process_index`].
+    fn record_changed_at(&self, id: DurableFileId) -> u64 {
+        let applied = self.opens.replica.read(|state| match state.open(id) {
+            Some(_) => None,
+            None => state.applied().map(|log_id| log_id.index),
+        });
+        applied.unwrap_or_else(|| self.dead_process_index())
+    }
+}

@@ -1,0 +1,283 @@
+//! Replicates the records that several opens share: share modes, byte-range locks and leases.
+
+use std::cell::LazyCell;
+
+use samba::records::{BrlockEntry, LockingRecord, ServerId, SharedRecord, lease_record_key};
+use samba::{ImageChange, ImageError, OpenImage};
+use shim_protocol::{Database, Record, Reply};
+use statedb::{CloseReason, DurableFileId, FileKey, LeaseId, Open, OpenDescription, Outcome, Rejection};
+use support::error_chain::chain;
+use tracing::{debug, info};
+
+use crate::installation::topology::{MinorChange, MissingEntry};
+use crate::opens::local_opens::{Changed, LocalOpen, LocalOpens, UNKNOWN_PROCESS, described, process_of};
+use crate::process::connection::SmbdConnection;
+use crate::process::refused::Refused;
+
+/// The effects of a change on the opens of this node.
+#[derive(Debug, Default)]
+struct Effects {
+    /// Opens that have changed, each with the digest of its committed image.
+    changed: Vec<Changed>,
+    /// Opens whose process has changed or is gone. The change is reported with the opens' own records, which
+    /// smbd stores next. This saves one commit in each reclaim and each disconnect.
+    moved: Vec<LocalOpen>,
+    /// Disconnected opens that smbd has purged because another client wanted the file.
+    purged: Vec<DurableFileId>,
+    /// Opens whose images cannot be updated, with the cause. They lose their protection.
+    failed: Vec<(DurableFileId, CloseReason, String)>,
+}
+
+impl Effects {
+    /// Records an error as the failure of this open only, so that the file's other opens stay protected.
+    fn unless_failed<T>(&mut self, open: &OpenDescription, result: Result<T, ImageError>) -> Option<T> {
+        let failure =
+            |error: &ImageError| (open.durable_file_id, CloseReason::NotReplicated, chain(error).to_string());
+        result.inspect_err(|error| self.failed.push(failure(error))).ok()
+    }
+}
+
+/// Reports how the new value of a shared record affects this node's opens. `value` is `None` if the record is
+/// being deleted. Returns the reply for `smbd`.
+pub(crate) async fn shared_record_changed(
+    opens: &LocalOpens,
+    record: SharedRecord,
+    value: Option<&[u8]>,
+    connection: &mut SmbdConnection,
+) -> Result<Reply, Refused> {
+    let process = connection.pid();
+    let mut reply = Reply::Proceed;
+    match record {
+        SharedRecord::ShareModes(file) => {
+            // An open's share-mode entry is identified by its process. After a restart of this sidecar, the
+            // image may name the process from before the last reclaim, so look up the current process first.
+            let id_of = |local: &LocalOpen| {
+                (local.process == Some(UNKNOWN_PROCESS)).then_some(local.description.durable_file_id)
+            };
+            let unknown = Vec::from_iter(opens.index().sharing(record).filter_map(id_of));
+            for id in unknown {
+                let records = Vec::from_iter(opens.stored_open(id, connection).await?);
+                opens.return_earlier_claims(&records).await;
+                opens.learn_processes(records);
+            }
+            if let Some(value) = value {
+                // The lock disconnects an open that is claimed ahead, so the reply covers its lease too.
+                let _in_order = opens.lock_sharing(record, process).await;
+                reply = super::stale_leases::reply_to_store(opens, file, value)?;
+            }
+            report_effects(opens, record, process, || effects_of_share_modes(opens, file, value, process))
+                .await?;
+        }
+        SharedRecord::Lease(lease) => {
+            report_effects(opens, record, process, || effects_of_lease(opens, lease, value, process)).await?;
+        }
+        SharedRecord::Locks(file) => super::locks::locks_stored(opens, file, value).await?,
+    }
+    Ok(reply)
+}
+
+/// Handles [`shim_protocol::Request::CatchUp`] by replicating an open's deferred changes in one commit. If the
+/// records were too large to send, the open loses its protection.
+pub(super) async fn catch_up(
+    opens: &LocalOpens,
+    id: DurableFileId,
+    connection: &SmbdConnection,
+) -> Result<(), Refused> {
+    let Some((local, _in_order)) = opens.lock_open(id).await else { return Ok(()) };
+    let layout = opens.smbd.layout()?;
+    let changed = connection.sent_ahead();
+    if changed.is_empty() {
+        return Err(Refused::Unreported);
+    }
+    let change = |image: &mut OpenImage| {
+        let before = image.clone();
+        for Record { database, key, value } in changed {
+            let value = value.as_deref().unwrap_or_default();
+            match database {
+                Database::Locking => {
+                    _ = opens
+                        .update_share_modes(image, LockingRecord::decode(layout, value)?.share_modes())?
+                }
+                Database::Leases => _ = image.update_lease(key, Some(value))?,
+                _ => {
+                    let locks = BrlockEntry::ranges_of(id, &BrlockEntry::decode_all(layout, value)?);
+                    *image = image.clone().with_byte_range_locks(locks);
+                }
+            }
+        }
+        Ok(if *image == before { ImageChange::Same } else { ImageChange::Changed })
+    };
+    let local = opens.report(local, change).await?;
+    opens.index().insert(local);
+    Ok(())
+}
+
+async fn report_effects(
+    opens: &LocalOpens,
+    record: SharedRecord,
+    process: u32,
+    effects: impl Fn() -> Result<Effects, Refused>,
+) -> Result<(), Refused> {
+    let _in_order = opens.lock_sharing(record, process).await;
+    loop {
+        let Effects { changed, moved, purged, failed } = effects()?;
+        opens.unprotect(failed).await?;
+        debug!(
+            ?record,
+            changed = changed.len(),
+            moved = moved.len(),
+            purged = purged.len(),
+            "smbd is changing a shared record"
+        );
+        for id in purged {
+            info!(durable_file_id = %id, "purging a disconnected open: another client wants the file");
+            opens.purge(id).await?;
+        }
+        moved.into_iter().for_each(|open| opens.index().insert(open));
+        match report_changed(opens, changed).await {
+            Ok(()) => return Ok(()),
+            Err(Refused::Rejected(Outcome::Rejected(Rejection::OpenChanged(id)))) => opens.refresh(id),
+            // One of the opens has expired or moved with its share. The others are still reported.
+            Err(Refused::Rejected(Outcome::Rejected(
+                Rejection::OpenNotFound(id) | Rejection::NotOwner { open: id, .. },
+            ))) => drop(opens.index().remove(id)),
+            Err(refused) => return Err(refused),
+        }
+    }
+}
+
+async fn report_changed(opens: &LocalOpens, changed: Vec<Changed>) -> Result<(), Refused> {
+    let lost = opens.update(changed.clone()).await?;
+    let mut index = opens.index();
+    for (_, description) in changed.into_iter().filter(|(_, open)| !lost.contains(&open.durable_file_id)) {
+        let process = index.get(description.durable_file_id).and_then(|local| local.process);
+        index.insert(LocalOpen::committed(description, process));
+    }
+    Ok(())
+}
+
+/// Determines how the opens of a file are affected when `process` stores new share modes.
+fn effects_of_share_modes(
+    opens: &LocalOpens,
+    file: FileKey,
+    value: Option<&[u8]>,
+    process: u32,
+) -> Result<Effects, Refused> {
+    let record = SharedRecord::ShareModes(file);
+    let topology = &opens.smbd.topology;
+    let mut effects = Effects::default();
+    let layout = opens.smbd.layout()?;
+    // Decode lazily, so that an invalid record causes an error only if it concerns a protected open.
+    let locking = LazyCell::new(|| LockingRecord::decode(layout, value.unwrap_or_default()));
+    let affected = if opens.index().sharing(record).next().is_some() {
+        let share_modes = locking.as_ref().ok().and_then(LockingRecord::share_modes);
+        opens.index().affected(file, share_modes, process, layout)
+    } else {
+        Vec::new()
+    };
+    let is_missing = |open: &Open| {
+        !locking.as_ref().is_ok_and(|record| record.has_disconnected(open.description.durable_file_id))
+    };
+    let orphans = match topology.explain_missing_entry() {
+        MissingEntry::Purged => opens.others_sharing(record, is_missing),
+        MissingEntry::Inconclusive => Vec::new(),
+    };
+    if affected.is_empty() && orphans.is_empty() {
+        return Ok(effects);
+    }
+    let locking = LazyCell::force(&locking).as_ref().map_err(Clone::clone)?;
+    let share_modes = locking.share_modes();
+    for local in affected {
+        let before = OpenImage::of(&local.description, opens.smbd.layout()?)?;
+        let mut image = before.clone();
+        let updated = opens.update_share_modes(&mut image, share_modes);
+        let Some(change) = effects.unless_failed(&local.description, updated) else { continue };
+        match change {
+            ImageChange::Same => {}
+            // The open has only lost caching rights, and a later store will report the result. Either smbd is
+            // starting a CLOSE, and deletes the open's record next. Or another client has broken the oplock,
+            // and that client's process stores its own entry before it responds.
+            ImageChange::Changed
+                if topology.may_defer(loss_of_caching(&before))
+                    && local.process == Some(process)
+                    && image.has_only_lost_caching_since(&before, share_modes) => {}
+            // Only the open's process has changed. This is reported with the open's own record, which smbd
+            // stores next.
+            ImageChange::Changed
+                if image.has_only_moved_since(&before) && topology.may_defer(change_of_process(&image)) =>
+            {
+                let description = described(&image, &local.description);
+                effects.moved.push(LocalOpen { description, ..local });
+            }
+            ImageChange::Changed => {
+                effects.changed.push((local.committed, described(&image, &local.description)));
+            }
+            // To purge an open that is disconnected or has a dead process, smbd removes its share-mode entry
+            // but not its own record. If the open survived in the cluster, its client would reclaim a stale
+            // cache. The entry of a connected open is only ever removed by the open's own process.
+            ImageChange::Gone
+                if topology.explain_missing_entry() == MissingEntry::Purged
+                    && is_purged_by(opens, process, &local, &before) =>
+            {
+                effects.purged.push(local.description.durable_file_id);
+            }
+            // The open is being closed. The delete of its own record follows.
+            ImageChange::Gone => {}
+        }
+    }
+    for orphan in orphans {
+        // The entry of a placed orphan always differs from its image, so only a missing entry matters.
+        let mut image = OpenImage::of(&orphan.description, opens.smbd.layout()?)?;
+        if image.update_share_modes(share_modes)? == ImageChange::Gone {
+            effects.purged.push(orphan.description.durable_file_id);
+        }
+    }
+    Ok(effects)
+}
+
+fn loss_of_caching(before: &OpenImage) -> MinorChange {
+    match before.lease_record_key() {
+        Some(_) => MinorChange::LeaseLostCaching,
+        None => MinorChange::OplockLostCaching,
+    }
+}
+
+fn change_of_process(after: &OpenImage) -> MinorChange {
+    if after.entry().server_id == ServerId::DISCONNECTED {
+        MinorChange::Disconnected
+    } else {
+        MinorChange::NewProcess
+    }
+}
+
+/// Determines how the opens under a lease are affected when the lease's record changes.
+fn effects_of_lease(
+    opens: &LocalOpens,
+    lease: LeaseId,
+    value: Option<&[u8]>,
+    process: u32,
+) -> Result<Effects, Refused> {
+    let key = lease_record_key(lease.client_guid, lease.key);
+    let mut effects = Effects::default();
+    let sharing: Vec<_> = opens.index().concerned(SharedRecord::Lease(lease), process).cloned().collect();
+    for local in sharing {
+        let mut image = OpenImage::of(&local.description, opens.smbd.layout()?)?;
+        // If the lease is gone, the open is being closed. The delete of its own record follows.
+        if image.update_lease(&key, value)? == ImageChange::Changed {
+            effects.changed.push((local.committed, described(&image, &local.description)));
+        }
+    }
+    Ok(effects)
+}
+
+/// Whether `process` is purging the open whose share-mode entry it removes, as opposed to closing one of its
+/// own opens.
+fn is_purged_by(opens: &LocalOpens, process: u32, local: &LocalOpen, image: &OpenImage) -> bool {
+    match local.process {
+        // After a restart, this sidecar knows the process only from the image, which may be older than the
+        // last claim. If that process lives, it still has the open.
+        Some(UNKNOWN_PROCESS) => process_of(image.holder())
+            .is_some_and(|holder| holder != process && opens.smbd.host.is_ending_or_killed(holder)),
+        holder => holder != Some(process),
+    }
+}

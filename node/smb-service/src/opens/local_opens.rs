@@ -1,0 +1,548 @@
+//! The opens of this node's SMB service, and the replication of their changes.
+//!
+//! This copy is ahead of the replicated state, which sees a change only after the commit. The copy is built
+//! from the records of `smbd` and from the log, and is not needed after a crash.
+
+mod claims_ahead;
+mod file_locks;
+mod index;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cluster::proposer::{Decided, Proposer, RequestError};
+use cluster::raft::{COMMAND_LEN_MAX, StateChange};
+use cluster::replica::Replica;
+use futures::{StreamExt, stream};
+use parking_lot::{Mutex as SyncMutex, MutexGuard};
+use samba::records::{
+    Holder, LockingRecord, OpenGlobal, ShareModes, SharedRecord, file_key, open_global_key,
+};
+use samba::{ImageChange, ImageError, OpenImage};
+use shim_protocol::Database;
+use statedb::{
+    CloseReason, DurableFileId, FileKey, ImageDigest, Open, OpenDescription, OpenState, Outcome, Rejection,
+    Request, State, Subject, Update,
+};
+use support::error_chain::chain;
+use tokio::sync::broadcast::error::RecvError;
+use tokio::sync::{Notify, OwnedMutexGuard, watch};
+use tracing::{debug, warn};
+
+use self::claims_ahead::ClaimsAhead;
+pub(crate) use self::claims_ahead::outdate_earlier_claims;
+use self::file_locks::FileLocks;
+pub(crate) use self::index::{LocalOpen, OpenIndex};
+use super::group_commit::GroupCommit;
+use crate::installation::SmbdSetup;
+use crate::installation::topology::UpdateCondition;
+use crate::key_filter::KeyFilter;
+use crate::process::connection::SmbdConnection;
+use crate::process::refused::Refused;
+use crate::reporting::degraded::{Degraded, Unprotected};
+
+/// The size limit of one update, which only a single open may exceed. Updates can be large: a new name or
+/// write time changes all opens of a file, and each open's description includes all its locks.
+const UPDATE_BYTES_MAX: u64 = COMMAND_LEN_MAX as u64 / 4;
+
+/// How many opens of a refused update are retried concurrently, each in its own request.
+const RETRIED_AT_ONCE: usize = 64;
+
+/// How long a CLOSE waits for another request, to share its commit. Timers of tokio may take a millisecond
+/// longer.
+const CLOSE_DELAY_MAX: Duration = Duration::from_millis(1);
+
+/// How long the grants of reclaims are collected if no other request waits for them.
+const FLUSH_DELAY_MAX: Duration = Duration::from_millis(20);
+
+/// The placeholder for a process that is not known yet. No process has this id.
+pub(crate) const UNKNOWN_PROCESS: u32 = 0;
+
+/// A changed open: the digest of its committed image, and its new description.
+pub(crate) type Changed = (ImageDigest, OpenDescription);
+
+/// The opens of one incarnation.
+#[derive(Debug)]
+pub(crate) struct LocalOpens {
+    pub(crate) proposer: Arc<Proposer>,
+    pub(crate) replica: Replica,
+    pub(crate) smbd: Arc<SmbdSetup>,
+    pub(crate) key_filter: Arc<KeyFilter>,
+    pub(crate) degraded: Arc<Degraded>,
+    index: SyncMutex<OpenIndex>,
+    file_locks: FileLocks,
+    pub(super) group_commit: GroupCommit,
+    /// Notified when a change of any file begins.
+    change_begins: Notify,
+    /// Ends the wait of [`Self::until_next_flush`].
+    flush: watch::Sender<()>,
+    claims_ahead: ClaimsAhead,
+}
+
+impl LocalOpens {
+    /// Starts from the opens that the incarnation already has. `opens` is empty unless the sidecar was
+    /// restarted.
+    pub(crate) fn new(
+        proposer: Arc<Proposer>,
+        replica: Replica,
+        smbd: Arc<SmbdSetup>,
+        key_filter: Arc<KeyFilter>,
+        degraded: Arc<Degraded>,
+        opens: Vec<Open>,
+    ) -> Self {
+        let mut index = OpenIndex::default();
+        for Open { description, state, .. } in opens {
+            // The cluster knows whether the open is connected. The image may be older than the last reclaim.
+            let process = match state {
+                OpenState::Connected { .. } => Some(UNKNOWN_PROCESS),
+                OpenState::Disconnected { .. } => None,
+            };
+            index.insert(LocalOpen::committed(description, process));
+        }
+        let file_locks = FileLocks::default();
+        let (index, group_commit) = (SyncMutex::new(index), GroupCommit::default());
+        Self {
+            proposer,
+            replica,
+            smbd,
+            key_filter,
+            degraded,
+            index,
+            file_locks,
+            group_commit,
+            change_begins: Notify::new(),
+            flush: watch::Sender::new(()),
+            claims_ahead: ClaimsAhead::default(),
+        }
+    }
+
+    /// Proposes one of the frequent requests (CREATE, LOCK, CLOSE) and waits for its outcome. The request may
+    /// be delayed for a group commit. Requests that go directly to the proposer can then overtake it.
+    pub(crate) async fn propose(&self, request: Request) -> Result<Decided, RequestError> {
+        self.group_commit.run(async || self.proposer.propose(request).await).await
+    }
+
+    /// The opens as they are now.
+    pub(crate) fn index(&self) -> MutexGuard<'_, OpenIndex> {
+        self.index.lock()
+    }
+
+    /// Whether this node has an open, connected or disconnected, and its process is not exiting.
+    pub(crate) fn has(&self, id: DurableFileId) -> bool {
+        let process = self.index().get(id).map(|local| local.process);
+        process
+            .is_some_and(|process| process.is_none_or(|process| !self.smbd.host.is_ending_or_killed(process)))
+    }
+
+    /// Whether a process serves an open whose changes are not on stable storage, as far as the cluster knows.
+    pub(crate) fn has_dirty_opens(&self, process: u32) -> bool {
+        let served = self.index().of_process(process);
+        self.replica.read(|state| {
+            served.iter().filter_map(|id| state.open(*id)).any(|open| open.description.is_dirty())
+        })
+    }
+
+    /// Whether the process that serves an open has lost its client: it is about to disconnect the open.
+    pub(crate) async fn is_client_leaving(&self, id: DurableFileId) -> bool {
+        let served_by = self.index().get(id).and_then(|local| local.process);
+        match served_by {
+            Some(process) => self.smbd.host.has_lost_client(process).await,
+            None => false,
+        }
+    }
+
+    /// Fills in the unknown processes of opens from their `records`, and returns these processes. Also
+    /// updates the images, because the cluster's image may be older than the last reclaim.
+    pub(crate) fn learn_processes(&self, records: Vec<OpenGlobal>) -> BTreeSet<u32> {
+        let mut processes = BTreeSet::new();
+        let Ok(layout) = self.smbd.layout() else { return processes };
+        for record in records {
+            let Some(process) = process_of(record.holder()) else { continue };
+            let mut index = self.index();
+            let Some(local) = index.get(record.open_persistent_id) else { continue };
+            processes.insert(process);
+            if local.process != Some(UNKNOWN_PROCESS) {
+                continue;
+            }
+            let mut local = LocalOpen { process: Some(process), ..local.clone() };
+            let refreshed = OpenImage::of(&local.description, layout).and_then(|mut image| {
+                image.update_open_global(&record.encode(layout))?;
+                Ok(image)
+            });
+            match refreshed {
+                Ok(image) => local.description = described(&image, &local.description),
+                Err(error) => {
+                    warn!(durable_file_id = %record.open_persistent_id, error = %chain(&error), "the record of an open does not match its image")
+                }
+            }
+            index.insert(local);
+        }
+        processes
+    }
+
+    /// Forgets the disconnected opens among `opens` that are closed, orphaned, or held by another node.
+    pub(crate) fn forget_moved(&self, opens: impl Iterator<Item = DurableFileId>) {
+        let me = Some(self.proposer.owner());
+        for id in opens {
+            let holder = self.replica.read(|state| state.open(id).and_then(Open::holder));
+            let mut index = self.index();
+            if holder != me && index.get(id).is_some_and(|local| local.process.is_none()) {
+                index.remove(id);
+            }
+        }
+    }
+
+    /// Forgets disconnected opens that the cluster has closed, until the incarnation is over. `smbd` does not
+    /// report the end of an open that has expired.
+    pub(crate) async fn forget_closed(self: Arc<Self>) {
+        let mut changes = self.replica.state_changes();
+        let ended = self.proposer.ended().clone();
+        while let Some(change) = ended.run_until_cancelled(changes.recv()).await {
+            let changed: Vec<_> = match change.as_deref() {
+                Ok(StateChange::Applied { changes, .. }) => changes.opens.iter().copied().collect(),
+                Ok(StateChange::Replaced) | Err(RecvError::Lagged(_)) => self.index().all_disconnected(),
+                Err(RecvError::Closed) => return,
+            };
+            let mut index = self.index();
+            let is_disconnected =
+                |id: &DurableFileId| index.get(*id).is_some_and(|local| local.process.is_none());
+            let disconnected: Vec<_> = changed.into_iter().filter(is_disconnected).collect();
+            if !disconnected.is_empty() {
+                self.replica.read(|state| {
+                    for id in disconnected.into_iter().filter(|id| state.open(*id).is_none()) {
+                        index.remove(id);
+                    }
+                });
+            }
+        }
+    }
+
+    /// The opens under `record` that belong to other nodes or are orphans, as far as a store on this node can
+    /// affect them. Returns only those for which `is_wanted` is true.
+    pub(crate) fn others_sharing(
+        &self,
+        record: SharedRecord,
+        is_wanted: impl Fn(&Open) -> bool,
+    ) -> Vec<Open> {
+        let mut others: Vec<Open> = self.replica.read(|state| {
+            let concerns = |open: &&Open| self.smbd.topology.can_affect(state, open, self.proposer.owner());
+            opens_sharing(state, record).filter(concerns).filter(|open| is_wanted(open)).cloned().collect()
+        });
+        // A reclaimed orphan is an open of this node as soon as its claim is committed. On a follower the
+        // replicated state shows that later.
+        let index = self.index();
+        others.retain(|open| index.get(open.description.durable_file_id).is_none());
+        others.into_iter().map(|open| self.replica.verified(open)).collect()
+    }
+
+    /// Applies `change` to the image of an open and reports the result. Retries if another node has changed
+    /// the open meanwhile. Returns the updated open.
+    pub(crate) async fn report(
+        &self,
+        mut local: LocalOpen,
+        change: impl Fn(&mut OpenImage) -> Result<ImageChange, ImageError>,
+    ) -> Result<LocalOpen, Refused> {
+        loop {
+            let mut image = OpenImage::of(&local.description, self.smbd.layout()?)?;
+            let changed = change(&mut image)?;
+            let description = described(&image, &local.description);
+            if changed != ImageChange::Changed {
+                return Ok(LocalOpen { description, ..local });
+            }
+            match self.update_one(local.committed, description.clone()).await {
+                Ok(()) => return Ok(LocalOpen::committed(description, local.process)),
+                Err(Refused::Rejected(Outcome::Rejected(Rejection::OpenChanged(id)))) => {
+                    let known = self.reloaded(&local.description).map(|open| open.description);
+                    local = LocalOpen::committed(known.ok_or(Refused::not_found(id))?, local.process);
+                }
+                Err(refused) => return Err(refused),
+            }
+        }
+    }
+
+    /// Reports the new value of a connected open's own record.
+    pub(crate) async fn report_record(&self, local: LocalOpen, value: &[u8]) -> Result<(), Refused> {
+        match self.report(local, |image| image.update_open_global(value)).await {
+            // Another node has unprotected the open. The client keeps its handle, so the store proceeds.
+            Err(Refused::Rejected(Outcome::Rejected(Rejection::OpenNotFound(id)))) => {
+                drop(self.index().remove(id))
+            }
+            reported => self.index().insert(reported?),
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::update`], for one open. [`Refused::Unprotected`] if it has lost its protection.
+    pub(crate) async fn update_one(&self, known: ImageDigest, now: OpenDescription) -> Result<(), Refused> {
+        let lost = self.update(vec![(known, now)]).await?;
+        lost.first().map_or(Ok(()), |id| Err(Refused::Unprotected(*id)))
+    }
+
+    /// Reports changed opens, each with the digest of its committed image. Returns the opens that have lost
+    /// their protection instead. If another node has changed an open first, the call fails, but only after
+    /// this node has applied that change.
+    pub(crate) async fn update(&self, changed: Vec<Changed>) -> Result<BTreeSet<DurableFileId>, Refused> {
+        for (_, description) in &changed {
+            debug!(durable_file_id = %description.durable_file_id, "reporting a changed open");
+            self.key_filter.track(description);
+        }
+        self.propose_changed(&changed, self.smbd.topology.update_condition()).await
+    }
+
+    /// Reports changes of opens that this node does not have. False if another node has changed one of them
+    /// first. This node has then applied that change, so the caller can retry on top of it.
+    pub(crate) async fn update_others(&self, changed: &[Changed]) -> Result<bool, Refused> {
+        match self.propose_changed(changed, UpdateCondition::ImageUnchanged).await {
+            Err(Refused::Rejected(Outcome::Rejected(
+                Rejection::OpenChanged(_) | Rejection::OpenNotFound(_),
+            ))) => Ok(false),
+            updated => updated.map(|_| true),
+        }
+    }
+
+    /// Proposes changed opens in entries of bounded size. If an entry exceeds a limit, its opens are retried
+    /// one by one. Returns the opens that still fail, which lose their protection.
+    async fn propose_changed(
+        &self,
+        changed: &[Changed],
+        condition: UpdateCondition,
+    ) -> Result<BTreeSet<DurableFileId>, Refused> {
+        let mut lost = BTreeSet::new();
+        for batch in batches(changed) {
+            match self.propose_update(batch, condition).await {
+                Err(refused) if refused.cannot_protect().is_some() => {}
+                proposed => {
+                    proposed?;
+                    continue;
+                }
+            }
+            let singles: Vec<_> = batch.chunks(1).map(|one| self.propose_update(one, condition)).collect();
+            let results: Vec<_> = stream::iter(singles).buffered(RETRIED_AT_ONCE).collect().await;
+            let mut failed = Vec::new();
+            for ((_, description), result) in batch.iter().zip(results) {
+                let Err(refused) = result else { continue };
+                let Some(reason) = refused.cannot_protect() else { return Err(refused) };
+                failed.push((description.durable_file_id, reason, chain(&refused).to_string()));
+            }
+            lost.extend(failed.iter().map(|(id, ..)| *id));
+            self.unprotect(failed).await?;
+        }
+        Ok(lost)
+    }
+
+    async fn propose_update(&self, changed: &[Changed], condition: UpdateCondition) -> Result<(), Refused> {
+        let (mut replaces, opens): (Vec<_>, Vec<_>) = changed.iter().cloned().unzip();
+        if condition == UpdateCondition::None {
+            replaces.clear();
+        }
+        let update = Update { opens, replaces, locks: Vec::new() };
+        let (log_id, outcome) = self.proposer.propose(Request::Update(update)).await?;
+        if outcome == Outcome::Updated {
+            return Ok(());
+        }
+        self.replica.applied_through(log_id.index).await;
+        Err(Refused::Rejected(outcome))
+    }
+
+    /// Closes opens in the cluster because their changes cannot be replicated. Their clients go on using
+    /// them. For an open that could be reclaimed, this returns only after a quorum has synced the close.
+    pub(crate) async fn unprotect(
+        &self,
+        opens: Vec<(DurableFileId, CloseReason, String)>,
+    ) -> Result<(), RequestError> {
+        let subject =
+            |id| self.replica.read(|state| state.open(id).map(|open| Subject::from(&open.description)));
+        let subjects: Vec<_> = opens.iter().map(|(open, ..)| subject(*open)).collect();
+        let requests = opens.iter().map(|&(open, reason, _)| Request::Unprotect { open, reason }).collect();
+        let decided = self.proposer.propose_all(requests).await?;
+        for (((open, reason, cause), subject), (log_id, outcome)) in
+            opens.into_iter().zip(subjects).zip(decided)
+        {
+            self.replica.applied_through(log_id.index).await;
+            self.index().remove(open);
+            if outcome == Outcome::Closed {
+                self.degraded.lost_protection(&Unprotected { open, reason, subject }, &cause);
+            }
+        }
+        Ok(())
+    }
+
+    /// What the cluster has for an open. A hostile leader could put an older open with the same id in its
+    /// place. This node would then apply its client's change to that one, and authenticate the result.
+    fn reloaded(&self, before: &OpenDescription) -> Option<Open> {
+        // A reclaim by DHnC drops the CreateGuid, and either copy may be the one from after that reclaim.
+        self.replica
+            .verified_open(before.durable_file_id)
+            .filter(|open| before.is_same_open(&open.description) || open.description.is_same_open(before))
+    }
+
+    /// Reloads an open from the replicated state after another node has changed it or taken it over.
+    pub(crate) fn refresh(&self, id: DurableFileId) {
+        let Some(before) = self.index().get(id).cloned() else { return };
+        let known = self.reloaded(&before.description);
+        let mut index = self.index();
+        let process = index.get(id).and_then(|local| local.process);
+        match known {
+            Some(open) if open.holder() == Some(self.proposer.owner()) => {
+                index.insert(LocalOpen::committed(open.description, process));
+            }
+            _ => drop(index.remove(id)),
+        }
+    }
+
+    pub(crate) async fn close(&self, id: DurableFileId) -> Result<(), RequestError> {
+        let (_, outcome) = self.propose(Request::Close(id)).await?;
+        // If another node has the open by now, smbd deletes only an old copy of the record.
+        debug!(durable_file_id = %id, %outcome, "closed an open");
+        self.index().remove(id);
+        Ok(())
+    }
+
+    /// Closes an open that its client may try to reclaim. The entry is synced, so that no power failure
+    /// brings the open back. The sync is explicit: the cluster could take the entry for a client's CLOSE,
+    /// which needs none.
+    pub(crate) async fn purge(&self, id: DurableFileId) -> Result<(), RequestError> {
+        let close = async || self.proposer.propose_synced(Request::Close(id)).await;
+        let (log_id, outcome) = self.group_commit.run(close).await?;
+        // Otherwise the grant of a claimed open would still find the open in the state.
+        self.replica.applied_through(log_id.index).await;
+        debug!(durable_file_id = %id, %outcome, "purged an open");
+        self.index().remove(id);
+        Ok(())
+    }
+
+    /// Updates an image with new share modes of its file.
+    pub(crate) fn update_share_modes(
+        &self,
+        image: &mut OpenImage,
+        share_modes: Option<&ShareModes>,
+    ) -> Result<ImageChange, ImageError> {
+        let known_as = image.path().to_owned();
+        let changed = image.update_share_modes(share_modes)?;
+        image.restore_name(&known_as, |share, path| self.smbd.host.name_hash(share, path));
+        Ok(changed)
+    }
+
+    /// The record of an open, as a process has it now.
+    pub(crate) async fn stored_open(
+        &self,
+        id: DurableFileId,
+        connection: &mut SmbdConnection,
+    ) -> Result<Option<OpenGlobal>, Refused> {
+        let stored = connection.fetch_one(Database::OpenGlobal, &open_global_key(id)).await?;
+        let layout = self.smbd.layout()?;
+        Ok(stored.map(|stored| OpenGlobal::decode(layout, &stored)).transpose()?)
+    }
+
+    /// Asks a process for the share modes of a file.
+    pub(crate) async fn share_modes_of(
+        &self,
+        file: FileKey,
+        connection: &mut SmbdConnection,
+    ) -> Result<LockingRecord, Refused> {
+        let value = connection.fetch_one(Database::Locking, &file_key(file)).await?.unwrap_or_default();
+        Ok(LockingRecord::decode(self.smbd.layout()?, &value)?)
+    }
+
+    /// Locks a file, so that its changes reach the log in their order. If an open of the file is claimed
+    /// ahead, this disconnects the open first.
+    pub(crate) async fn lock_file(&self, file: FileKey) -> OwnedMutexGuard<()> {
+        let in_order = self.wait_for_file(file).await;
+        self.return_claim(file, in_order).await
+    }
+
+    async fn wait_for_file(&self, file: FileKey) -> OwnedMutexGuard<()> {
+        self.change_begins.notify_waiters();
+        if let Some(in_order) = self.file_locks.try_lock(file) {
+            return in_order;
+        }
+        self.flush.send_replace(());
+        self.file_locks.lock(file).await
+    }
+
+    /// Delays a request for which no client waits, so that many such requests share their messages. All of
+    /// them go on when the oldest has waited long enough, or when another request needs a locked file.
+    pub(crate) fn until_next_flush(&self) -> impl Future<Output = ()> + use<> {
+        let flush = self.flush.clone();
+        let mut flushed = flush.subscribe();
+        async move {
+            if tokio::time::timeout(FLUSH_DELAY_MAX, flushed.changed()).await.is_err() {
+                flush.send_replace(());
+            }
+        }
+    }
+
+    /// Locks the file of an open, and returns the open as the earlier changes of that file have left it.
+    /// `None` if this node does not have the open, or has lost it during the wait.
+    pub(crate) async fn lock_open(&self, id: DurableFileId) -> Option<(LocalOpen, OwnedMutexGuard<()>)> {
+        let file = self.index().get(id)?.description.file;
+        let in_order = self.lock_file(file).await;
+        Some((self.index().get(id)?.clone(), in_order))
+    }
+
+    /// Waits a moment for the next change. What is proposed then shares its messages with that change.
+    pub(crate) async fn until_next_change(&self) {
+        let _ = tokio::time::timeout(CLOSE_DELAY_MAX, self.change_begins.notified()).await;
+    }
+
+    /// Waits until all changes that are in progress have reached the log.
+    pub(crate) async fn settled(&self) {
+        self.flush.send_replace(());
+        self.file_locks.released().await;
+    }
+
+    /// Locks the files of all opens that share a record, in an order that cannot deadlock. Skips opens that
+    /// the same process is closing: their client already knows that they are closed.
+    pub(crate) async fn lock_sharing(&self, record: SharedRecord, process: u32) -> Vec<OwnedMutexGuard<()>> {
+        let mut files = self.files_of_orphans(record);
+        files.extend(self.index().concerned(record, process).map(|local| local.description.file));
+        let mut locked = Vec::with_capacity(files.len());
+        for file in files {
+            locked.push(self.lock_file(file).await);
+        }
+        locked
+    }
+}
+
+/// Cuts changed opens into batches of at most [`UPDATE_BYTES_MAX`] bytes. A larger open is a batch by itself.
+fn batches(changed: &[Changed]) -> Vec<&[Changed]> {
+    let (mut batches, mut start, mut bytes) = (Vec::new(), 0, 0);
+    for (at, (_, description)) in changed.iter().enumerate() {
+        bytes += description.held_bytes();
+        if bytes > UPDATE_BYTES_MAX && at > start {
+            batches.push(&changed[start..at]);
+            (start, bytes) = (at, description.held_bytes());
+        }
+    }
+    batches.extend(Some(&changed[start..]).filter(|rest| !rest.is_empty()));
+    batches
+}
+
+/// The opens that share a record, as the cluster knows them.
+pub(crate) fn opens_sharing(state: &State, record: SharedRecord) -> Box<dyn Iterator<Item = &Open> + '_> {
+    match record {
+        SharedRecord::ShareModes(file) | SharedRecord::Locks(file) => Box::new(state.opens_of_file(file)),
+        SharedRecord::Lease(lease) => Box::new(state.opens_of_lease(lease)),
+    }
+}
+
+/// The description of an open from its new image. What the image does not contain is taken from `before`.
+pub(crate) fn described(image: &OpenImage, before: &OpenDescription) -> OpenDescription {
+    let now = image.describe(before.share.clone());
+    OpenDescription {
+        create_options: before.create_options,
+        client_address: Arc::clone(&before.client_address),
+        // The share modes may have a mark that another open has set: see `capture::handle_state`.
+        delete_on_close: before.delete_on_close && now.delete_on_close,
+        ..now
+    }
+}
+
+/// The process that has an open. `None` if the open is disconnected.
+pub(crate) fn process_of(holder: Holder) -> Option<u32> {
+    match holder {
+        Holder::Process(server_id) => u32::try_from(server_id.pid).ok(),
+        Holder::Disconnected => None,
+    }
+}

@@ -1,0 +1,95 @@
+//! Decides, from what the kernel reports, whether a process belongs to `smbd`.
+//!
+//! Only root and this sidecar's user can enter the directory of the socket, so a process that connects runs
+//! as one of these users. This module also checks that the process belongs to `smbd`, because accepted
+//! processes are killed when the service lease expires.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use samba::running::{self, RunningSmbd};
+use shim_protocol::proc_stat::ProcStat;
+
+use crate::installation::topology::Topology;
+
+/// The largest number of forks between `smbd` and one of its processes. `smbd` forks once for a client.
+const GENERATIONS_MAX: usize = 8;
+
+/// Whether processes of a user can belong to `smbd`: the user is root, or the sidecar's own user.
+pub(crate) fn is_trusted(uid: u32) -> bool {
+    uid == 0 || uid == nix::unistd::geteuid().as_raw()
+}
+
+/// Whether the `smb.conf` of the `smbd` with this main process is a different file from `ours`. May block on
+/// the storage.
+pub(crate) fn has_other_smb_conf(main_process: u32, theirs: &Path, ours: &Path) -> bool {
+    let id = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
+    // That smbd may run in another container, so the path is first resolved under its root.
+    let theirs = id(Path::new(&format!("/proc/{main_process}/root{}", theirs.display()))).or(id(theirs));
+    theirs.is_some() && theirs != id(ours)
+}
+
+/// Finds a database that the process has open, but that does not match the topology. Samba chooses between a
+/// local and a clustered database only when it opens it, so the current `smb.conf` proves nothing. Returns
+/// `None` if there is no such database, or if the process's descriptors cannot be read.
+pub(crate) fn wrongly_clustered_database(pid: u32, topology: &dyn Topology) -> Option<PathBuf> {
+    let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten();
+    let mut files = descriptors.filter_map(|descriptor| fs::read_link(descriptor.path()).ok());
+    files.find(|file| topology.is_foreign_database(file))
+}
+
+/// Whether this node's PID file names a running `smbd` other than `main_process`. A restarted `smbd` writes
+/// the PID file before it connects.
+pub(crate) fn is_second_smbd(main_process: u32, pid_directory: &Path) -> bool {
+    let first = running::pid_in(pid_directory).filter(|pid| *pid != main_process);
+    first.is_some_and(|pid| matches!(RunningSmbd::of(pid), Ok(Some(_))))
+}
+
+/// Whether a process is `ancestor` or descends from it. A process that has exited has no ancestors.
+pub(crate) fn descends_from(pid: u32, ancestor: u32) -> bool {
+    let parent = |pid: &u32| ProcStat::of((*pid).into()).ok().flatten().map(|stat| stat.parent);
+    std::iter::successors(Some(pid), parent).take(GENERATIONS_MAX).any(|pid| pid == ancestor)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+    use crate::installation::topology::samba_cluster::SambaCluster;
+    use crate::installation::topology::separate_servers::SeparateServers;
+
+    #[test]
+    fn an_open_database_shows_whether_a_process_is_clustered() {
+        let dir = tempfile::tempdir().unwrap();
+        for (name, wrong_if_shared, wrong_if_separate) in
+            [("brlock.tdb", true, false), ("brlock.tdb.12", false, true), ("secrets.tdb.1", false, false)]
+        {
+            let file = fs::File::create(dir.path().join(name)).unwrap();
+            let mut child = Command::new("sleep").arg("60").stdin(file).spawn().unwrap();
+            fs::remove_file(dir.path().join(name)).unwrap();
+            let is_wrong = |topology: &dyn Topology| {
+                wrongly_clustered_database(child.id(), topology).is_some_and(|file| file.starts_with(&dir))
+            };
+            let found = (
+                is_wrong(&SambaCluster { socket: PathBuf::new() }),
+                is_wrong(&SeparateServers { lock_directory: PathBuf::new() }),
+            );
+            child.kill().unwrap();
+            child.wait().unwrap();
+            assert_eq!(found, (wrong_if_shared, wrong_if_separate), "{name}");
+        }
+    }
+
+    #[test]
+    fn a_process_descends_from_itself_and_from_those_before_it() {
+        let this = std::process::id();
+        assert!(descends_from(this, this) && descends_from(this, std::os::unix::process::parent_id()));
+        let mut child = Command::new("sleep").arg("60").spawn().unwrap();
+        assert!(descends_from(child.id(), this) && !descends_from(this, child.id()));
+        child.kill().unwrap();
+        child.wait().unwrap();
+        assert!(!descends_from(child.id(), this), "it has ended");
+    }
+}

@@ -1,0 +1,47 @@
+//! Converts ids and the states of files between the frames of the shim and the replicated state.
+
+use statedb::{DurableFileId, FileKey, FileStamp, FileState};
+
+/// Converts the 32-bit id that the shim sends into a persistent id. Samba does not use the upper 32 bits.
+pub(crate) fn open_of(id: u32) -> DurableFileId {
+    DurableFileId(id.into())
+}
+
+/// The file with this key in `locking.tdb`.
+pub(crate) fn file_of(key: [u8; 24]) -> FileKey {
+    samba::records::file_of_key(&key).expect("the key has the right length")
+}
+
+/// Converts a file's size and times as `smbd` has reported them.
+pub(crate) fn stamp_of(
+    shim_protocol::FileStamp { size, write_time_ns, change_time_ns }: shim_protocol::FileStamp,
+) -> FileStamp {
+    FileStamp { size, write_time_ns, change_time_ns }
+}
+
+/// Converts the file state that `smbd` reports with a new open.
+pub(crate) fn from_smbd(state: shim_protocol::FileState, is_relaxed: bool) -> FileState {
+    let shim_protocol::FileState { synced, changing_until_ns, is_dirty, root_device } = state;
+    FileState {
+        synced: stamp_of(synced),
+        changing_until_ns,
+        is_dirty,
+        is_stale: false,
+        is_relaxed,
+        root_device,
+    }
+}
+
+/// Converts a replicated file state for `smbd`, which compares it with the actual file. Opens from an older
+/// cluster version have no file state. For these, every change up to the wall-clock time `lost_at_ns` is
+/// attributed to the open.
+pub(crate) fn for_smbd(state: Option<FileState>, lost_at_ns: i64) -> shim_protocol::FileState {
+    let state = state.unwrap_or(FileState { changing_until_ns: lost_at_ns, ..FileState::default() });
+    let FileStamp { size, write_time_ns, change_time_ns } = state.synced;
+    shim_protocol::FileState {
+        synced: shim_protocol::FileStamp { size, write_time_ns, change_time_ns },
+        changing_until_ns: state.changing_until_ns,
+        is_dirty: state.is_dirty,
+        root_device: state.root_device,
+    }
+}

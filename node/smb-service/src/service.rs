@@ -1,0 +1,541 @@
+//! The SMB service of this node: prepares the run directory, starts the tasks, and accepts the processes of
+//! `smbd`.
+
+use std::collections::{BTreeSet, HashSet};
+use std::fs::File;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant, SystemTime};
+
+use anyhow::Context as _;
+use parking_lot::Mutex;
+use samba::databases::{LocalDatabases, NonDurableOpen, PlaceError};
+use shim_protocol::{PageWriter, Reply, Request, TdbError};
+use statedb::{DurableFileId, NodeState, Owner, ShareName, State};
+use steering::public_addresses::OwnAddresses;
+use support::error_chain::chain;
+use support::health_warning::HealthWarning;
+use support::mounts::MountTable;
+use support::{os, tasks};
+use tokio::net::{UnixListener, UnixSocket, UnixStream};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio_util::sync::CancellationToken;
+use tracing::{error, info, warn};
+
+use crate::checks::{probes, rehearsal, startup};
+use crate::config::SambaConfig;
+pub use crate::context::{ClusterResults, Context};
+use crate::installation::{SmbServiceError, SmbdSetup};
+use crate::key_filter::KeyFilter;
+use crate::lifecycle::drain::Drainer;
+use crate::lifecycle::incarnation::Incarnation;
+use crate::lifecycle::mode::{Route, Switch};
+use crate::lifecycle::registrar::Registrar;
+use crate::lifecycle::{departed_addresses, storage};
+use crate::opens::orphans::databases::with_databases;
+use crate::opens::tree_connects::Journal;
+use crate::process::connection::{ConnectionError, Hello, SmbdConnection};
+use crate::process::processes::{Linux, is_ending};
+use crate::process::{admission, strangers, unprotected};
+
+/// The pause after a connection could not be accepted.
+const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How often each `smbd` process resets its self-fence timer when little of the service lease remains. A
+/// shorter interval would be expensive, because each tick wakes a real-time thread in what may be thousands
+/// of processes.
+const SELF_FENCE_TICK_NS: u64 = 100_000_000;
+
+/// How long a shutdown waits for pending commits. Without a quorum they would never complete.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long a CREATE may take to make its open durable on a busy node. Exceeding it only causes a warning.
+const CREATE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Backlog of the listening socket.
+const BACKLOG: u32 = 1024;
+
+/// Limit on the connections that have not been welcomed yet. Each takes a file descriptor, and silent
+/// processes must not use up the descriptors that the Raft log and the peer connections need.
+const PENDING_HELLO_MAX: usize = 256;
+
+/// The SMB service of this node.
+#[derive(Debug)]
+pub struct SmbService {
+    registrar: Arc<Registrar>,
+    /// See [`Self::emptied_for`].
+    emptied_for: Arc<AtomicU64>,
+    config: SambaConfig,
+    /// See [`Self::strangers`].
+    strangers: Arc<HealthWarning>,
+    /// The shares that had `relaxed` clients when the previous sidecar ended. The set is cleared once `smbd`
+    /// has reconnected.
+    earlier_relaxed: Mutex<BTreeSet<ShareName>>,
+    /// Keeps the run directory locked, so that a second sidecar cannot write to the same shared page.
+    _run_dir_lock: File,
+}
+
+impl SmbService {
+    /// Waits until the Samba on this node can be served, and starts the probes that examine it.
+    ///
+    /// # Errors
+    ///
+    /// If the failure is permanent. The error says what to change.
+    pub async fn start(
+        samba: &SambaConfig,
+        site: rehearsal::Site,
+        context: &Context,
+        stop: &CancellationToken,
+    ) -> Result<(Arc<Self>, UnixListener), SmbServiceError> {
+        probes::start_for_version(samba, context, stop);
+        let prepare = || Self::prepare(samba, context.clone(), stop);
+        let (service, listener) = startup::retry(samba, context, prepare).await?;
+        probes::start(samba, &service.registrar.smbd.shares, context, stop);
+        let rehearsal = rehearsal::run(Arc::clone(&service.registrar), site);
+        tasks::spawn_until(stop, "rehearsal", rehearsal);
+        Ok((service, listener))
+    }
+
+    /// Reads the configuration of the Samba on this node, and prepares the run directory.
+    async fn prepare(
+        samba: &SambaConfig,
+        context: Context,
+        stop: &CancellationToken,
+    ) -> Result<(Arc<Self>, UnixListener), SmbServiceError> {
+        // Samba's programs may be slow, so they must not block this thread, which also runs Raft's tasks.
+        let of_samba = samba.clone();
+        let of_node = context.clone();
+        let smbd = Arc::new(os::run_blocking(move || SmbdSetup::read(&of_samba, &of_node, &Linux)).await?);
+        let was_open = shim_protocol::make_private_dir(&samba.run_dir)
+            .with_context(|| cannot("make a private directory in", &samba.run_dir))?;
+        if was_open {
+            warn!(run_dir = %samba.run_dir.display(), "other users could enter the directory {} in the run directory; its permissions are corrected", shim_protocol::PRIVATE_DIR);
+        }
+        let run_dir_lock = lock_run_dir(&samba.run_dir)?;
+        let key_filter = Arc::new(open_page(&samba.run_dir, &context)?);
+        let shares = Arc::clone(&smbd.shares);
+        os::run_blocking(move || shares.save()).await;
+        let mounts = os::run_blocking(MountTable::read).await;
+        let mounts = mounts.context("cannot read the list of mounts; is /proc mounted?")?;
+        let journal = Journal::of_relaxed(&smbd);
+        let relaxed = match os::run_blocking(move || journal.entries()).await {
+            Ok(entries) => entries.into_values().collect(),
+            // To be safe, treat every share as relaxed. `TreeConnects::read` logs the error later.
+            Err(_) => smbd.shares.config().shares.iter().map(|section| section.name.clone()).collect(),
+        };
+        let (registrar, reconciler) = Registrar::new(context, smbd, Arc::clone(&key_filter), mounts);
+        // The reconciler is subscribed already, so it learns of every later change.
+        let opens = registrar.context.replica.read(State::copy_opens);
+        os::run_blocking(move || {
+            key_filter
+                .begin_with(opens.iter().map(|open| &open.description).filter(|open| !open.is_only_listed()))
+        })
+        .await;
+        let listener = listen(&samba.run_dir.join(shim_protocol::SOCKET_FILE))?;
+        tasks::spawn_lasting("reconciler", reconciler.run(stop.clone()));
+        let service = Self {
+            registrar: Arc::new(registrar),
+            emptied_for: Arc::default(),
+            config: samba.clone(),
+            strangers: Arc::default(),
+            earlier_relaxed: Mutex::new(relaxed),
+            _run_dir_lock: run_dir_lock,
+        };
+        Ok((Arc::new(service), listener))
+    }
+
+    /// Accepts connections of smbd processes until `stop` is cancelled.
+    pub async fn run(
+        self: Arc<Self>,
+        listener: UnixListener,
+        addresses: Arc<OwnAddresses>,
+        switch: Arc<Switch>,
+        stop: CancellationToken,
+    ) {
+        let route = switch.serve(Arc::clone(&self.registrar));
+        self.start_tasks(addresses, &stop);
+        let pending_hello = Arc::new(Semaphore::new(PENDING_HELLO_MAX));
+        let accept = async || {
+            let permit = Arc::clone(&pending_hello).acquire_owned().await;
+            (listener.accept().await, permit.expect("the semaphore is never closed"))
+        };
+        while let Some((accepted, permit)) = stop.run_until_cancelled(accept()).await {
+            match accepted {
+                Ok((stream, _)) => {
+                    let service = Arc::clone(&self);
+                    let route = route.clone();
+                    tasks::spawn("smbd-connection", async move {
+                        // A broken pipe is normal: if a client disconnects at once, its process may exit
+                        // before the sidecar has replied to its hello.
+                        if let Err(error) = service.serve(stream, permit, route).await
+                            && !error.is_broken_pipe()
+                        {
+                            warn!(error = %chain(&error), "closing a connection of smbd");
+                        }
+                    });
+                }
+                Err(error) => {
+                    // Most likely the file descriptors are used up. Some may be closed during the pause.
+                    error!(%error, "cannot accept a connection of smbd");
+                    tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await;
+                }
+            }
+        }
+    }
+
+    fn start_tasks(&self, addresses: Arc<OwnAddresses>, stop: &CancellationToken) {
+        let Registrar { context, smbd, crashed_processes, coordination, .. } = &*self.registrar;
+        let registrar = || Arc::clone(&self.registrar);
+        tasks::spawn("unclaimed-lease", registrar().end_unclaimed_lease());
+        let drainer = Drainer::new(registrar(), addresses, Arc::clone(&self.emptied_for));
+        tasks::spawn_lasting("drain", drainer.run(stop.clone()));
+        tasks::spawn_lasting("storage-hooks", storage::run(registrar(), stop.clone()));
+        tasks::spawn_until(stop, "storage-in-page", storage::show_in_page(registrar()));
+        tasks::spawn_until(stop, "departed-addresses", departed_addresses::run(registrar()));
+        tasks::spawn_until(stop, "watch-smb-conf", Arc::clone(&smbd.shares).watch());
+        tasks::spawn_lasting("watch-mounts", Arc::clone(&self.registrar.mounts).follow(stop.clone()));
+        let waiting = context.clone().report_waiting_clients();
+        tasks::spawn_until(stop, "waiting-clients", waiting);
+        let ending = registrar();
+        let end_incarnation = Box::new(move |owner| ending.end_incarnation(owner));
+        coordination.start(context, crashed_processes, end_incarnation, stop);
+        let found = Arc::default();
+        let search = strangers::watch(
+            self.config.clone(),
+            Arc::clone(&smbd.shares),
+            Arc::clone(&self.strangers),
+            Arc::clone(&found),
+        );
+        tasks::spawn_until(stop, "other-smbds", search);
+        let registrar = registrar();
+        let watch = unprotected::Watch {
+            found,
+            pid_directory: smbd.shares.config().pid_directory.clone(),
+            run_dir: smbd.run_dir.clone(),
+            may_end: self.config.end_unprotected_smbd,
+            is_registered: move |pid| registrar.may_know(pid) || !registrar.smbd.shares.protect_any(),
+        };
+        tasks::spawn_until(stop, "unprotected-smbd", watch.run(context.clone()));
+    }
+
+    /// The opens of `smbd` that are not durable. `None` if its databases cannot be read. A durable open looks
+    /// non-durable while its CREATE is in progress, so if an open is very new, the databases are read again
+    /// after a pause.
+    pub async fn non_durable_opens(&self) -> Option<Vec<NonDurableOpen>> {
+        let before = self.read_non_durable_opens().await?;
+        let age =
+            |open: &NonDurableOpen| SystemTime::now().duration_since(open.made_at()).unwrap_or_default();
+        let newest = before.iter().map(age).min().unwrap_or(CREATE_TIMEOUT);
+        if newest >= CREATE_TIMEOUT {
+            return Some(before);
+        }
+        let before: HashSet<_> = before.iter().map(|open| open.made_by).collect();
+        tokio::time::sleep(CREATE_TIMEOUT - newest).await;
+        let mut opens = self.read_non_durable_opens().await?;
+        opens.retain(|open| before.contains(&open.made_by));
+        Some(opens)
+    }
+
+    async fn read_non_durable_opens(&self) -> Option<Vec<NonDurableOpen>> {
+        let Registrar { smbd, context, key_filter, .. } = &*self.registrar;
+        let has_clients = match self.registrar.running() {
+            Some(running) => !running.gate.processes().is_empty(),
+            None => context.lease.owner().borrow().is_some(),
+        };
+        if smbd.layout().is_err() && !has_clients {
+            return Some(Vec::new());
+        }
+        let opens =
+            with_databases(smbd, &context.replica, key_filter, LocalDatabases::non_durable_opens).await?;
+        let failed =
+            |error: &PlaceError| warn!(error = %chain(error), "cannot list the non-durable opens of smbd");
+        opens.inspect_err(failed).ok()
+    }
+
+    /// Returns a message for each other `smbd` on this machine that serves protected files.
+    pub fn strangers(&self) -> Vec<String> {
+        self.strangers.get()
+    }
+
+    /// The protected shares that acknowledge changes before they are on stable storage.
+    pub fn relaxed_shares(&self) -> Vec<String> {
+        let Registrar { context, smbd, .. } = &*self.registrar;
+        let node = context.replica.read(|state| state.node(context.replica.id()).map(|node| node.state));
+        let mut earlier = self.earlier_relaxed.lock();
+        smbd.shares.relaxed(&match self.registrar.running() {
+            Some(running) => {
+                earlier.clear();
+                running.gate.tree_connects().relaxed_shares()
+            }
+            // After a restart of this sidecar, `smbd` may be serving clients before it has reconnected.
+            None if node == Some(NodeState::Up) => earlier.clone(),
+            None => BTreeSet::new(),
+        })
+    }
+
+    /// Identifies the drain that has emptied this node by its [`drained_at`](statedb::Node::drained_at), or
+    /// returns 0. The node is empty when all clients are gone and the hooks have run.
+    pub fn emptied_for(&self) -> u64 {
+        self.emptied_for.load(Ordering::Relaxed)
+    }
+
+    /// How many clients are in the protected shares. `None` while no `smbd` is connected to this sidecar.
+    pub fn clients(&self) -> Option<usize> {
+        Some(self.registrar.running()?.gate.processes().len())
+    }
+
+    /// Whether any process that a drain has killed has still not exited.
+    pub fn has_stuck_processes(&self) -> bool {
+        let running = self.registrar.running();
+        running.is_some_and(|smbd| {
+            smbd.stuck_processes.lock().iter().any(|process| smbd.processes.has(*process))
+        })
+    }
+
+    /// Answers a peer that asks whether the records of an open are final. The answer takes the log into
+    /// account at least up to the index `applied`.
+    pub async fn is_settled(&self, open: DurableFileId, applied: u64) -> bool {
+        self.registrar.coordination.is_settled(open, applied).await
+    }
+
+    /// Answers a peer that asks whether it is safe from delayed writes by these processes.
+    pub fn are_writers_settled(&self, writers: &[u32]) -> bool {
+        self.registrar.running().is_some_and(|smbd| smbd.are_writers_settled(writers))
+    }
+
+    /// Waits, with a timeout, until each CLOSE that `smbd` has acknowledged is committed. Without this wait,
+    /// the next sidecar might grant a new open of a file before it closes the old open.
+    pub async fn settle(&self) {
+        if let Some(incarnation) = self.registrar.running() {
+            let _ = tokio::time::timeout(SETTLE_TIMEOUT, incarnation.opens.settled()).await;
+        }
+    }
+
+    /// Whether the main process of `smbd` has exited, and its incarnation has not ended yet.
+    pub fn is_ending(&self) -> bool {
+        self.registrar.running().is_some_and(|running| is_ending(running.processes.main_process))
+    }
+
+    /// Ends an incarnation that the cluster has declared down.
+    pub fn self_fence(&self, owner: Owner) {
+        error!(incarnation = %owner.incarnation, "this node was declared down; ending its smbd processes");
+        self.end(owner);
+    }
+
+    /// Kills the processes of an incarnation, which is then declared down.
+    pub fn end(&self, owner: Owner) {
+        self.registrar.end_incarnation(owner);
+    }
+
+    /// The `smb.conf` sections of the protected shares.
+    pub fn protected_shares(&self) -> Vec<samba::config::ShareSection> {
+        let shares = &self.registrar.smbd.shares;
+        shares
+            .config()
+            .shares
+            .iter()
+            .filter(|share| !shares.is_named_unprotected(&share.name))
+            .cloned()
+            .collect()
+    }
+
+    /// Returns the reply for a process that belongs to a different `smbd`, or `None` if it belongs to this
+    /// node's `smbd`. Registering a different `smbd` would end the current incarnation.
+    async fn reply_to_stranger(&self, hello: &Hello) -> Option<Reply> {
+        let pid = hello.pid;
+        let main_process = hello.main_process;
+        let theirs = hello.smb_conf.clone();
+        if self.registrar.running().is_some_and(|running| running.processes.main_process == main_process) {
+            return None;
+        }
+        let ours = self.config.smb_conf.clone();
+        let may_differ = !theirs.as_os_str().is_empty() && theirs != ours;
+        let pid_directory = self.registrar.smbd.shares.config().pid_directory.clone();
+        os::run_blocking(move || {
+            if may_differ && admission::has_other_smb_conf(main_process, &theirs, &ours) {
+                // Treat the smbd in this node's PID file as our own anyway. As a stranger, it would run
+                // without a self-fence.
+                if samba::running::pid_in(&pid_directory) == Some(main_process) {
+                    if pid == main_process {
+                        warn!(main_process, smb_conf = %theirs.display(), "the smb.conf of this node's smbd differs from [samba] smb_conf");
+                    }
+                    return None;
+                }
+                info!(main_process, smb_conf = %theirs.display(), "ignoring an smbd whose smb.conf differs from [samba] smb_conf");
+                return Some(Reply::Stranger);
+            }
+            // A second smbd with the same smb.conf has the same shares, so it is refused. Processes of an old
+            // smbd that is exiting are passed to the registrar, which tells them to exit.
+            (!is_ending(main_process) && admission::is_second_smbd(main_process, &pid_directory)).then(|| {
+                warn!(main_process, "refusing a second smbd with this node's smb.conf and another pid directory");
+                Reply::Refuse { tdb_error: TdbError::Io }
+            })
+        })
+        .await
+    }
+
+    /// Serves one process. `pending_hello` is released when the process has been welcomed.
+    async fn serve(
+        &self,
+        stream: UnixStream,
+        pending_hello: OwnedSemaphorePermit,
+        mut routes: watch::Receiver<Route>,
+    ) -> Result<(), ConnectionError> {
+        let peer = stream.peer_cred()?;
+        let pid = peer.pid().and_then(|pid| u32::try_from(pid).ok()).unwrap_or(0);
+        let uid = peer.uid();
+        let mut connection = SmbdConnection::new(stream, pid)?;
+        // Close the connection at once, so that it does not count against `PENDING_HELLO_MAX`.
+        if !admission::is_trusted(uid) {
+            warn!(pid, uid, run_dir = %self.config.run_dir.display(), "rejecting a connection from a process of another user; the directory {} must not be accessible to other users", shim_protocol::PRIVATE_DIR);
+            return Ok(());
+        }
+        let hello = connection.hello().await?;
+        if let Some(reply) = self.reply_to_stranger(&hello).await {
+            return connection.reply(&reply).await;
+        }
+        let theirs = hello.protocol;
+        let ours = shim_protocol::frame::PROTOCOL;
+        if !(shim_protocol::frame::PROTOCOL_MIN..=ours).contains(&theirs) {
+            self.registrar.context.problems.report(format!(
+                "the library that smbd has loaded uses version {theirs} of the protocol, \
+                 but this holdfast uses version {ours}: restart holdfast, and then smbd"
+            ));
+            return connection.reply(&Reply::Refuse { tdb_error: TdbError::Io }).await;
+        }
+        let route =
+            routes.wait_for(|route| !matches!(route, Route::Nowhere)).await.map(|route| route.clone());
+        let served = async {
+            match route {
+                Ok(Route::Registrar { armed_at }) => {
+                    protect(&self.registrar, &mut connection, hello.since(armed_at), Some(pending_hello))
+                        .await
+                }
+                Ok(Route::Observer(observer)) => {
+                    drop(pending_hello);
+                    self.registrar.follow_version(&hello);
+                    observer.serve(&mut connection, &hello).await
+                }
+                Ok(Route::Nowhere) | Err(_) => Ok(()),
+            }
+        };
+        // When the route changes, the connection is closed, and the process reconnects.
+        tokio::select! {
+            biased;
+            Ok(()) = routes.changed() => Ok(()),
+            served = served => served,
+        }
+    }
+}
+
+/// Registers a process, and serves its requests.
+pub(crate) async fn protect(
+    registrar: &Arc<Registrar>,
+    connection: &mut SmbdConnection,
+    hello: Hello,
+    pending_hello: Option<OwnedSemaphorePermit>,
+) -> Result<(), ConnectionError> {
+    let pid = connection.pid();
+    let incarnation = match registrar.join(&hello, pid).await {
+        Ok(Some(incarnation)) => incarnation,
+        Ok(None) => return connection.reply(&Reply::Fence).await,
+        Err(refusal) => {
+            registrar.context.problems.report(refusal);
+            return connection.reply(&Reply::Refuse { tdb_error: TdbError::Io }).await;
+        }
+    };
+    connection.reply(&Reply::Welcome).await?;
+    drop(pending_hello);
+    incarnation.unconnected.connected(pid);
+    let served = serve_requests(&incarnation, connection).await;
+    incarnation.unconnected.closed(pid);
+    // If the process has already exited, clean up again: its last request may have added an open after
+    // the first cleanup. A process that is still exiting is cleaned up when it has exited.
+    if !incarnation.processes.has(pid) {
+        incarnation.process_has_ended(pid).await;
+    }
+    served
+}
+
+/// Serves the requests of a process until it closes its connection.
+async fn serve_requests(
+    incarnation: &Incarnation,
+    connection: &mut SmbdConnection,
+) -> Result<(), ConnectionError> {
+    let context = &incarnation.context;
+    let mut in_storage = None;
+    while let Some(request) = connection.next_request().await? {
+        if let Request::TimerKill { pid } = request {
+            context.timer_kills.note(pid);
+            continue;
+        }
+        let started_at = Instant::now();
+        let _pending = context.requests.begin();
+        drop(in_storage.take());
+        let is_tree_connect = matches!(request, Request::TreeConnect { .. });
+        let has_client = !matches!(request, Request::Rehearse { .. });
+        let decided = incarnation.decide(&request, connection);
+        let reply = cluster::proposer::count_commits(&context.awaited_commits, decided).await?;
+        if let (Some(Reply::Proceed), Request::StoreOpen { open, intent: shim_protocol::Intent::Grant, .. }) =
+            (&reply, &request)
+        {
+            context.note_reclaim(crate::process::file_state::open_of(*open));
+        }
+        // After these replies, `smbd` accesses the storage and then sends another request. Its client counts
+        // as waiting until that request arrives.
+        let goes_to_storage = match reply {
+            Some(Reply::Proceed) => is_tree_connect,
+            Some(Reply::Claimed { known: Some(_) }) => true,
+            _ => false,
+        };
+        in_storage = goes_to_storage.then(|| context.waiting_clients.begin());
+        if has_client {
+            context.waits.observe(started_at.elapsed().as_secs_f64());
+        }
+        if let Some(reply) = reply {
+            connection.reply(&reply).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Opens the page that `smbd` shares with this sidecar, and publishes the service lease there.
+pub(crate) fn open_page(run_dir: &Path, context: &Context) -> anyhow::Result<KeyFilter> {
+    /// The number of bytes that a small open takes from the budget of the replicated state.
+    const OPEN_BYTES: u64 = 2048;
+    let opens_max = (context.replica.read(|state| state.limits().state_bytes_max) / OPEN_BYTES) as usize;
+    let limits = shim_protocol::Limits { fence_tick_ns: SELF_FENCE_TICK_NS, opens_max };
+    let page = PageWriter::open(&run_dir.join(shim_protocol::PAGE_FILE), limits)
+        .context("cannot use the memory page shared with smbd")?;
+    context.lease.show_in(crate::lease_page::ShimPage(page.lease()));
+    Ok(KeyFilter::new(page))
+}
+
+/// Locks the run directory for this process until the file is closed. The lock file is in the private
+/// directory, because any user who can read a file can lock it.
+fn lock_run_dir(run_dir: &Path) -> anyhow::Result<File> {
+    let path = run_dir.join(shim_protocol::PRIVATE_DIR).join("lock");
+    let file = File::create(&path).with_context(|| cannot("make", &path))?;
+    let locked = file.try_lock().map_err(io::Error::from);
+    locked.with_context(|| cannot("lock (is another sidecar running?)", &path))?;
+    Ok(file)
+}
+
+/// Listens for smbd processes. Removes the socket of an earlier run first.
+fn listen(path: &Path) -> anyhow::Result<UnixListener> {
+    match std::fs::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        removed => removed.with_context(|| cannot("remove", path))?,
+    }
+    let socket = UnixSocket::new_stream().with_context(|| cannot("make a socket at", path))?;
+    socket.bind(path).with_context(|| cannot("make a socket at", path))?;
+    socket.listen(BACKLOG).with_context(|| cannot("listen at", path))
+}
+
+/// The message for an operation that has failed in the run directory.
+fn cannot(operation: &str, path: &Path) -> String {
+    const ADVICE: &str = "the sidecar needs exclusive use of its run directory ([samba] run_dir)";
+    format!("cannot {operation} {}; {ADVICE}", path.display())
+}
