@@ -883,7 +883,7 @@ impl Cluster {
     /// Starts every `smbd` again that has ended by itself while its sidecar runs, as a service manager does
     /// after a self-fence. Paused nodes are left alone. Does not wait until the cluster counts the `smbd` as
     /// up.
-    pub async fn restart_fenced(&mut self) {
+    pub async fn restart_self_fenced(&mut self) {
         self.restart_expelled().expect("it has been started before");
         for Node { smbd, sidecar, is_paused, clusterd, .. } in &mut self.nodes {
             if let Some(smbd) = smbd

@@ -252,7 +252,7 @@ fn both_file_servers_observe(status: &Output) -> bool {
     let printed = String::from_utf8_lossy(&status.stdout);
     // Nodes with equal counts share one line.
     let observes =
-        |name| printed.lines().any(|line| line.contains(name) && line.contains("would have fenced"));
+        |name| printed.lines().any(|line| line.contains(name) && line.contains("would have self-fenced"));
     observes("files1") && observes("files2")
 }
 

@@ -159,7 +159,7 @@ async fn nodes_that_return_never_serve_beside_a_forced_node() {
     let unconfirmed = cluster.run(0, &FORCE[..2]).await.unwrap_err().to_string();
     assert!(unconfirmed.contains("powered off") && unconfirmed.contains("not confirmed"), "{unconfirmed}");
     // Restart `smbd` after its self-fence, as systemd does.
-    cluster.restart_fenced().await;
+    cluster.restart_self_fenced().await;
     cluster.run(0, &FORCE).await.unwrap();
     cluster.wait_until("the waiting smbd", 0, |status| status.nodes[0].up).await.unwrap();
     cluster.kill(0).unwrap();

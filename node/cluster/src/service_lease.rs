@@ -476,7 +476,7 @@ impl ServiceLease {
 
     /// Calls `fence` for each incarnation that the cluster declares down. Its lease is over by then, and
     /// `fence` must end its processes. Never returns.
-    pub async fn run_fencing(&self, fence: impl Fn(Owner)) {
+    pub async fn run_self_fence(&self, fence: impl Fn(Owner)) {
         let mut fenced = self.fenced.subscribe();
         // The sender lives in `self`, so the wait cannot end with an error.
         while fenced.changed().await.is_ok() {

@@ -503,7 +503,7 @@ async fn serve_smb(
         info!("no [samba] section: this node votes, and accepts an SMB server over gRPC");
         lease.serves_again();
         let point = point.clone();
-        let fence = async move { lease.run_fencing(|owner| point.fence(owner)).await };
+        let fence = async move { lease.run_self_fence(|owner| point.fence(owner)).await };
         spawn_until(stop, "fence", fence);
         return std::future::pending().await;
     };
@@ -534,7 +534,7 @@ async fn serve_smb(
     lease.serves_again();
     info!(run_dir = %samba.run_dir.display(), "waiting for smbd");
     let fenced = Arc::clone(&service);
-    let fence = async move { lease.run_fencing(|owner| fenced.self_fence(owner)).await };
+    let fence = async move { lease.run_self_fence(|owner| fenced.self_fence(owner)).await };
     spawn_until(stop, "fence", fence);
     spawn_lasting(
         "smbd-socket",

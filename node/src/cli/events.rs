@@ -148,7 +148,7 @@ pub(super) fn sentence(event: &Event) -> String {
             format!("{}: Holdfast takes the step \"{step}\", because {reason}", names::of(owner.node.0))
         }
         EventKind::NodeSick { owner } => {
-            format!("{} was drained because it is sick: see `holdfast status`", names::of(owner.node.0))
+            format!("{} was drained because it is unhealthy: see `holdfast status`", names::of(owner.node.0))
         }
         EventKind::NodeDrained { owner } => {
             format!("{} is drained: its clients go to other nodes", names::of(owner.node.0))

@@ -255,7 +255,7 @@ fn cause(failover: &Failover) -> String {
         FailoverCause::Ended => format!("the SMB service of {node} had ended"),
         FailoverCause::Replaced => format!("{node} had started another SMB service"),
         FailoverCause::Drained => format!("{node} was drained"),
-        FailoverCause::Sick => format!("{node} was sick"),
+        FailoverCause::Sick => format!("{node} was unhealthy"),
         FailoverCause::Unspecified => format!("the SMB service of {node} was declared down"),
     }
 }

@@ -84,7 +84,7 @@ fn answer_from(status: &StatusResponse) -> Answer {
     match status.nodes.iter().find(|node| node.node_id == status.node_id) {
         None => Answer::NotReady("this node is not a member of the cluster".to_owned()),
         Some(own) if status.has_quorum && keeps_its_clients(own) => Answer::Ready,
-        Some(own) if own.is_sick => Answer::NotReady(format!("it is sick: {}", own.remedy_reason)),
+        Some(own) if own.is_sick => Answer::NotReady(format!("it is unhealthy: {}", own.remedy_reason)),
         Some(own) if own.drain.is_some() => Answer::Drained,
         Some(own) if own.is_ready => Answer::Ready,
         Some(_) if !status.has_quorum => Answer::NotReady("no leader with a quorum is reachable".to_owned()),

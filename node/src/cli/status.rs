@@ -291,7 +291,7 @@ fn nodes_table(status: &StatusResponse) -> String {
     let row = |node: &NodeStatus| {
         let report = node.report.as_ref();
         let free = report.filter(|report| report.disk_bytes != 0);
-        let mark = if node.is_sick { ", sick" } else { node.drain.map_or("", |_| ", drained") };
+        let mark = if node.is_sick { ", unhealthy" } else { node.drain.map_or("", |_| ", drained") };
         [
             format!("{} {}", node.node_id, printable(&node.name)),
             node.address.clone(),

@@ -84,7 +84,7 @@ impl Chaos {
     async fn stays_green(&mut self) -> Option<usize> {
         let deadline = Instant::now() + NOTICED_WITHIN;
         loop {
-            self.cluster.restart_fenced().await;
+            self.cluster.restart_self_fenced().await;
             let mut green = None;
             for node in 0..self.cluster.len() {
                 let Ok(mut operator) = self.cluster.operator(node).await else { continue };
@@ -121,7 +121,7 @@ impl Chaos {
                 self.shared.oracle.violation(ViolationKind::FalseGreen, what, None);
                 return Ok(());
             }
-            self.cluster.restart_fenced().await;
+            self.cluster.restart_self_fenced().await;
             time::sleep(LOOK_INTERVAL * 10).await;
         }
     }

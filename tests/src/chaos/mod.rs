@@ -358,7 +358,7 @@ impl Chaos {
     async fn all(&mut self, what: &str, wanted: impl Fn(&[ClientState]) -> bool) -> bool {
         let deadline = Instant::now() + ALL_TIMEOUT;
         while !self.shared.client_states(|states| wanted(states)) {
-            self.cluster.restart_fenced().await;
+            self.cluster.restart_self_fenced().await;
             if Instant::now() >= deadline {
                 let state = self.shared.client_states(|states| {
                     states.iter().map(|state| (state.settled, state.held)).collect::<Vec<_>>()
@@ -714,7 +714,7 @@ impl Chaos {
             // is a false alarm.
             for line in log
                 .lines()
-                .filter(|line| line.contains("this node is sick") && self.options.cluster.fs.is_none())
+                .filter(|line| line.contains("this node is unhealthy") && self.options.cluster.fs.is_none())
             {
                 self.shared.oracle.violation(ViolationKind::FalseAlarm, line.to_owned(), None);
             }

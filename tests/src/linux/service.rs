@@ -112,7 +112,7 @@ impl Service {
         if self.cluster.has_holdfast() {
             wait::try_until!(
                 {
-                    self.cluster.restart_fenced().await;
+                    self.cluster.restart_self_fenced().await;
                     let status = self.cluster.status(0).await;
                     wait::is(status, |status| {
                         status.as_ref().is_ok_and(|status| status.nodes.iter().all(|node| node.can_take_over))

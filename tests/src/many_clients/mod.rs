@@ -132,7 +132,7 @@ pub async fn run(mut options: Options) -> Result<Report> {
             }
             // Restart any `smbd` that has self-fenced, as a service manager would. The loss of the lease is
             // still counted below.
-            cluster.restart_fenced().await;
+            cluster.restart_self_fenced().await;
         }
         let worked = processor_times(&cluster, next, &survivors);
         let worked = [0, 1, 2].map(|worker: usize| worked[worker].saturating_sub(worked_before[worker]));

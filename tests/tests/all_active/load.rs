@@ -90,7 +90,7 @@ async fn a_file_and_a_byte_never_have_two_holders_while_nodes_die() {
             cluster.start_all().await.unwrap();
             wait::until!(
                 {
-                    cluster.restart_fenced().await;
+                    cluster.restart_self_fenced().await;
                     grants.iter().zip(&before).all(|(now, before)| now != before)
                 },
                 "progress in round {round}"

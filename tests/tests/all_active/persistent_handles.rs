@@ -137,7 +137,7 @@ async fn the_commands_handles_failovers_and_drill_include_persistent_handles() {
     handle = client.share.create(handle.reconnect_request()).await.unwrap();
     let ended = wait::until!(
         {
-            cluster.restart_fenced().await;
+            cluster.restart_self_fenced().await;
             drill.try_wait().unwrap()
         },
         "the drill's end"

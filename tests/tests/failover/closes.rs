@@ -60,7 +60,7 @@ async fn restart_others(cluster: &mut Cluster) {
     for node in 1..cluster.len() {
         cluster.start_sidecar(node).unwrap();
     }
-    cluster.restart_fenced().await;
+    cluster.restart_self_fenced().await;
     cluster.wait_until("a leader", 1, |status| status.leader.is_some()).await.unwrap();
 }
 

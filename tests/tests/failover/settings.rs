@@ -125,7 +125,7 @@ async fn nodes_with_different_files_give_no_open_two_owners() {
     let written_at =
         tokio::time::timeout(wait::LIMIT, writing).await.expect("the old owner still writes").unwrap();
     assert!(written_at < reclaimed_at, "the old owner wrote {:?} later", written_at - reclaimed_at);
-    cluster.wait_for_log(2, "smbd was ended by its fence: no quorum for").await.unwrap();
+    cluster.wait_for_log(2, "smbd was ended by its self-fence: no quorum for").await.unwrap();
 }
 
 /// The stored heartbeat interval is too long for openraft's own heartbeats. The configuration file sets no

@@ -151,12 +151,12 @@ fn nothing_moves_while_all_nodes_are_equally_unhealthy_and_a_healthy_node_return
         };
         site.cluster.0.wait_until("one finding", 0, on_all).await.unwrap();
         wait::let_pass("the next run of the hooks", Duration::from_secs(7)).await;
-        assert!((0..3).all(|node| !site.cluster.0.sidecar_log(node).contains("this node is sick")));
+        assert!((0..3).all(|node| !site.cluster.0.sidecar_log(node).contains("this node is unhealthy")));
 
         site.sh(2, "hook true");
         client.follow(&site.cluster.0).await;
         node_with_address(&mut site.cluster.0, 2, site.addresses[0], |node| node == 2).await;
-        site.cluster.0.run(2, &["nodes", "drain", "3"]).await.expect_err("the others are sick");
+        site.cluster.0.run(2, &["nodes", "drain", "3"]).await.expect_err("the others are unhealthy");
         site.sh(0, "hook true");
         site.cluster.0.wait_until("its return", 2, |status| status.nodes[0].can_take_over).await.unwrap();
     });
@@ -216,7 +216,7 @@ async fn a_deleted_share_of_the_registry_is_no_fault() {
 
     cluster.wait_for_protection(0).await.unwrap();
     for log in (0..3).map(|node| cluster.sidecar_log(node)) {
-        assert!(!log.contains("cannot enter share") && !log.contains("this node is sick"), "{log}");
+        assert!(!log.contains("cannot enter share") && !log.contains("this node is unhealthy"), "{log}");
     }
 }
 

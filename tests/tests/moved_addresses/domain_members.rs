@@ -95,7 +95,7 @@ async fn lose_winbindd(machines: &[Arc<Machine>]) {
     let is_named = |status: &StatusResponse| {
         warns_of(status, "getent passwd 1900500") && status.nodes[others[0]].is_sick
     };
-    cluster.wait_until("a warning of NSS, and a sick node", serving, is_named).await.unwrap();
+    cluster.wait_until("a warning of NSS, and an unhealthy node", serving, is_named).await.unwrap();
     fs::write(&wbinfo, working).unwrap();
 
     others.iter().for_each(|node| fs::write(&is_down[*node], "").unwrap());
@@ -104,7 +104,7 @@ async fn lose_winbindd(machines: &[Arc<Machine>]) {
             status.nodes[*node].is_sick && status.nodes[*node].remedy() == RemediationStep::Cordon
         })
     };
-    assert!(!cluster.wait_until("two sick nodes", serving, is_named).await.unwrap().is_protected);
+    assert!(!cluster.wait_until("two unhealthy nodes", serving, is_named).await.unwrap().is_protected);
     for (node, expected) in [(serving, 200), (others[0], 503)] {
         assert_eq!(http_get(&cluster, node, "/readyz").await.0, expected);
     }

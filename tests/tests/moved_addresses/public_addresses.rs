@@ -71,7 +71,7 @@ async fn move_a_public_address(machines: &[Arc<Machine>]) {
 
     // An address stays where it is when its preferred node is back.
     machines[preferred].plug_in();
-    cluster.restart_fenced().await;
+    cluster.restart_self_fenced().await;
     cluster
         .wait_until("all nodes up", second, |status| status.nodes.iter().all(|node| node.up))
         .await

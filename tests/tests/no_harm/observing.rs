@@ -23,7 +23,7 @@ async fn an_observed_smbd_serves_whatever_happens_to_the_sidecars_and_the_self_f
     let (mut cluster, client) = cluster(true).await;
     let (session, share) = cluster.connect(&client, 0).await.unwrap();
     let first = open(&share, "first").await;
-    let status = cluster.wait_for_warning(1, "would have fenced 0 times").await.unwrap();
+    let status = cluster.wait_for_warning(1, "would have self-fenced 0 times").await.unwrap();
     assert!(!status.is_protected);
     wait::until!(cluster.metric(0, "holdfast_observed_longest_pause_seconds").await > 0.0, "a trial lease");
 
@@ -34,7 +34,7 @@ async fn an_observed_smbd_serves_whatever_happens_to_the_sidecars_and_the_self_f
     cluster.wait_until("a node that is down", 1, |status| !status.nodes[0].up).await.unwrap();
     cluster.resume_sidecar(0);
     let is_counted =
-        |status: &StatusResponse| warns_of(status, "would have fenced 1 time;") && status.nodes[0].up;
+        |status: &StatusResponse| warns_of(status, "would have self-fenced 1 time;") && status.nodes[0].up;
     cluster.wait_until("one fence", 0, is_counted).await.unwrap();
     assert!(cluster.metric(0, "holdfast_observed_longest_pause_seconds").await >= 3.4);
 
@@ -51,7 +51,7 @@ async fn an_observed_smbd_serves_whatever_happens_to_the_sidecars_and_the_self_f
     let (_session, share) = cluster.connect(&client, 0).await.unwrap();
     open(&share, "after a boot").await;
     cluster.start_sidecar(0).unwrap();
-    cluster.wait_for_warning(0, "would have fenced 1 time;").await.unwrap();
+    cluster.wait_for_warning(0, "would have self-fenced 1 time;").await.unwrap();
     open(&share, "without a quorum").await;
 }
 

@@ -37,7 +37,7 @@ fn run_on_one_cluster(options: ClusterOptions, fence: Fence, events: &[Event]) -
                 let outcome = day.run(event).await;
                 // Do not reuse a cluster that has applied a remedy. A repeated remedy lasts longer, and the
                 // next event would be blamed for that.
-                let is_as_new = outcome.is_harmless() && !outcome.logs.contains("this node is sick");
+                let is_as_new = outcome.is_harmless() && !outcome.logs.contains("this node is unhealthy");
                 outcomes.push(Some(outcome));
                 if !is_as_new {
                     break;

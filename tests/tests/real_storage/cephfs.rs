@@ -226,7 +226,7 @@ fn a_node_whose_module_cannot_reach_the_storage_hands_its_clients_over() {
     on(CephfsModule, separate(), async |cluster| {
         let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
         cluster.fs().cut_storage_link(0, true);
-        cluster.wait_for_log(0, "this node is sick").await.unwrap();
+        cluster.wait_for_log(0, "this node is unhealthy").await.unwrap();
         assert_eq!(files.move_to(cluster, 1).await.unwrap().0, 10);
         cluster.fs().cut_storage_link(0, false);
         until_green(cluster).await;

@@ -66,7 +66,7 @@ async fn until_green(cluster: &mut Cluster) {
     for node in (0..cluster.len()).rev() {
         wait::until!(
             {
-                cluster.restart_fenced().await;
+                cluster.restart_self_fenced().await;
                 let status = cluster.status(node).await.unwrap();
                 let is_green = status.condition() == Condition::Protected
                     && status.nodes.iter().all(|member| member.up && member.can_take_over);

@@ -96,7 +96,7 @@ pub(super) async fn run(
     let node = raft.id();
     let point = AttachPoint::new(Arc::clone(&raft), Arc::clone(&lease), true, CancellationToken::new());
     let fence = point.clone();
-    tokio::spawn(async move { lease.run_fencing(|owner| fence.fence(owner)).await });
+    tokio::spawn(async move { lease.run_self_fence(|owner| fence.fence(owner)).await });
     loop {
         // No two servers start at the same moment on one node.
         let started_at = u128::from(LeaseInstant::now().as_ns());

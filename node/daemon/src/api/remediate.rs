@@ -142,7 +142,7 @@ impl Parts {
             replica.caught_up().await;
             known = replica.read(in_force);
             let Some(taken) = &known else { continue };
-            warn!(step = %taken.step, reason = %taken.reason, "this node is sick");
+            warn!(step = %taken.step, reason = %taken.reason, "this node is unhealthy");
             let owner = Owner { node, incarnation: taken.incarnation };
             if taken.step == Step::EndSmbd && replica.read(|state| state.is_up(owner)) {
                 error!("ending smbd, so that its clients fail over to another node");

@@ -150,7 +150,7 @@ impl FailoverReports {
         ];
         registry.register(
             "failovers",
-            "Failovers by cause: the node was unreachable, its SMB service ended or was replaced, or it was drained or sick",
+            "Failovers by cause: the node was unreachable, its SMB service ended or was replaced, or it was drained or unhealthy",
             counters("cause", causes.map(|(name, cause)| (name, deaths.get(&cause).copied().unwrap_or(0)))),
         );
         let results = [

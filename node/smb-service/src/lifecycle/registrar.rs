@@ -643,7 +643,7 @@ impl Registrar {
             // The lease counts from the moment at which a quorum was last reachable.
             Some(until) => {
                 let silence = self.context.replica.timeouts().now().self_fence_after() + until.elapsed();
-                format!("smbd was ended by its fence: no quorum for {} ms", silence.as_millis())
+                format!("smbd was ended by its self-fence: no quorum for {} ms", silence.as_millis())
             }
             None => "the last smbd process has exited".to_owned(),
         }

@@ -73,7 +73,7 @@ impl Counts {
             Some(command) => format!("the timeouts are too short for it: `{command}`"),
             None => format!("the timeouts cover its pauses of up to {} s", COVERED_MAX_MS / 1000),
         };
-        format!("would have fenced {fences} {times}; the longest pause was {pause:.1} s; {advice}")
+        format!("would have self-fenced {fences} {times}; the longest pause was {pause:.1} s; {advice}")
     }
 }
 
@@ -150,7 +150,7 @@ impl Observed {
         registry.register("observed_longest_pause_seconds", "The longest wait for a lease renewal", pause);
         registry.register(
             "observed_fences",
-            "How often this node would have fenced smbd",
+            "How often this node would have self-fenced smbd",
             ConstCounter::new(fences),
         );
     }
