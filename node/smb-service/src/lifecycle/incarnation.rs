@@ -102,12 +102,7 @@ impl Incarnation {
                 return Ok(self.tree_connect(connect(tree_id), &share, client, is_home, is_smb1).await?);
             }
             Request::EnterShare { tree_id, ref directory, device, follows_wide_links } => {
-                let directory = Directory::new(&String::from_utf8_lossy(directory));
-                let root = Root {
-                    directory,
-                    device: Some(device).filter(|device| *device != 0),
-                    follows_wide_links,
-                };
+                let root = root_of(directory, device, follows_wide_links);
                 return Ok(self.enter_share(connect(tree_id), &root).await?);
             }
             Request::Relaxed { tree_id } => {
