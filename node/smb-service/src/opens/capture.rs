@@ -77,7 +77,8 @@ const DELETED_FILE_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// events, because each refusal creates one.
 const GRANT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Details of a process's last CREATE that are not in Samba's records. See [`shim_protocol::Request::StoreOpen`].
+/// Details of a process's last CREATE that are not in Samba's records. See
+/// [`shim_protocol::Request::StoreOpen`].
 #[derive(Clone, Copy, Debug)]
 struct Create<'a> {
     tree_id: u32,

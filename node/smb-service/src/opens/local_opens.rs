@@ -1,7 +1,7 @@
-//! The opens of this node's SMB service, and the replication of their changes.
+//! Tracks the opens of this node's SMB service, and replicates their changes.
 //!
-//! This copy is ahead of the replicated state, which sees a change only after the commit. The copy is built
-//! from the records of `smbd` and from the log, and is not needed after a crash.
+//! The local copy of the opens is ahead of the replicated state, which sees a change only after the commit.
+//! The copy is built from the records of `smbd` and from the log, so it need not survive a crash.
 
 mod claims_ahead;
 mod file_locks;
@@ -49,8 +49,8 @@ const UPDATE_BYTES_MAX: u64 = COMMAND_LEN_MAX as u64 / 4;
 /// How many opens of a refused update are retried concurrently, each in its own request.
 const RETRIED_AT_ONCE: usize = 64;
 
-/// How long a CLOSE waits for another request, to share its commit. Timers of tokio may take a millisecond
-/// longer.
+/// How long a CLOSE waits for another request with which it can share a commit. Tokio's timers may add up to
+/// a millisecond.
 const CLOSE_DELAY_MAX: Duration = Duration::from_millis(1);
 
 /// How long the grants of reclaims are collected if no other request waits for them.
@@ -73,7 +73,7 @@ pub(crate) struct LocalOpens {
     index: SyncMutex<OpenIndex>,
     file_locks: FileLocks,
     pub(super) group_commit: GroupCommit,
-    /// Notified when a change of any file begins.
+    /// Wakes [`Self::until_next_change`] whenever a change to any file begins.
     change_begins: Notify,
     /// Ends the wait of [`Self::until_next_flush`].
     flush: watch::Sender<()>,
@@ -93,7 +93,7 @@ impl LocalOpens {
     ) -> Self {
         let mut index = OpenIndex::default();
         for Open { description, state, .. } in opens {
-            // The cluster knows whether the open is connected. The image may be older than the last reclaim.
+            // Take the connection state from the cluster, because the image may predate the last reclaim.
             let process = match state {
                 OpenState::Connected { .. } => Some(UNKNOWN_PROCESS),
                 OpenState::Disconnected { .. } => None,
@@ -123,12 +123,12 @@ impl LocalOpens {
         self.group_commit.run(async || self.proposer.propose(request).await).await
     }
 
-    /// The opens as they are now.
+    /// Locks and returns the index of this node's opens.
     pub(crate) fn index(&self) -> MutexGuard<'_, OpenIndex> {
         self.index.lock()
     }
 
-    /// Whether this node has an open, connected or disconnected, and its process is not exiting.
+    /// Returns whether this node holds the open, either disconnected or in a process that is not exiting.
     pub(crate) fn has(&self, id: DurableFileId) -> bool {
         let process = self.index().get(id).map(|local| local.process);
         process
@@ -143,7 +143,8 @@ impl LocalOpens {
         })
     }
 
-    /// Whether the process that serves an open has lost its client: it is about to disconnect the open.
+    /// Returns whether the process that serves an open has lost its client, and is therefore about to
+    /// disconnect the open.
     pub(crate) async fn is_client_leaving(&self, id: DurableFileId) -> bool {
         let served_by = self.index().get(id).and_then(|local| local.process);
         match served_by {
@@ -218,8 +219,8 @@ impl LocalOpens {
         }
     }
 
-    /// The opens under `record` that belong to other nodes or are orphans, as far as a store on this node can
-    /// affect them. Returns only those for which `is_wanted` is true.
+    /// Returns the orphans and other nodes' opens that may be affected when this node stores `record`,
+    /// filtered by `is_wanted`.
     pub(crate) fn others_sharing(
         &self,
         record: SharedRecord,
@@ -229,8 +230,8 @@ impl LocalOpens {
             let concerns = |open: &&Open| self.smbd.topology.can_affect(state, open, self.proposer.owner());
             opens_sharing(state, record).filter(concerns).filter(|open| is_wanted(open)).cloned().collect()
         });
-        // A reclaimed orphan is an open of this node as soon as its claim is committed. On a follower the
-        // replicated state shows that later.
+        // Exclude orphans that this node has just reclaimed. They belong to this node once the claim is
+        // committed, but a follower's replicated state may not show that yet.
         let index = self.index();
         others.retain(|open| index.get(open.description.durable_file_id).is_none());
         others.into_iter().map(|open| self.replica.verified(open)).collect()
@@ -273,15 +274,16 @@ impl LocalOpens {
         Ok(())
     }
 
-    /// Like [`Self::update`], for one open. [`Refused::Unprotected`] if it has lost its protection.
+    /// Calls [`Self::update`] for one open. Fails with [`Refused::Unprotected`] if the open loses its
+    /// protection.
     pub(crate) async fn update_one(&self, known: ImageDigest, now: OpenDescription) -> Result<(), Refused> {
         let lost = self.update(vec![(known, now)]).await?;
         lost.first().map_or(Ok(()), |id| Err(Refused::Unprotected(*id)))
     }
 
-    /// Reports changed opens, each with the digest of its committed image. Returns the opens that have lost
-    /// their protection instead. If another node has changed an open first, the call fails, but only after
-    /// this node has applied that change.
+    /// Replicates changes to opens. Returns the opens that lost their protection because their changes could
+    /// not be replicated. If another node changed an open first, the call waits until this node has applied
+    /// that change, and then fails.
     pub(crate) async fn update(&self, changed: Vec<Changed>) -> Result<BTreeSet<DurableFileId>, Refused> {
         for (_, description) in &changed {
             debug!(durable_file_id = %description.durable_file_id, "reporting a changed open");
@@ -290,8 +292,8 @@ impl LocalOpens {
         self.propose_changed(&changed, self.smbd.topology.update_condition()).await
     }
 
-    /// Reports changes of opens that this node does not have. False if another node has changed one of them
-    /// first. This node has then applied that change, so the caller can retry on top of it.
+    /// Replicates changes to opens that this node does not hold. Returns `false` if another node changed one
+    /// of the opens first. By then this node has applied the competing change, so the caller can retry.
     pub(crate) async fn update_others(&self, changed: &[Changed]) -> Result<bool, Refused> {
         match self.propose_changed(changed, UpdateCondition::ImageUnchanged).await {
             Err(Refused::Rejected(Outcome::Rejected(
@@ -368,10 +370,12 @@ impl LocalOpens {
         Ok(())
     }
 
-    /// What the cluster has for an open. A hostile leader could put an older open with the same id in its
-    /// place. This node would then apply its client's change to that one, and authenticate the result.
+    /// Reads the replicated version of `before`, and checks that it is still the same open. Without the
+    /// check, a hostile leader could substitute an older open with the same id. This node would then apply
+    /// its client's change to the older open, and authenticate the result.
     fn reloaded(&self, before: &OpenDescription) -> Option<Open> {
-        // A reclaim by DHnC drops the CreateGuid, and either copy may be the one from after that reclaim.
+        // Compare in both directions, because a version 1 reconnect (DHnC) drops the CreateGuid, and either
+        // copy may be the newer one.
         self.replica
             .verified_open(before.durable_file_id)
             .filter(|open| before.is_same_open(&open.description) || open.description.is_same_open(before))
@@ -393,19 +397,19 @@ impl LocalOpens {
 
     pub(crate) async fn close(&self, id: DurableFileId) -> Result<(), RequestError> {
         let (_, outcome) = self.propose(Request::Close(id)).await?;
-        // If another node has the open by now, smbd deletes only an old copy of the record.
+        // A rejection is harmless. If another node now owns the open, smbd only deletes an outdated record.
         debug!(durable_file_id = %id, %outcome, "closed an open");
         self.index().remove(id);
         Ok(())
     }
 
-    /// Closes an open that its client may try to reclaim. The entry is synced, so that no power failure
-    /// brings the open back. The sync is explicit: the cluster could take the entry for a client's CLOSE,
-    /// which needs none.
+    /// Closes an open that its client may still try to reclaim. The log entry is synced, so that a power
+    /// failure cannot bring the open back. The sync must be requested explicitly, because the entry looks
+    /// like a client's CLOSE, which is not synced.
     pub(crate) async fn purge(&self, id: DurableFileId) -> Result<(), RequestError> {
         let close = async || self.proposer.propose_synced(Request::Close(id)).await;
         let (log_id, outcome) = self.group_commit.run(close).await?;
-        // Otherwise the grant of a claimed open would still find the open in the state.
+        // Wait until the close is applied, so that a reclaim in progress cannot find the open and be granted.
         self.replica.applied_through(log_id.index).await;
         debug!(durable_file_id = %id, %outcome, "purged an open");
         self.index().remove(id);
@@ -424,7 +428,7 @@ impl LocalOpens {
         Ok(changed)
     }
 
-    /// The record of an open, as a process has it now.
+    /// Fetches the current record of an open from an `smbd` process.
     pub(crate) async fn stored_open(
         &self,
         id: DurableFileId,
@@ -461,8 +465,9 @@ impl LocalOpens {
         self.file_locks.lock(file).await
     }
 
-    /// Delays a request for which no client waits, so that many such requests share their messages. All of
-    /// them go on when the oldest has waited long enough, or when another request needs a locked file.
+    /// Delays a background request, so that many such requests can be sent together. All delayed requests
+    /// proceed when the oldest has waited for [`FLUSH_DELAY_MAX`], or when another request needs a locked
+    /// file.
     pub(crate) fn until_next_flush(&self) -> impl Future<Output = ()> + use<> {
         let flush = self.flush.clone();
         let mut flushed = flush.subscribe();
@@ -473,15 +478,15 @@ impl LocalOpens {
         }
     }
 
-    /// Locks the file of an open, and returns the open as the earlier changes of that file have left it.
-    /// `None` if this node does not have the open, or has lost it during the wait.
+    /// Locks an open's file, and returns the open after all earlier changes to the file have finished.
+    /// Returns `None` if this node does not hold the open, or lost it while waiting for the lock.
     pub(crate) async fn lock_open(&self, id: DurableFileId) -> Option<(LocalOpen, OwnedMutexGuard<()>)> {
         let file = self.index().get(id)?.description.file;
         let in_order = self.lock_file(file).await;
         Some((self.index().get(id)?.clone(), in_order))
     }
 
-    /// Waits a moment for the next change. What is proposed then shares its messages with that change.
+    /// Waits briefly for another change to begin, so that the caller's request can be sent together with it.
     pub(crate) async fn until_next_change(&self) {
         let _ = tokio::time::timeout(CLOSE_DELAY_MAX, self.change_begins.notified()).await;
     }
@@ -527,13 +532,14 @@ pub(crate) fn opens_sharing(state: &State, record: SharedRecord) -> Box<dyn Iter
     }
 }
 
-/// The description of an open from its new image. What the image does not contain is taken from `before`.
+/// Builds an open's description from its new image. Fields that the image lacks are copied from `before`.
 pub(crate) fn described(image: &OpenImage, before: &OpenDescription) -> OpenDescription {
     let now = image.describe(before.share.clone());
     OpenDescription {
         create_options: before.create_options,
         client_address: Arc::clone(&before.client_address),
-        // The share modes may have a mark that another open has set: see `capture::handle_state`.
+        // The image alone is not enough, because another open may have set the delete-on-close mark in the
+        // share modes. See `capture::handle_state`.
         delete_on_close: before.delete_on_close && now.delete_on_close,
         ..now
     }

@@ -1,8 +1,10 @@
-"""Passes commands to Ceph over one connection, with the libraries of the program `ceph`.
+"""Sends commands to Ceph over a single connection, using the same libraries as the `ceph` program.
 
-Each line of input is a JSON list of commands, which run concurrently. One with "mds" goes to that daemon, and
-any other to the monitors. Each line of output has [code, output, message] for each of them, or is a string
-with an error.
+Each input line is a JSON list of commands, which run concurrently. A command with an "mds" key is sent to the
+metadata server that the key names. All other commands are sent to the monitors.
+
+Each output line is a JSON list with one [code, output, message] entry per command. If an exception occurs,
+the script prints the error as a JSON string instead, and exits.
 """
 
 import json

@@ -1,9 +1,10 @@
-# Makes the directory below the mount point $1 empty and immutable. Prints where it has put stray files.
-# Runs in a mount namespace of its own.
+# Makes the local directory underneath the mount point $1 empty and immutable, so that nothing can be written
+# there while the storage is unmounted. Any files in it are moved to a new directory, whose path is printed.
+# The caller must run this script in a private mount namespace, because it mounts over /tmp.
 set -eu
 name=$(basename "$1")
 if [ "$(realpath "$(dirname "$1")")" != "$(dirname "$1")" ]; then echo "its path has a link" >&2; exit 1; fi
-# A bind mount does not include the mounts inside, so nothing below can touch the storage.
+# A bind mount omits nested mounts, so the following commands see the local directory and not the storage.
 mount --no-mtab --bind "$(dirname "$1")" /tmp
 cd /tmp
 if [ -L "./$name" ]; then echo "it is a symbolic link" >&2; exit 1; fi
@@ -13,6 +14,6 @@ if [ -n "$(ls -A "./$name")" ]; then
     find "./$name" -mindepth 1 -maxdepth 1 -exec mv -t "$stray" {} +
     echo "$(dirname "$1")/${stray#./}"
 fi
-# Other users cannot even list it. This fails if it is immutable already.
+# Prevent other users from listing the directory. chmod fails harmlessly if it is already immutable.
 chmod 0 "./$name" 2>/dev/null || true
 chattr +i "./$name"

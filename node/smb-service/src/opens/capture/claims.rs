@@ -1,13 +1,13 @@
-//! A reclaim, from its claim until Samba has granted or refused it.
+//! Handles a reclaim, from the claim until Samba grants or refuses it.
 //!
-//! Samba stores the record of the open with its new process first, and checks the file afterwards. That store
-//! is the *claim*: the cluster gives the open to this node, so that no other node can take it meanwhile. The
-//! reclaim is complete when Samba stores the open with a new cookie. If Samba refuses, the open is closed,
-//! unless a corrected request could still reclaim it.
+//! Samba first stores the open's record with the new process, and only then checks the file. This first store
+//! triggers the *claim*: the cluster assigns the open to this node, so that no other node can take it during
+//! the check. The reclaim is complete when Samba stores the open with a new cookie. If Samba refuses the
+//! reclaim, the open is closed, unless a corrected request could still reclaim it.
 //!
-//! The client waits for the commit of the claim, unless its first reclaim has claimed the open already
-//! (`local_opens::claims_ahead`). The grant is committed in the background. A surviving node would not need
-//! it, because that node replaces the process and the cookie anyway.
+//! The client waits until the claim is committed, unless the open was already claimed during the client's
+//! first reclaim (`local_opens::claims_ahead`). The grant is committed in the background. Losing the grant in
+//! another failover is harmless, because the next node replaces the process and the cookie anyway.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -57,7 +57,8 @@ impl Capture {
         let known = opens.replica.read(|state| Some(state.open(id)?.description.file_state));
         let known = known.ok_or(Refused::not_found(id))?;
         let timeout = local.description.durable_open_timeout;
-        // The cluster does not check a claim again that an earlier run of this sidecar has made.
+        // A dirty or stale open must not be reclaimed. The cluster normally checks this, but it does not
+        // repeat the check if the open was claimed before this sidecar restarted.
         if known.is_some_and(|known| known.is_dirty || known.is_stale) {
             let (log_id, _) = opens.proposer.propose(Request::Disconnect(id)).await?;
             opens.replica.applied_through(log_id.index).await;
@@ -71,7 +72,8 @@ impl Capture {
         if is_orphan {
             opens.claim_ahead(&local.description).await?;
         }
-        // Other nodes find the open's entry in the share modes by its process.
+        // In a Samba cluster, the new process is reported right away, because other nodes use it to find the
+        // open's entry in the share modes.
         if !opens.smbd.topology.may_defer(MinorChange::NewProcess) {
             self.report_later(local, value.to_vec(), None, async {}, in_order);
         }
@@ -105,9 +107,9 @@ impl Capture {
         Ok(deadline.map_or(open.durable_open_timeout, |deadline| deadline.since(now)))
     }
 
-    /// Whether a process is in a reclaim whose records may have been lost with another node. Samba would
-    /// refuse the reclaim, or grant it without its locks. So the process has to end, and the open is placed
-    /// again.
+    /// Returns whether a process is reclaiming an open whose records may have been lost when another node
+    /// died. Samba would then refuse the reclaim, or grant it without the open's locks. The process must
+    /// therefore exit, so that the records can be restored.
     pub(crate) fn may_have_lost_records(&self, connection: &SmbdConnection) -> bool {
         // An open may be closed during its reclaim.
         let claim = connection.claim.as_ref().filter(|claim| self.opens.index().get(claim.open).is_some());
@@ -118,8 +120,8 @@ impl Capture {
         self.opens.replica.read(|state| self.opens.smbd.topology.record_holders(state))
     }
 
-    /// Reports that Samba gives a claimed open to its client. `claim` is `None` if an earlier run of this
-    /// sidecar has made it.
+    /// Reports to the cluster that Samba has granted a reclaim. `claim` is `None` if the open was claimed
+    /// before this sidecar restarted.
     pub(super) fn reclaim_is_granted(
         &self,
         local: LocalOpen,
@@ -128,8 +130,8 @@ impl Capture {
         in_order: OwnedMutexGuard<()>,
     ) -> Result<(), Refused> {
         let open = local.description.durable_file_id;
-        // The client's next reclaim is likely to follow. The grant shares its messages with the next claim,
-        // or with the next grants if no claim has to be committed.
+        // The client will probably reclaim another open next, so delay the grant to save Raft messages. It is
+        // sent with the next claim or, if the opens were claimed ahead, with the next grants.
         let opens = Arc::clone(&self.opens);
         let delay = match &claim {
             Some(claim) if claim.is_ahead => opens.until_next_flush().left_future(),
@@ -142,8 +144,9 @@ impl Capture {
         Ok(())
     }
 
-    /// Reports the grants that an earlier run of this sidecar has allowed, but not committed. `records` are
-    /// those of this node's connected opens. Only the cookie of a disconnected open allows a reconnect.
+    /// Reports reclaims that were granted before this sidecar restarted, but whose grants were not committed.
+    /// `records` holds Samba's records of this node's connected opens. A granted reclaim is recognised by its
+    /// cookie, which no longer has `allow_reconnect` set.
     pub(crate) async fn report_missed_grants(&self, records: &[OpenGlobal]) {
         let history = self.opens.replica.history();
         let missed = records.iter().filter(|record| {
@@ -152,7 +155,7 @@ impl Capture {
         });
         let grants =
             missed.map(|it| Request::GrantClaim { open: it.open_persistent_id, left: it.durable_timeout });
-        // After an error, the incarnation is over.
+        // An error means that the incarnation has ended, so there is nothing left to report.
         let _ = self.opens.proposer.propose_all(grants.collect()).await;
     }
 
@@ -164,7 +167,8 @@ impl Capture {
         Ok(())
     }
 
-    /// Commits the record of an open, and perhaps its grant, after the reply. The file's next change waits.
+    /// Commits an open's record and the optional `grant` in the background. The file stays locked until then,
+    /// so that its next change cannot overtake the commit.
     fn report_later(
         &self,
         local: LocalOpen,
@@ -179,7 +183,7 @@ impl Capture {
             opens.group_commit.run(async || ()).await;
             let (process, granted) = (local.process, opens.proposer.propose_all(Vec::from_iter(grant)));
             if let (_, Err(refused)) = tokio::join!(granted, opens.report_record(local, &value)) {
-                // After another error, this node no longer has the open.
+                // If `degrade` cannot handle the error, this node no longer owns the open.
                 let _ = degrade(&opens, Scope::Open(id), refused, process.unwrap_or_default()).await;
             }
             drop(in_order);
@@ -219,7 +223,8 @@ impl Capture {
         drop(in_order);
         warn!(durable_file_id = %open, %share, %path, %reason, "reclaim refused; the handle is lost");
         opens.replica.applied_through(log_id.index).await;
-        // Removes the records before the client gets its response: its next request may be for the same file.
+        // Remove the records before the client gets its response, because the client's next request may be
+        // for the same file.
         let removed = with_databases(&opens.smbd, &opens.replica, &opens.key_filter, move |databases| {
             databases.remove(open, file)
         });
@@ -229,10 +234,10 @@ impl Capture {
         Ok(())
     }
 
-    /// Tells the history that a client has asked in vain for an open which the cluster had closed, or which
-    /// was claimed ahead. The history learns of that from a rejected claim, as for any other SMB server.
+    /// Records a failed reclaim in the failover history, if the open was already closed or claimed ahead. The
+    /// history counts rejected claims, so this method proposes a claim that is certain to be rejected.
     pub(crate) fn report_late_reclaim(&self, open: DurableFileId) {
-        /// Matches no open, in case a new one has got the same id.
+        /// A GUID that matches no open, so that the claim fails even if a new open has reused the id.
         const NO_CREATE_GUID: CreateGuid = CreateGuid([0xFF; 16]);
         let history = self.opens.replica.history();
         if history.is_unclaimed(open) || history.awaits_claim(open) {
@@ -242,8 +247,8 @@ impl Capture {
         }
     }
 
-    /// The reason to close an open that no request can reclaim. `None` if a request with the right share,
-    /// ClientGuid and lease key could still reclaim it (MS-SMB2 3.3.5.9.12).
+    /// Returns the reason for closing an open after a refused reclaim. Returns `None` if a request with the
+    /// right share, ClientGuid and lease key could still reclaim the open (MS-SMB2 3.3.5.9.12).
     async fn reason_to_close(
         &self,
         local: &LocalOpen,
@@ -257,7 +262,8 @@ impl Capture {
         Ok(Some(match refusal {
             Refusal::FileChanged => CloseReason::FileChanged,
             Refusal::FileRolledBack => CloseReason::FileRolledBack,
-            // The other refusals depend on the options of the share.
+            // The remaining refusals depend on the share's options, so they are not final if the client used
+            // the wrong share.
             _ if share.as_ref() != Some(&open.share) => return Ok(None),
             Refusal::FileMissing => CloseReason::FileMissing,
             Refusal::OtherDevice => CloseReason::OtherDevice,

@@ -76,8 +76,8 @@ pub(crate) async fn shared_record_changed(
     Ok(reply)
 }
 
-/// Handles [`shim_protocol::Request::CatchUp`] by replicating an open's deferred changes in one commit. If the
-/// records were too large to send, the open loses its protection.
+/// Handles [`shim_protocol::Request::CatchUp`] by replicating an open's deferred changes in one commit. If
+/// the records were too large to send, the open loses its protection.
 pub(super) async fn catch_up(
     opens: &LocalOpens,
     id: DurableFileId,

@@ -35,8 +35,9 @@ use tokio::time::sleep;
 
 use super::{LocalOpen, LocalOpens, UNKNOWN_PROCESS, opens_sharing};
 
-/// A client with fewer orphans in a share claims them one by one. Their commits take a few milliseconds in
-/// total, which is not worth restarting the timeouts of opens that the client may not want.
+/// The minimum number of orphans that a client must have in a share for them to be claimed ahead. Claiming
+/// fewer orphans one by one takes only a few milliseconds. Saving that time would not justify restarting the
+/// timeouts of opens that the client may not want.
 const ORPHANS_MIN: usize = 16;
 
 /// How many opens one log entry claims. All other requests wait while the entry is applied.
@@ -53,10 +54,10 @@ type OrphansByClient = BTreeMap<ClientGuid, Vec<DurableFileId>>;
 /// The claims that no client has used yet.
 #[derive(Debug, Default)]
 pub(super) struct ClaimsAhead {
-    /// An entry is added or removed only under the lock of its file.
+    /// The unused claim for each file. An entry is added or removed only while its file is locked.
     unused: Mutex<BTreeMap<FileKey, UnusedClaim>>,
-    /// The orphans of clients that have not returned yet. A share gets no new orphans while this node serves
-    /// it, so they are listed only once, however many clients return.
+    /// The orphans of clients that have not reconnected yet. Each share's list is built only once, because a
+    /// share gains no new orphans while this node serves it.
     orphans: AsyncMutex<BTreeMap<ShareName, OrphansByClient>>,
 }
 
@@ -66,12 +67,12 @@ struct UnusedClaim {
     share: ShareName,
     /// How much of the open's timeout was left when it was claimed.
     left: Millis,
-    /// Set whenever the client uses one of its claims.
+    /// A flag that is set whenever the client uses one of its claims, to postpone the idle timeout.
     is_client_active: Arc<AtomicBool>,
 }
 
 impl LocalOpens {
-    /// Claims the other orphans that the client of the orphan `first` has in the same share.
+    /// Claims all other orphans that have the same client and share as `first`.
     pub(crate) async fn claim_ahead(self: &Arc<Self>, first: &OpenDescription) -> Result<(), RequestError> {
         if !self.smbd.topology.may_claim_ahead() || !is_worthwhile(&self.replica) {
             return Ok(());
@@ -119,7 +120,8 @@ impl LocalOpens {
             let file = open.description.file;
             // The caller has locked a file already, so waiting for another lock could deadlock.
             let Some(lock) = self.file_locks.try_lock(file) else { continue };
-            // From now on, each change of the open's records finds the open, and waits for the lock.
+            // Add the open to the index before the commit, so that any change to its records waits for the
+            // file's lock.
             let description = self.replica.verified(open).description;
             self.index().insert(LocalOpen::committed(description, None));
             let claim = UnusedClaim {
@@ -174,7 +176,7 @@ impl LocalOpens {
         Some(claim.left)
     }
 
-    /// Disconnects the open of a locked file if it is claimed ahead.
+    /// Disconnects the file's open if that open was claimed ahead. The caller must have locked the file.
     pub(super) async fn return_claim(
         &self,
         file: FileKey,
@@ -185,7 +187,8 @@ impl LocalOpens {
         let replica = self.replica.clone();
         // The task keeps the file locked until the commit, even if the caller gives up.
         let returning = tasks::spawn("return-claim", async move {
-            // After an error, the incarnation is over, or the next sidecar returns the claim.
+            // Errors can be ignored: either the incarnation has ended, or the sidecar will give the claim
+            // back after its restart.
             if let Ok((log_id, _)) = proposer.propose(Request::Disconnect(claim.open)).await {
                 replica.applied_through(log_id.index).await;
             }
@@ -217,8 +220,8 @@ impl LocalOpens {
         self.return_claims(files).await;
     }
 
-    /// The files of the orphans under a record. A change of the record locks them, so that no orphan is
-    /// claimed ahead while it is being purged.
+    /// Returns the files of the orphans that share `record`. These files are locked while the record changes,
+    /// so that an orphan cannot be claimed ahead while it is being purged.
     pub(super) fn files_of_orphans(&self, record: SharedRecord) -> BTreeSet<FileKey> {
         if !self.smbd.topology.may_claim_ahead() {
             return BTreeSet::new();
@@ -229,10 +232,12 @@ impl LocalOpens {
         })
     }
 
-    /// Returns all claims in a share, because the cluster does not release a share with connected opens.
+    /// Gives back all unused claims in a share. The cluster counts claimed opens as connected, and does not
+    /// release a share that has connected opens.
     pub(crate) async fn return_claims_in(&self, share: &ShareName) {
         self.claims_ahead.orphans.lock().await.remove(share);
-        // A process that has just died may still be claiming, one log entry after the other.
+        // Repeat until no claim is left, because the sidecar may still be claiming further batches for a
+        // process that has just died.
         loop {
             let files: Vec<_> = {
                 let unused = self.claims_ahead.unused.lock();
@@ -245,8 +250,8 @@ impl LocalOpens {
         }
     }
 
-    /// Returns the claims that an earlier run of this sidecar has left unused. `records` are Samba's records
-    /// of the opens that the cluster knows as connected through this node.
+    /// Gives back the claims that were still unused when this sidecar restarted. `records` holds Samba's
+    /// records of the opens that the cluster considers connected through this node.
     pub(crate) async fn return_earlier_claims(&self, records: &[OpenGlobal]) {
         if !self.smbd.topology.may_claim_ahead() {
             return;
@@ -268,8 +273,9 @@ impl LocalOpens {
     }
 }
 
-/// Makes sure that no claim of an earlier run of this sidecar is committed after this call, because nobody
-/// would return it. The first request of a run makes the cluster reject all requests of earlier runs.
+/// Prevents claims that were proposed before this sidecar restarted from taking effect later, when nothing
+/// would give them back. An empty request is enough: once the cluster has seen a request from the new run, it
+/// rejects all requests from earlier runs.
 pub(crate) async fn outdate_earlier_claims(proposer: &Proposer, replica: &Replica) {
     let serves_orphans = replica.read(|state| {
         state.shares().any(|(share, serving)| serving == proposer.owner() && state.has_orphans(share))
@@ -296,15 +302,16 @@ fn orphans_by_client<'a>(opens: impl Iterator<Item = &'a Open>, share: &ShareNam
     clients
 }
 
-/// The orphan `id` and the rest of its timeout, if it may be claimed together with `first`. A file with
-/// several opens is left out, because the reclaim of one of them would return the claims of the others.
+/// Returns the orphan `id` and its remaining timeout, if it may be claimed together with `first`. Files with
+/// several opens are excluded, because reclaiming one open would give back the claims on the others.
 fn claimable(state: &State, id: DurableFileId, first: &OpenDescription) -> Option<(Open, Millis)> {
     let open = state.open(id).filter(|open| open.holder().is_none())?;
     let deadline = open.deadline().filter(|deadline| *deadline > state.now())?;
     let description = &open.description;
     let is_claimable = description.durable_owner == first.durable_owner
         && is_intact(description)
-        // Without a file state, the comparison of the file depends on the open's original deadline.
+        // Without a recorded file state, the check for changes to the file needs the open's original
+        // deadline, which a claim would discard.
         && description.file_state.is_some()
         && state.delete_pending(description.file).is_none()
         && !description.is_only_listed()

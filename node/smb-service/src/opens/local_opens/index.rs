@@ -1,7 +1,4 @@
-//! The opens of this node's SMB service, as its records describe them now.
-//!
-//! This copy is ahead of the replicated state, which sees a change only after the commit. The copy is built
-//! from the records of `smbd` and from the log, and is not needed after a crash.
+//! Indexes the opens of this node's SMB service, including changes that are not committed yet.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -17,19 +14,19 @@ use crate::drop_one;
 /// An open of this node's SMB service.
 #[derive(Clone, Debug)]
 pub(crate) struct LocalOpen {
-    /// Its newest description, which may not be committed yet.
+    /// The open's latest description, which may not be committed yet.
     pub description: OpenDescription,
     /// The digest of the committed image, as far as this node knows. Under CTDB, another node may have
     /// changed the image since.
     pub committed: ImageDigest,
-    /// The process that serves it; `None` while it is disconnected.
+    /// The process that serves the open, or `None` while the open is disconnected.
     pub process: Option<u32>,
     /// Whether `process` has closed the open, and the close is not committed yet.
     pub is_closing: bool,
 }
 
 impl LocalOpen {
-    /// An open with a committed description.
+    /// Creates a local open from a description that is already committed.
     pub(crate) fn committed(description: OpenDescription, process: Option<u32>) -> Self {
         Self { committed: ImageDigest::of(&description.image), description, process, is_closing: false }
     }
@@ -43,38 +40,40 @@ impl LocalOpen {
 #[derive(Debug, Default)]
 pub(crate) struct OpenIndex {
     by_id: BTreeMap<DurableFileId, LocalOpen>,
-    /// The end of each open's last announcement, until the changes are reported. While its process lives,
-    /// also when it arrived.
+    /// The opens for which `smbd` has announced file changes that it has not reported yet. Each value holds
+    /// the time until which changes were announced and, while the process lives, the time at which the
+    /// announcement arrived.
     announced: BTreeMap<DurableFileId, (i64, Option<Instant>)>,
     by_file: HashMap<FileKey, BTreeSet<DurableFileId>>,
     by_lease: HashMap<LeaseId, BTreeSet<DurableFileId>>,
     by_process: HashMap<u32, BTreeSet<DurableFileId>>,
-    /// The number of opens that a process serves in a share. There are no entries with zero.
+    /// The number of opens that each process serves in each share. An entry is removed when it reaches zero.
     served: BTreeMap<(u32, ShareName), usize>,
-    /// The opens of a share that no process serves.
+    /// The disconnected opens in each share.
     disconnected: HashMap<ShareName, BTreeSet<DurableFileId>>,
     /// A cache of the share modes decoded from the images. A file may have thousands of opens, and each
     /// CREATE and each CLOSE is compared with all of them.
     share_modes: HashMap<DurableFileId, (ShareModeEntry, ShareModeData)>,
 }
 
-/// How long a change may wait in the storage. A change by another program goes unnoticed meanwhile.
+/// The longest extension of an announcement, which allows for writes that the storage has delayed. Changes
+/// that another program makes during the extension go unnoticed.
 const CHANGE_DELAY_MAX: Duration = Duration::from_secs(5);
 
 fn extend((until_ns, since): &mut (i64, Option<Instant>)) {
-    // The announcement itself has covered this long.
+    // The period that the original announcement already covers.
     const COVERED: Duration = Duration::from_millis(200);
     let delay = since.take().map(|it| it.elapsed().saturating_sub(COVERED).min(CHANGE_DELAY_MAX));
     *until_ns = until_ns.saturating_add(delay.unwrap_or_default().as_nanos().try_into().unwrap_or_default());
 }
 
 impl OpenIndex {
-    /// An open.
+    /// Looks up an open by its id.
     pub(crate) fn get(&self, id: DurableFileId) -> Option<&LocalOpen> {
         self.by_id.get(&id)
     }
 
-    /// The opens that share a record, by id.
+    /// Returns the opens that share a record, ordered by id.
     pub(crate) fn sharing(&self, record: SharedRecord) -> impl Iterator<Item = &LocalOpen> {
         let ids = match record {
             SharedRecord::ShareModes(file) | SharedRecord::Locks(file) => self.by_file.get(&file),
@@ -83,8 +82,8 @@ impl OpenIndex {
         ids.into_iter().flatten().filter_map(|id| self.by_id.get(id))
     }
 
-    /// The opens that a change of a shared record by `process` may affect, by id. Excludes the opens that
-    /// this process has closed, even if the close is not committed yet.
+    /// Returns the opens that may be affected when `process` changes a shared record, ordered by id. Excludes
+    /// the opens that this process has closed, even if the close is not committed yet.
     pub(crate) fn concerned(&self, record: SharedRecord, process: u32) -> impl Iterator<Item = &LocalOpen> {
         self.sharing(record).filter(move |local| !local.has_been_closed_by(process))
     }
@@ -115,7 +114,7 @@ impl OpenIndex {
         opens.filter(is_affected).cloned().collect()
     }
 
-    /// The opens that a process serves, by id.
+    /// Returns the ids of the opens that a process serves, in ascending order.
     pub(crate) fn of_process(&self, process: u32) -> Vec<DurableFileId> {
         self.by_process.get(&process).into_iter().flatten().copied().collect()
     }
@@ -125,7 +124,7 @@ impl OpenIndex {
         self.served.contains_key(&(process, share.clone()))
     }
 
-    /// Adds an open, or replaces what was known of it.
+    /// Adds an open, replacing any existing entry with the same id.
     pub(crate) fn insert(&mut self, open: LocalOpen) {
         let id = open.description.durable_file_id;
         self.remove(id);
@@ -160,20 +159,21 @@ impl OpenIndex {
     pub(crate) fn set_announced(&mut self, id: DurableFileId, announced: Option<(i64, Option<Instant>)>) {
         self.announced.remove(&id);
         self.announced.extend(announced.map(|announced| (id, announced)));
-        // Those of closed opens are dropped here, because `remove` also serves to replace an open.
+        // Discard the announcements of closed opens. `remove` cannot do this, because `insert` also calls it
+        // to replace an open that is still in use.
         if self.announced.len() > 2 * self.by_id.len() {
             self.announced.retain(|id, _| self.by_id.contains_key(id));
         }
     }
 
-    /// Extends the announcements of a process to its exit, which is now.
+    /// Extends the announcements of a process that has just exited, so that they cover its last writes.
     pub(crate) fn extend_announced(&mut self, process: u32) {
         for id in self.of_process(process) {
             self.announced.entry(id).and_modify(extend);
         }
     }
 
-    /// The extended announcements of one process, or of all.
+    /// Extends and returns the announcements of `process`, or of all processes if it is `None`.
     pub(crate) fn last_announced(&mut self, process: Option<u32>) -> Vec<(DurableFileId, FileKey, i64)> {
         let ids = process.map_or_else(|| self.announced.keys().copied().collect(), |it| self.of_process(it));
         let take = |id| {
@@ -208,7 +208,7 @@ impl OpenIndex {
         self.disconnected.values().flatten().copied().collect()
     }
 
-    /// The disconnected opens of some shares.
+    /// Returns the disconnected opens in the given shares.
     pub(crate) fn disconnected_in(&self, shares: &BTreeSet<ShareName>) -> Vec<DurableFileId> {
         shares.iter().filter_map(|share| self.disconnected.get(share)).flatten().copied().collect()
     }
@@ -255,7 +255,7 @@ mod tests {
         let serves = |opens: &OpenIndex, share| opens.serves(7, share);
         assert!(serves(&opens, &data) && serves(&opens, &home));
 
-        // The same open again, as it is after a change.
+        // Inserting an open again, as happens after a change, must not count it twice.
         opens.insert(LocalOpen::committed(description(1, data.clone()), Some(7)));
         opens.remove(DurableFileId(1));
         assert!(serves(&opens, &data));
@@ -278,7 +278,7 @@ mod tests {
         assert_eq!(found(&opens), [DurableFileId(2)]);
         opens.set_disconnected(DurableFileId(1));
         assert_eq!(found(&opens), [DurableFileId(1), DurableFileId(2)]);
-        // A client has reclaimed it.
+        // A client reclaims open 2.
         opens.insert(LocalOpen::committed(description(2, data.clone()), Some(8)));
         assert_eq!(found(&opens), [DurableFileId(1)]);
         opens.remove(DurableFileId(1));
