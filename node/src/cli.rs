@@ -62,11 +62,11 @@ use self::findings::{NeedsAttention, Severity};
 /// The list of exit codes, printed after the help of every command.
 const EXIT_CODES: &str = "\
 Exit codes:
-  0  The command has succeeded, and nothing needs attention.
-  1  The command has failed. Standard error says why.
-  2  The command line is wrong.
-  3  The command has succeeded, but has found something that needs attention.
-`status`, `doctor` and `ready` have those of Nagios: 0 OK, 1 warning, 2 critical, 3 unknown.";
+  0  The command succeeded, and nothing needs attention.
+  1  The command failed. The reason is printed to standard error.
+  2  The command line is invalid.
+  3  The command succeeded, but found something that needs attention.
+`status`, `doctor` and `ready` use Nagios exit codes: 0 OK, 1 warning, 2 critical, 3 unknown.";
 
 /// Keeps the durable handles of SMB clients alive when their file server node dies.
 #[derive(Debug, Parser)]
@@ -78,12 +78,13 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Makes this file server the first node of a new cluster, and prints how the other machines join.
+    /// Creates a cluster with this file server as its first node, and prints the commands for adding other
+    /// machines.
     #[command(after_help = init::EXAMPLE)]
     Init(init::Init),
-    /// Makes this machine a node of the cluster that has made the token. Can be repeated after a failure.
+    /// Adds this machine to the cluster that issued the token. If the command fails, you can run it again.
     Join(join::Join),
-    /// Makes, lists and revokes the tokens with which machines join. Run it where `holdfast init` ran.
+    /// Creates, lists and revokes join tokens. Run this command on the node where you ran `holdfast init`.
     #[command(subcommand)]
     Token(token::Token),
     /// Runs the sidecar of this node until it receives SIGTERM or SIGINT.
@@ -92,40 +93,38 @@ enum Verb {
         #[arg(long, value_name = "FILE", env = "HOLDFAST_CONFIG")]
         config: PathBuf,
     },
-    /// Serves Samba's clustering socket in the place of ctdbd. Samba ends when this process does.
+    /// Runs clusterd, which replaces ctdbd as Samba's clustering daemon. Samba exits if clusterd stops.
     Clusterd {
         /// The configuration file.
         #[arg(long, value_name = "FILE", env = "HOLDFAST_CONFIG")]
         config: PathBuf,
     },
-    /// Runs a whole node without systemd: the sidecar, clusterd and Samba. Drains it at SIGTERM.
+    /// Runs the sidecar, clusterd and Samba without systemd. Drains the node when it receives SIGTERM.
     #[command(after_help = container::VARIABLES)]
     Container,
-    /// Says whether every durable handle is protected, and how many more nodes may fail. Then shows the
-    /// nodes, the shares and warnings.
+    /// Shows whether every durable handle is protected and how many node failures the cluster can tolerate,
+    /// followed by the nodes, shares and warnings.
     Status(status::Status),
-    /// Proves a failover: moves the clients of a node away and back, and reports each handle.
+    /// Tests a failover by moving a node's clients away and back, and reports what happened to each handle.
     Drill(nodes::OneNode),
-    /// Lists the nodes, the health of their sidecars and SMB services, and their lag. Drains and removes a
-    /// node.
+    /// Lists, drains and removes nodes. The list shows each node's health and replication lag.
     #[command(visible_alias = "node")]
     Nodes(nodes::Nodes),
-    /// Lists the shares and the nodes that serve them. Excludes shares from protection.
+    /// Lists the shares and the nodes that serve them, or excludes shares from protection.
     Shares(shares::Shares),
-    /// Lists, explains and closes the handles that survive the death of their node.
+    /// Lists, inspects and closes the file handles that the cluster protects.
     Handles(Box<handles::Handles>),
     /// Shows the event log: handles that were reclaimed, refused or closed, nodes that went up or down,
     /// oplock and lease breaks.
     Events(events::Events),
-    /// Shows how the cluster took over from dead and drained nodes: each step, and how much time the clients
-    /// had left.
+    /// Shows past failovers and drains, including their steps and how close the handles came to expiring.
     Failovers(failovers::Failovers),
     /// Shows the cluster in a browser, until Ctrl-C is pressed.
     Ui(ui::Ui),
     /// Shows or changes the timeouts and limits of the cluster.
     #[command(subcommand)]
     Settings(settings::Settings),
-    /// Shows and explains the DFS links that refer clients to the node that serves their share.
+    /// Manages the DFS links, which refer clients to the node that serves a share.
     #[command(subcommand)]
     Dfs(dfs::Dfs),
     /// Lists, adds, removes and moves the public addresses, to which clients connect.
@@ -140,29 +139,29 @@ enum Verb {
     /// Transfers the leadership of the cluster.
     #[command(subcommand)]
     Leader(leader::Leader),
-    /// Lets this node serve alone after the loss of a majority, and makes the nodes a cluster again.
+    /// Forces this node to serve alone after a majority of the nodes is lost, or restores normal operation.
     #[command(subcommand)]
     Quorum(quorum::Quorum),
-    /// Checks the Samba of this node.
+    /// Checks this node's Samba installation, or lists the supported Samba versions.
     #[command(subcommand)]
     Samba(samba_check::Samba),
     /// Issues, renews and revokes the certificates of nodes and operators.
     #[command(subcommand)]
     Pki(pki::Pki),
-    /// Runs all checks on this node, and names the next command.
+    /// Runs all checks on this node, and suggests which command to run next.
     Doctor(doctor::Doctor),
-    /// Says by its exit code whether this node should have clients. For Pacemaker and keepalived.
+    /// Reports through its exit code whether clients should be sent to this node. This check is intended for
+    /// Pacemaker and keepalived.
     Ready(ready::Ready),
-    /// Writes an archive with all that cannot be rebuilt: configuration, keys, settings and Samba's shared
-    /// databases. Clients keep working.
+    /// Backs up the configuration, keys, settings and Samba's shared databases, without interrupting clients.
     Backup(backup::Backup),
-    /// Makes this machine the node of a backup. Replaces no file, and starts nothing.
+    /// Restores a node from a backup onto this machine. Does not overwrite files or start services.
     Restore(restore::Restore),
-    /// Writes an archive for a bug report, without secrets and names. Also works if the sidecar is down.
+    /// Collects diagnostics for a bug report, omitting secrets and names. Works even if the sidecar is down.
     Report(report::Report),
     /// Prints a shell completion script.
     Completions {
-        /// The shell.
+        /// The shell to generate the script for.
         shell: Shell,
     },
     /// Writes the manual pages.

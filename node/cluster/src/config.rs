@@ -55,12 +55,13 @@ pub struct Peer {
 /// A named value of the cluster's timeout, `node_down_after_ms`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum Profile {
-    /// A timeout of 3 s. A pause of 2 s fences no node.
+    /// Sets a timeout of 3 s. A node can pause for 2 s without triggering the self-fence.
     #[default]
     Default,
-    /// 0.6 s, for quiet hardware. A node that pauses for half a second fences its SMB service.
+    /// Sets a timeout of 0.6 s, for lightly loaded hardware. A pause of half a second triggers the
+    /// self-fence, which ends the node's SMB service.
     Fast,
-    /// 9 s, for virtual machines that pause for up to 7 s during a snapshot.
+    /// Sets a timeout of 9 s, for virtual machines that pause for up to 7 s during a snapshot.
     Vm,
 }
 

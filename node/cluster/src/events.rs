@@ -147,7 +147,7 @@ impl EventRing {
 
     pub(crate) fn register_metrics(&self, registry: &mut Registry) {
         let AnomalyCounts { conflicts_refused, contradictions } = self.troubles();
-        let help = "Opens that are not protected because they conflict with an open of another SMB server";
+        let help = "Opens left unprotected because they conflict with an open on another SMB server";
         registry.register("conflicts_refused", help, ConstCounter::new(conflicts_refused));
         registry.register(
             "contradictions",

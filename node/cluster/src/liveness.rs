@@ -508,10 +508,11 @@ impl Liveness {
     }
 
     pub(crate) fn register_metrics(&self, registry: &mut Registry) {
-        let help = "Whether a quorum of the nodes follows one leader. Without one, no open is granted";
+        let help =
+            "1 if a majority of the nodes follows one leader, which is required to grant durable opens";
         registry.register("has_quorum", help, gauge(self.has_quorum()));
         let up = self.peers().into_iter().map(|peer| (peer.node, peer.is_reachable));
-        registry.register("peer_up", "Whether a peer is reachable from this node", gauges("node", up));
+        registry.register("peer_up", "1 if this node can reach the given peer", gauges("node", up));
         let help = "How long a peer takes to respond to a heartbeat of this node";
         registry.register("peer_round_trip_seconds", help, self.shared.round_trips.clone());
     }

@@ -405,12 +405,11 @@ impl ServiceLease {
 
     /// Adds the metrics of the lease and of the self-fence.
     pub fn register_metrics(&self, registry: &mut Registry) {
-        let help = "How often the SMB service of this node has lost its lease since the machine was booted";
+        let help = "Number of times that this node's SMB service has lost its service lease since boot";
         registry.register("fenced", help, self.self_fences.clone());
         // Missing while no SMB service is registered here.
         if let Some(until) = *self.until().borrow() {
-            let help =
-                "How long the SMB service of this node may still serve if the leader becomes unreachable";
+            let help = "Time until this node's service lease expires, unless it is renewed";
             registry.register(
                 "service_lease_remaining_seconds",
                 help,

@@ -40,9 +40,9 @@ pub struct NodeFile {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum Role {
-    /// It serves files, and has the key of the file servers.
+    /// The node serves files, and receives the key that the file servers share.
     FileServer,
-    /// It only votes.
+    /// The node counts towards the quorum, but serves no files.
     Voter,
 }
 

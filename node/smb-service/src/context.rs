@@ -185,14 +185,14 @@ impl Context {
     /// Adds the metrics of the SMB service and its parts.
     pub fn register_metrics(&self, registry: &mut Registry) {
         self.observed.register_metrics(registry, self.replica.read(statedb::State::protects));
-        let help = "How long smbd waits for a response of this sidecar. Tree connects and reclaims may be held for seconds";
+        let help = "Time that smbd waits for this sidecar. Tree connects and reclaims can take seconds";
         registry.register("smbd_wait_seconds", help, self.waits.clone());
-        let help = "Commits for which a process of smbd has waited";
+        let help = "Number of commits that an smbd process had to wait for";
         registry.register("smbd_awaited_commits", help, self.awaited_commits.clone());
         self.clusterd.iter().for_each(|clusterd| clusterd.register_metrics(registry));
         self.degraded.register_metrics(registry);
         self.timer_kills.register_metrics(registry);
-        let help = "The age of the oldest request of smbd that this sidecar has not answered";
+        let help = "Age of the oldest smbd request that this sidecar has not yet answered";
         registry.register("smbd_pending_seconds", help, ConstGauge::new(self.requests.age().as_secs_f64()));
     }
 }

@@ -6,10 +6,10 @@
 //!                    └──► model of the storage ◄── fences ──┘
 //! ```
 //!
-//! Three separate servers have a `strict` and a `relaxed` share. A *script* (`node/smb-service/scripts`) plays one
-//! scenario, and shows each response and each log entry. A *seed* produces a random run with random requests
-//! and delays. Between any two messages, it may kill a process, an `smbd`, a sidecar or a machine, partition
-//! a node, or drain a node. Both kinds of run check that:
+//! Three separate servers have a `strict` and a `relaxed` share. A *script* (`node/smb-service/scripts`)
+//! plays one scenario, and shows each response and each log entry. A *seed* produces a random run with random
+//! requests and delays. Between any two messages, it may kill a process, an `smbd`, a sidecar or a machine,
+//! partition a node, or drain a node. Both kinds of run check that:
 //!
 //! - a reclaim returns every acknowledged write and lock, and no lease that another client has broken;
 //! - a reclaim is refused only if its open was dirty or deferred, or if another client has taken the file;

@@ -37,13 +37,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// What the command may do to this machine.
 #[derive(Debug, Args)]
 pub(super) struct Consent {
-    /// Adds the lines that smb.conf needs. Without this option they are shown, and a terminal is asked.
+    /// Adds the required lines to smb.conf without asking. By default, the command shows the lines and, if it
+    /// runs in a terminal, asks before adding them.
     #[arg(long)]
     write_smb_conf: bool,
-    /// Restarts Samba, whose clients lose their open files once. Without this option, a terminal is asked.
+    /// Restarts Samba without asking. Connected clients lose their open files. By default, the command asks
+    /// first if it runs in a terminal.
     #[arg(long, conflicts_with = "no_start")]
     restart_samba: bool,
-    /// Only writes files, and prints the commands that start the node.
+    /// Writes the files without starting the node, and prints the commands that start it.
     #[arg(long)]
     no_start: bool,
 }

@@ -21,23 +21,23 @@ use super::query::Query;
 pub(super) enum Addresses {
     /// Lists the public addresses, with their nodes and options.
     List(Query),
-    /// Adds a public address to the cluster, or replaces its options. Run it on a file server.
+    /// Adds a public address, or replaces the options of an existing one. Run this command on a file server.
     Add(Add),
-    /// Removes a public address from the cluster. Its clients are disconnected. Run it on a file server.
+    /// Removes a public address and disconnects its clients. Run this command on a file server.
     Remove {
-        /// A public address.
+        /// The public address to remove.
         #[arg(id = "public_address", value_name = "ADDRESS")]
         entry: PublicAddressConfig,
         #[command(flatten)]
         query: Query,
     },
-    /// Moves addresses back to their preferred nodes, and spreads the others evenly. Their clients reconnect,
-    /// and lose the opens that are not durable. All nodes must be active.
+    /// Moves addresses back to their preferred nodes, and spreads the remaining addresses evenly. Affected
+    /// clients reconnect and lose any handles that are not durable. Requires the all-active topology.
     Rebalance(Query),
-    /// Moves one address to a node. Its clients reconnect, and lose the opens that are not durable.
-    /// All nodes must be active.
+    /// Moves a public address to another node. Clients of that address reconnect and lose any handles that
+    /// are not durable. Requires the all-active topology.
     Move {
-        /// A public address.
+        /// The public address to move.
         #[arg(id = "public_address", value_name = "ADDRESS")]
         address: std::net::IpAddr,
         #[command(flatten)]
@@ -47,17 +47,20 @@ pub(super) enum Addresses {
 
 #[derive(Debug, Args)]
 pub(super) struct Add {
-    /// A free IP address. A file server without a fixed address in its subnet needs PREFIX and --interface.
+    /// An unused IP address. Specify PREFIX and --interface if a file server has no fixed address in the same
+    /// subnet.
     #[arg(id = "public_address", value_name = "ADDRESS[/PREFIX]")]
     entry: PublicAddressConfig,
-    /// The network interface. By default, the one with a fixed address in the same subnet.
+    /// The network interface for the address. Defaults to the interface that has a fixed address in the same
+    /// subnet.
     #[arg(long, value_name = "NAME")]
     interface: Option<InterfaceName>,
-    /// The node that has priority when the address is free: its name or its id.
+    /// The name or id of the node that should take the address when no node holds it.
     #[arg(long, value_name = "NODE")]
     prefer: Option<String>,
-    /// A share that clients use through this address; may be repeated. By default, all shares that no other
-    /// address lists. Has no effect if all nodes are active.
+    /// A share that clients use through this address. Repeat the option for several shares. By default, the
+    /// address serves all shares that are not assigned to another address. The all-active topology ignores
+    /// this option.
     #[arg(long = "share", value_name = "NAME")]
     shares: Vec<String>,
     #[command(flatten)]

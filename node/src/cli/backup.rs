@@ -38,9 +38,9 @@ pub(super) const FORMAT: u32 = 1;
 /// The arguments of both `backup` and `restore`.
 #[derive(Debug, Args)]
 pub(super) struct Backup {
-    /// The archive, such as /root/files1.tar.gz.
+    /// The path of the backup archive, such as /root/files1.tar.gz.
     pub(super) file: PathBuf,
-    /// The configuration of this node.
+    /// This node's configuration file.
     #[arg(long, value_name = "FILE", env = "HOLDFAST_CONFIG", default_value = "/etc/holdfast/holdfast.toml")]
     pub(super) config: PathBuf,
     /// The output format.

@@ -15,9 +15,9 @@ use super::query::Query;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Config {
-    /// Validates a configuration file and lists every problem. Starts nothing.
+    /// Validates a configuration file and lists every problem, without starting the node.
     Check {
-        /// The file.
+        /// The configuration file to validate.
         #[arg(env = "HOLDFAST_CONFIG", default_value = "/etc/holdfast/holdfast.toml")]
         file: PathBuf,
     },
@@ -25,7 +25,7 @@ pub(super) enum Config {
     Show {
         #[command(flatten)]
         query: Query,
-        /// Says where each value comes from: the file, the default, or the settings of the cluster.
+        /// Shows whether each value comes from the file, from a default, or from the cluster's settings.
         #[arg(long)]
         origin: bool,
     },

@@ -33,10 +33,10 @@ pub struct Target {
     /// The node to query, as host:port. Without this option, the sidecar on this machine is queried.
     #[arg(long, value_name = "HOST:PORT", env = address_variable(), conflicts_with = "config")]
     pub address: Option<String>,
-    /// The directory with the certificate of an operator or viewer, for --address.
+    /// The directory that contains the operator or viewer certificate to use with --address.
     #[arg(long, value_name = "DIR", env = "HOLDFAST_TLS")]
     pub tls: Option<PathBuf>,
-    /// The configuration of this node, whose own sidecar is queried.
+    /// This node's configuration file, which is used to find the local sidecar.
     #[arg(long, value_name = "FILE", env = "HOLDFAST_CONFIG", default_value = "/etc/holdfast/holdfast.toml")]
     pub config: PathBuf,
 }

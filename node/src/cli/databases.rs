@@ -11,38 +11,42 @@ use super::output::{Output, Rows, json_lines, print};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Databases {
-    /// Imports the users, secrets, registry and id mappings of a plain Samba or of CTDB. Stop Samba on all
-    /// nodes first.
+    /// Imports users, secrets, the registry and id mappings from standalone Samba or from CTDB. Stop Samba on
+    /// all nodes first.
     Import {
         #[command(flatten)]
         common: Common,
-        /// Discards the records that the cluster has in these databases.
+        /// Discards the cluster's existing records in the databases that are imported.
         #[arg(long)]
         replace: bool,
-        /// Files such as passdb.tdb or passdb.tdb.0, or their directories.
+        /// The database files to import, such as passdb.tdb or passdb.tdb.0, or directories that contain
+        /// them.
         #[arg(value_name = "PATH", required = true)]
         sources: Vec<PathBuf>,
     },
-    /// Writes this node's copies as files for a plain Samba. They are not encrypted. Needs no quorum.
+    /// Exports this node's copy of the databases as unencrypted files for standalone Samba. Works without a
+    /// quorum.
     Export {
         #[command(flatten)]
         common: Common,
-        /// Writes files for the CTDB node with this number instead.
+        /// Exports the files for the CTDB node with this number, instead of for standalone Samba.
         #[arg(long, value_name = "PNN")]
         ctdb_node: Option<u32>,
-        /// Replaces the directory of a stopped ctdbd's persistent databases instead, and keeps the old one.
+        /// Replaces ctdbd's directory of persistent databases with the export, and keeps the old directory.
+        /// Stop ctdbd first.
         #[arg(long, conflicts_with = "ctdb_node")]
         to_ctdb: bool,
-        /// A directory that does not exist yet.
+        /// The directory to export to. It must not exist yet, unless you use --to-ctdb.
         directory: PathBuf,
     },
-    /// Encrypts the databases with the key that was last appended to the key file of all file servers.
+    /// Re-encrypts the databases with the last key in the key file. First append the new key to that file on
+    /// every file server.
     Rekey(Common),
 }
 
 #[derive(Debug, Args)]
 pub(super) struct Common {
-    /// The configuration of this node.
+    /// This node's configuration file.
     #[arg(long, value_name = "FILE", env = "HOLDFAST_CONFIG", default_value = "/etc/holdfast/holdfast.toml")]
     config: PathBuf,
     /// The output format.

@@ -21,23 +21,23 @@ use super::status;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Dfs {
-    /// Lists the links of this machine and their targets, in the order in which clients try them.
+    /// Lists this machine's DFS links. Targets appear in the order in which clients try them.
     Show(Query),
-    /// Shows a client's site, the referrals that it gets from this machine, and why.
+    /// Shows which site a client belongs to, and explains the referrals that this machine gives it.
     Explain {
         #[command(flatten)]
         query: Query,
         /// The address of the client.
         client: IpAddr,
     },
-    /// Points a link to another node. Only for links that keep their first target (`failover = false` or
-    /// `failback = false`).
+    /// Points a link to another node. Applies only to links that do not switch automatically (`failover =
+    /// false` or `failback = false`).
     Switch {
         #[command(flatten)]
         query: Query,
         /// The name of the link.
         link: String,
-        /// The id of the new first target's node.
+        /// The id of the node that clients should try first.
         node: u64,
     },
 }

@@ -21,8 +21,8 @@ use crate::cli::connect::Connection;
 pub(super) struct Events {
     #[command(flatten)]
     query: Query,
-    /// Only events after this number. Without this option and --follow, all events that the node has
-    /// retained.
+    /// Shows only events with a number higher than N. By default, all events that the node has retained are
+    /// shown, unless you use --follow.
     #[arg(long, value_name = "N")]
     after: Option<u64>,
     /// Waits for new events and shows them. Without --after, shows only new events.

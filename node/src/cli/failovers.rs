@@ -32,10 +32,10 @@ pub(super) struct Failovers {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Lists the failovers and drains, newest first, with the outcome for their handles. The same as
-    /// `holdfast failovers`.
+    /// Lists failovers and drains, newest first, and what happened to the affected handles. This is the
+    /// default subcommand.
     List(Query),
-    /// Shows one failover step by step, and how much time its clients had left.
+    /// Shows the steps of one failover, and how close the handles came to expiring.
     Show {
         #[command(flatten)]
         query: Query,

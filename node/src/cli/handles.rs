@@ -36,7 +36,7 @@ pub(super) struct Handles {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Lists the handles. The same as `holdfast handles`.
+    /// Lists the handles. This is the default subcommand.
     List(List),
     /// Shows the details of one handle.
     Show(One),
@@ -50,28 +50,28 @@ enum Verb {
 struct List {
     #[command(flatten)]
     query: Query,
-    /// Only handles of this share.
+    /// Lists only the handles in this share.
     #[arg(long)]
     share: Option<String>,
-    /// Only handles on this node, by name or by id.
+    /// Lists only the handles on the node with this name or id.
     #[arg(long)]
     node: Option<String>,
-    /// Only handles of this user, by SID or by name.
+    /// Lists only the handles of the user with this name or SID.
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
-    /// Only handles that were opened from this address.
+    /// Lists only the handles that were opened from this client address.
     #[arg(long, value_name = "ADDRESS")]
     client: Option<String>,
-    /// Only handles whose path contains this text, ignoring case.
+    /// Lists only the handles whose path contains this text, ignoring case.
     #[arg(long, value_name = "TEXT")]
     path: Option<String>,
-    /// Only handles whose clients are disconnected.
+    /// Lists only the handles whose clients are disconnected.
     #[arg(long)]
     disconnected: bool,
-    /// At most this many handles. Handles are ordered by id.
+    /// Lists at most N handles, ordered by id.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
-    /// Only handles after the one with this id, to continue a list.
+    /// Starts the list after the handle with this id. Use it with --limit to page through a long list.
     #[arg(long, value_name = "ID")]
     after: Option<DurableFileId>,
 }

@@ -29,27 +29,30 @@ Example:
 
 #[derive(Debug, Args)]
 pub(super) struct Init {
-    /// How the file servers work together. Without this option, a terminal is asked, and a script gets
-    /// `unchanged`.
+    /// How the file servers work together. If you omit this option, the command asks when it runs in a
+    /// terminal, and otherwise uses `unchanged`.
     #[arg(long, value_enum)]
     topology: Option<Topology>,
-    /// The storage of the shares, which decides how a dead node is kept from writing. Without this option, it
-    /// is recognised from the shares, or a terminal is asked.
+    /// The kind of storage that holds the shares, which determines how a dead node is fenced. By default, the
+    /// command detects the storage. If it cannot, and runs in a terminal, it asks.
     #[arg(long, value_enum, value_name = "KIND")]
     storage: Option<StorageKind>,
-    /// An address for clients, which Holdfast moves between the file servers. May be repeated.
+    /// An address that clients connect to, and that Holdfast moves between the file servers. Repeat the
+    /// option for several addresses.
     #[arg(long = "public-address", value_name = "ADDRESS[/PREFIX]")]
     public_addresses: Vec<PublicAddressConfig>,
-    /// Prepares the change from the running CTDB: takes its nodes and public addresses, and checks this node.
+    /// Prepares a migration from a running CTDB cluster. Reads CTDB's nodes and public addresses, and checks
+    /// this node.
     #[arg(long, conflicts_with_all = ["topology", "observe", "address", "public_addresses", "restart_samba"])]
     from_ctdb: bool,
-    /// Begins in observe mode: Holdfast protects nothing, disturbs nothing, and counts what it would do.
+    /// Starts in observe mode, in which Holdfast only counts what it would do. It neither protects handles
+    /// nor interferes with clients.
     #[arg(long)]
     observe: bool,
-    /// How long a node may be silent before its clients fail over.
+    /// The timing profile, which sets how long a node may be unresponsive before its clients fail over.
     #[arg(long, value_enum)]
     profile: Option<Profile>,
-    /// The name of the cluster. By default `files`.
+    /// The name of the cluster. Defaults to `files`.
     #[arg(long, value_name = "NAME")]
     cluster: Option<String>,
     #[command(flatten)]

@@ -14,8 +14,8 @@ use super::output::print;
 
 #[derive(Debug, Args)]
 pub(super) struct Join {
-    /// What `holdfast init` or `holdfast token create` has printed. Other users of this machine can see an
-    /// argument, but not the environment.
+    /// The token printed by `holdfast init` or `holdfast token create`. Prefer the environment variable,
+    /// because other users of this machine can see command-line arguments.
     #[arg(env = "HOLDFAST_TOKEN", hide_env_values = true)]
     token: String,
     #[command(flatten)]

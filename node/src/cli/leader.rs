@@ -9,8 +9,8 @@ use super::query::Query;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Leader {
-    /// Transfers the leadership, for example before maintenance. Clients wait a few hundred milliseconds, as
-    /// after the death of a leader.
+    /// Makes another node the leader, for example before maintenance. Client requests may be delayed by a few
+    /// hundred milliseconds.
     Transfer {
         #[command(flatten)]
         query: Query,

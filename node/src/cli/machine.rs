@@ -17,13 +17,13 @@ pub(super) const PACKAGED_CONFIG: &str = "/etc/holdfast/holdfast.toml";
 
 #[derive(Debug, Args)]
 pub(super) struct Machine {
-    /// The name of this node. By default the host name.
+    /// The name of this node. Defaults to the host name.
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
-    /// Where the other nodes reach this one. Give it if this machine has several addresses.
+    /// The address at which other nodes reach this node. Specify it if this machine has several addresses.
     #[arg(long, value_name = "HOST[:PORT]", value_parser = with_port)]
     address: Option<String>,
-    /// The configuration. If the file exists, it is used as it is. Otherwise it is written.
+    /// The configuration file to create. If the file already exists, it is used unchanged.
     #[arg(long, value_name = "FILE", env = "HOLDFAST_CONFIG", default_value = PACKAGED_CONFIG)]
     pub(super) config: PathBuf,
 }

@@ -47,17 +47,17 @@ pub(super) struct Nodes {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Lists the nodes. The same as `holdfast nodes`.
+    /// Lists the nodes. This is the default subcommand.
     List(Query),
-    /// Moves a node's clients, handles and leadership to other nodes, and refuses new clients there. The node
-    /// stays drained across restarts, until `holdfast nodes undrain`.
+    /// Moves a node's clients, handles and leadership to other nodes. The node then refuses new clients, even
+    /// after a restart, until you run `holdfast nodes undrain`.
     Drain(Drain),
     /// Lets a drained or cordoned node accept clients again. Also aborts a drain in progress.
     Undrain(OneNode),
-    /// Confirms that a dead node cannot write to the storage any more, so that its clients fail over. Switch
-    /// its machine off first: otherwise its old writes can overwrite newer data.
+    /// Confirms that a dead node can no longer write to the storage, so that its clients can fail over. Power
+    /// the machine off first, or its delayed writes could overwrite newer data.
     ConfirmFence(OneNode),
-    /// Removes a node that is drained or down, unless that would cost the quorum.
+    /// Removes a node that is drained or down, unless the cluster would lose its quorum as a result.
     Remove(OneNode),
 }
 
@@ -71,7 +71,7 @@ struct Drain {
     /// Drains the node despite warnings.
     #[arg(long, conflicts_with = "dry_run")]
     force: bool,
-    /// First waits until users have closed all handles that are not durable.
+    /// Delays the drain until users have closed all handles that are not durable.
     #[arg(long, conflicts_with = "dry_run")]
     wait: bool,
     /// The name or the id of the node.

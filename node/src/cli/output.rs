@@ -19,7 +19,7 @@ pub(crate) enum Output {
     /// Human-readable text.
     #[default]
     Table,
-    /// For programs: JSON, one document on each line. A list has a document for each row.
+    /// JSON with one document per line. Each row of a list is a separate document.
     Json,
 }
 

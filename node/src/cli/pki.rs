@@ -16,8 +16,8 @@ use super::output::{Rows, print};
 pub(super) enum Pki {
     /// Creates a certificate authority for a new cluster.
     Init(Directory),
-    /// Issues a certificate and a new key for each name, in a directory of that name. Copy the directory to
-    /// its owner's machine.
+    /// Issues a certificate and a new key for each NAME, and stores them in a directory called NAME. Copy
+    /// each directory to the machine that will use the certificate.
     Issue(Wanted),
     /// Issues new certificates for existing names. The old ones stay valid until they expire.
     Renew(Wanted),
@@ -25,7 +25,7 @@ pub(super) enum Pki {
     Revoke {
         #[command(flatten)]
         directory: Directory,
-        /// The names of the certificates: node-2, operator-anna.
+        /// The names of the certificates to revoke, such as node-2 or operator-anna.
         #[arg(required = true, value_name = "NAME")]
         names: Vec<CertificateName>,
     },
@@ -35,7 +35,8 @@ pub(super) enum Pki {
 
 #[derive(Debug, Args)]
 pub(super) struct Directory {
-    /// The directory of the certificate authority. Keep it on one machine, and a copy in a safe place.
+    /// The directory of the certificate authority. Keep it on one machine, and store a backup in a safe
+    /// place.
     #[arg(long, value_name = "DIR", default_value = "/etc/holdfast/pki")]
     dir: PathBuf,
 }
@@ -44,10 +45,10 @@ pub(super) struct Directory {
 pub(super) struct Wanted {
     #[command(flatten)]
     directory: Directory,
-    /// node-ID, operator-NAME, viewer-NAME or smb-server-NAME.
+    /// The certificate names, each in the form node-ID, operator-NAME, viewer-NAME or smb-server-NAME.
     #[arg(required = true, value_name = "NAME")]
     names: Vec<CertificateName>,
-    /// How long the certificates are valid.
+    /// The number of days for which the certificates are valid.
     #[arg(long, default_value_t = VALID_FOR_DAYS, value_parser = clap::value_parser!(u32).range(1..=7300))]
     days: u32,
 }

@@ -35,16 +35,17 @@ Until `holdfast quorum restore`, no other node serves, and none can take over fr
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Quorum {
-    /// Makes this node serve alone, without a majority. Closes all handles of the cluster. First says what
-    /// you must make sure of, and asks for a confirmation.
+    /// Forces this node to serve alone, without a majority. This closes all handles in the cluster. The
+    /// command first lists what you must check, and asks for confirmation.
     Force {
         #[command(flatten)]
         query: Query,
-        /// Confirms that all other nodes are off or fenced, instead of asking.
+        /// Confirms that all other nodes are powered off or fenced, and skips the prompt.
         #[arg(long)]
         others_are_off: bool,
     },
-    /// On the node that was forced: lets the nodes that are back vote and serve again.
+    /// Lets the nodes that have returned vote and serve clients again. Run this command on the node where you
+    /// forced the quorum.
     Restore(Query),
 }
 

@@ -19,13 +19,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Args)]
 pub(super) struct Ready {
-    /// How long to wait for the node to become ready, as after an election or a restart of the sidecar.
+    /// How long to wait for the node to become ready, for example after an election or a sidecar restart.
     #[arg(long, value_name = "SECONDS", default_value_t = 10)]
     wait: u64,
-    /// The `operator_socket` of the sidecar.
+    /// The path that is set as `operator_socket` in the sidecar's configuration.
     #[arg(long, value_name = "FILE", default_value = "/run/holdfast/operator.sock")]
     socket: PathBuf,
-    /// The `data_dir` of the sidecar.
+    /// The path that is set as `data_dir` in the sidecar's configuration.
     #[arg(long, value_name = "DIR", env = "HOLDFAST_DATA_DIR", default_value = "/var/lib/holdfast")]
     data_dir: PathBuf,
 }

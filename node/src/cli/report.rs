@@ -38,13 +38,13 @@ const LOG_LEN_MAX: u64 = 4 << 20;
 pub(super) struct Report {
     /// The archive to write, such as report.tar.gz. It must not exist.
     file: PathBuf,
-    /// Keeps the names of users, files, shares and machines. Secrets are left out all the same.
+    /// Includes the names of users, files, shares and machines. Secrets are still omitted.
     #[arg(long)]
     with_names: bool,
     /// Reads the sidecar's log from this file, instead of the journal.
     #[arg(long, value_name = "FILE")]
     log: Option<PathBuf>,
-    /// The configuration of this node.
+    /// This node's configuration file.
     #[arg(long, value_name = "FILE", env = "HOLDFAST_CONFIG", default_value = "/etc/holdfast/holdfast.toml")]
     config: PathBuf,
     /// The output format.

@@ -39,7 +39,8 @@ certificates have changed since the backup, see /usr/share/doc/holdfast/docs/ope
 pub(super) struct Restore {
     #[command(flatten)]
     backup: Backup,
-    /// Also restores files at or below this path, if the node has kept some outside the usual directories.
+    /// Allows files to be restored at or below this path. Use it if the backup contains files from outside
+    /// the usual directories.
     #[arg(long, value_name = "PATH")]
     allow: Vec<PathBuf>,
 }

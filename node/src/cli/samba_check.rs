@@ -34,9 +34,10 @@ const CTDBD_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Samba {
-    /// Checks this node's smbd, smb.conf, identity and shim, and says what to change. Changes nothing.
+    /// Checks this node's smbd, smb.conf, server identity and preloaded library. Recommends changes, but does
+    /// not make them.
     Check(Check),
-    /// Lists the minor versions of Samba whose handles this release of Holdfast protects.
+    /// Lists the Samba versions that this release of Holdfast supports.
     Versions {
         /// The format of the list.
         #[arg(long, value_enum, default_value_t)]
@@ -47,7 +48,7 @@ pub(super) enum Samba {
 /// What to check.
 #[derive(Debug, Args)]
 pub(super) struct Check {
-    /// The sidecar's configuration.
+    /// This node's configuration file.
     #[arg(long, value_name = "FILE", env = "HOLDFAST_CONFIG", default_value = "/etc/holdfast/holdfast.toml")]
     config: PathBuf,
     /// The library that smbd preloads.

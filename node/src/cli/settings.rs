@@ -11,17 +11,19 @@ use super::query::Query;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Settings {
-    /// Shows the settings in effect. The values in the configuration files only apply to a new cluster.
+    /// Shows the cluster's current settings. The values in the configuration files are used only when a
+    /// cluster is created.
     Show(Query),
-    /// Changes settings of the running cluster. A new timeout, shorter or longer, takes effect when the
-    /// longer of the two has passed. Until then, a pause fences a node as with the shorter one.
+    /// Changes settings while the cluster runs. A new timeout takes effect after a delay equal to the old or
+    /// the new timeout, whichever is longer. During that delay, the self-fence uses the shorter timeout.
     Set {
         #[command(flatten)]
         query: Query,
-        /// New values. Names that end in _ms take milliseconds, and `observe` takes true or false.
-        /// `remediation` is the harshest automatic step: report, cordon, drain, end-smbd or fence. If one
-        /// value is refused, none is changed. node_down_after_ms is how long a node may be silent: with it,
-        /// the other timing values follow from it, unless they are given too.
+        /// The settings to change. If any value is rejected, nothing changes. Settings whose names end in
+        /// `_ms` take milliseconds, and `observe` takes true or false. `remediation` sets the most severe
+        /// action that Holdfast may take automatically: report, cordon, drain, end-smbd or fence.
+        /// `node_down_after_ms` sets how long a node may be unresponsive. Changing it also recalculates any
+        /// timing settings that you do not specify.
         #[arg(required = true, value_name = "NAME=VALUE", value_parser = setting)]
         values: Vec<Setting>,
     },

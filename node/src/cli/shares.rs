@@ -26,9 +26,10 @@ pub(super) struct Shares {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Excludes shares from protection, such as those on a local disk. Run it on each file server.
+    /// Excludes shares from protection, for example shares on a local disk. Run this command on each file
+    /// server.
     Unprotect {
-        /// The configuration of this node, which is changed.
+        /// This node's configuration file, which the command edits.
         #[arg(long, value_name = "FILE", env = "HOLDFAST_CONFIG")]
         #[arg(default_value = "/etc/holdfast/holdfast.toml")]
         config: PathBuf,

@@ -19,7 +19,8 @@ const SHARES_MAX: usize = 20;
 pub(super) struct Status {
     #[command(flatten)]
     query: Query,
-    /// Also shows the steps of a takeover on each node, and when each has last worked.
+    /// Also shows the steps that each node needs in order to take over clients, and when each step last
+    /// succeeded.
     #[arg(long, short)]
     verbose: bool,
 }

@@ -17,11 +17,11 @@ use super::output::{Output, Rows, json_lines, local_time, print, rfc3339};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Token {
-    /// Makes a token, and prints the command with which a machine joins.
+    /// Creates a join token, and prints the command to run on the new machine.
     Create(Create),
     /// Lists the tokens, without their secrets.
     List(Common),
-    /// Makes a token useless. Machines that have joined with it stay nodes.
+    /// Revokes a token. Machines that have already joined with it remain in the cluster.
     Revoke {
         #[command(flatten)]
         common: Common,
@@ -34,23 +34,23 @@ pub(super) enum Token {
 pub(super) struct Create {
     #[command(flatten)]
     common: Common,
-    /// What the machine becomes.
+    /// The role of the machine that joins with this token.
     #[arg(value_enum)]
     role: Role,
-    /// How long the token is valid, such as 90s, 30m, 12h or 7d. By default a day.
+    /// How long the token is valid, such as 90s, 30m, 12h or 7d. Defaults to one day.
     #[arg(long, value_name = "TIME", value_parser = duration)]
     valid_for: Option<Duration>,
-    /// How many machines may use it.
+    /// The number of machines that may join with this token.
     #[arg(long, value_name = "NUMBER", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     uses: u32,
-    /// The name or id of a node whose machine is lost. The new machine takes its place.
+    /// The name or id of a lost node that the new machine will replace.
     #[arg(long, value_name = "NODE", conflicts_with = "uses")]
     replace: Option<String>,
 }
 
 #[derive(Debug, Args)]
 pub(super) struct Common {
-    /// The configuration of this node.
+    /// This node's configuration file.
     #[arg(long, value_name = "FILE", env = "HOLDFAST_CONFIG", default_value = PACKAGED_CONFIG)]
     config: PathBuf,
     /// The output format.

@@ -106,7 +106,7 @@ impl IdleClients {
 
     /// Adds the metrics of the known clients and of the tickle ACKs.
     pub fn register_metrics(&self, registry: &mut Registry) {
-        let help = "Clients that were sent a tickle ACK because their server's address moved to this node";
+        let help = "Clients prompted to reconnect (by a tickle ACK) after an address moved to this node";
         registry.register("clients_told_to_reconnect", help, self.told.clone());
     }
 

@@ -8,8 +8,8 @@
 //!
 //! Once clients have used an address, a live node keeps it until it is drained, by an operator or by itself.
 //! Moving it would not help: the old `smbd` would not notice that its clients have left, and would keep the
-//! storage. So the new node would have to refuse the clients. Only a drain (`smb_service::drain`) disconnects the
-//! clients and releases shares and storage. An address is removed from the interface before it moves.
+//! storage. So the new node would have to refuse the clients. Only a drain (`smb_service::drain`) disconnects
+//! the clients and releases shares and storage. An address is removed from the interface before it moves.
 //!
 //! If all nodes are active, any of them can serve the clients. Then a node passes an address without clients
 //! on to a better node, and `holdfast addresses rebalance` moves the others.
@@ -98,8 +98,8 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct OwnAddresses {
     list: Arc<ClusterAddresses>,
-    /// Whether the SMB server is Samba. If so, `smb_service::drain` releases the addresses in a drain. If not, they
-    /// are released at once, and the SMB server disconnects its clients itself.
+    /// Whether the SMB server is Samba. If so, `smb_service::drain` releases the addresses in a drain. If
+    /// not, they are released at once, and the SMB server disconnects its clients itself.
     has_samba: bool,
     replica: Replica,
     lease: Arc<ServiceLease>,
@@ -180,7 +180,11 @@ impl OwnAddresses {
 
     /// Adds the metrics of the public addresses.
     pub fn register_metrics(&self, registry: &mut Registry) {
-        registry.register("public_addresses", "Public addresses that this node has", gauge(self.own().len()));
+        registry.register(
+            "public_addresses",
+            "Number of public addresses that this node holds",
+            gauge(self.own().len()),
+        );
     }
 
     /// Keeps the interfaces in line with the replicated state and acquires free addresses. Never returns.

@@ -39,7 +39,7 @@ pub async fn register_process(registry: &mut Registry, started_at: Instant) {
         registry.register("cpu_seconds", "User and system CPU time", seconds);
     }
     if let Ok((limit, _)) = getrlimit(Resource::RLIMIT_NOFILE) {
-        registry.register("max_fds", "The limit of open file descriptors", gauge(limit));
+        registry.register("max_fds", "Maximum number of open file descriptors", gauge(limit));
     }
     // There are two descriptors for each client, so count them on a blocking thread.
     let read = || (fs::read_dir("/proc/self/fd").map(Iterator::count), resident_bytes());

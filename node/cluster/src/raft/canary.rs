@@ -225,9 +225,9 @@ impl Canaries {
 
     pub(super) fn register_metrics(&self, registry: &mut Registry) {
         let age = |pending: &Pending| ConstGauge::new(pending.age().as_secs_f64());
-        let help = "How long this node has waited for its current test commit. It makes one each second";
+        let help = "How long this node's current test commit has been pending. A test runs every second";
         registry.register("canary_pending_seconds", help, age(&self.commit));
-        let help = "The age of the oldest entry that the log of this node has not synced";
+        let help = "Age of the oldest Raft log entry that this node has not yet synced to disk";
         registry.register("log_sync_pending_seconds", help, age(&self.store.acknowledgements.syncs));
     }
 }

@@ -125,19 +125,19 @@ impl Health {
     pub(super) fn register_metrics(&self, registry: &mut Registry) {
         let members = self.membership.newest_known();
         self.applied.read(|state| {
-            let help = "What the opens of the cluster count against their budget";
+            let help = "Bytes of the cluster's memory budget that opens currently use";
             registry.register("state_bytes", help, gauge(state.held_bytes()));
-            let help = "The budget of the cluster. New opens may fill three quarters";
+            let help = "The cluster's memory budget for opens. New opens may fill up to three quarters of it";
             registry.register("state_bytes_max", help, gauge(state.limits().state_bytes_max));
             let applied = state.applied().map_or(0, |applied| applied.index);
             registry.register(
                 "log_applied_index",
-                "The newest entry that this node has applied",
+                "Index of the last Raft entry applied on this node",
                 gauge(applied),
             );
             let nodes = state.nodes().filter(|(id, _)| !members.is_removed(id.0));
             let up = nodes.map(|(id, node)| (id, node.state == statedb::NodeState::Up));
-            let help = "Whether the SMB service of a node is up, as the cluster has decided";
+            let help = "1 if the cluster considers the given node's SMB service to be up";
             registry.register("smb_service_up", help, gauges("node", up));
         });
     }

@@ -101,12 +101,12 @@ impl Leadership {
     pub(super) fn register_metrics(&self, registry: &mut Registry) {
         registry.register(
             "is_leader",
-            "Whether this node leads the cluster",
+            "1 if this node is the cluster's leader",
             gauge(self.leading().is_some()),
         );
-        let help = "How often this node has learnt of a new leader";
+        let help = "Number of leader changes that this node has seen";
         registry.register("leader_changes", help, self.watched.leader_changes.clone());
         let last = self.watched.status().last_log_index.unwrap_or(0);
-        registry.register("log_index", "The newest entry in the log of this node", gauge(last));
+        registry.register("log_index", "Index of the last entry in this node's Raft log", gauge(last));
     }
 }

@@ -260,7 +260,7 @@ impl Proposals {
     }
 
     pub(super) fn register_metrics(&self, registry: &mut Registry) {
-        let help = "How long a request of this node's SMB service takes until the cluster has decided it";
+        let help = "Time taken to commit a request from this node's SMB service";
         registry.register("commit_seconds", help, self.commits.clone());
     }
 }

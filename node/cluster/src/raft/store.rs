@@ -65,14 +65,14 @@ impl Store {
     }
 
     pub(super) fn register_metrics(&self, registry: &mut Registry) {
-        let help = "Appends to the log that were acknowledged only after their sync";
+        let help = "Raft log appends that had to be synced to disk before they were acknowledged";
         registry.register("log_awaited_syncs", help, self.sync_times.awaited.clone());
         registry.register(
             "log_sync_seconds",
-            "How long a sync of the log takes",
+            "Time taken to sync the Raft log to disk",
             self.sync_times.all.clone(),
         );
-        let help = "Whether the disk of this node has too little space for new opens";
+        let help = "1 if this node's data directory has too little free space for new durable opens";
         registry.register("disk_full", help, gauge(self.lacks_space()));
     }
 }

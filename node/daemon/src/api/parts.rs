@@ -65,7 +65,7 @@ impl Parts {
         metrics::register_process(all.sub_registry_with_prefix("process"), self.started_at).await;
         let registry = all.sub_registry_with_prefix("holdfast");
         let version = gauges("version", [(env!("CARGO_PKG_VERSION"), true)]);
-        registry.register("build_info", "The version of this sidecar", version);
+        registry.register("build_info", "Always 1, with the sidecar's version as a label", version);
         registry.register("opens", "Opens in the cluster. An orphan is an open whose node is dead", opens);
         if let Transport::Tls(tls) = &self.transport {
             let help = "Time until the certificate of this node expires";
@@ -75,7 +75,7 @@ impl Parts {
                 ConstGauge::new(tls.valid_for().as_secs_f64()),
             );
         }
-        let help = "Heap memory in use, without what the allocator keeps for later";
+        let help = "Heap memory in use, excluding freed memory that the allocator retains";
         registry.register("heap_bytes", help, gauge(crate::ALLOCATOR.allocated()));
         LOG.register_metrics(registry);
         self.register_verdict(registry);
@@ -92,41 +92,45 @@ impl Parts {
 
     fn register_verdict(&self, registry: &mut Registry) {
         let verdict = self.verdict();
-        let help = "Whether every durable handle survives the failure of any single node, even a dirty one";
+        let help = "1 if all durable handles, even with unsynced changes, would survive any one node failure";
         registry.register("protected", help, gauge(verdict.is_protected()));
         let help =
-            "How many more nodes may fail without the loss of a handle, except dirty ones in relaxed shares";
+            "How many more nodes can fail without losing handles, except unsynced ones in relaxed shares";
         registry.register("failure_tolerance", help, gauge(verdict.failure_tolerance));
         let help = "The number of warnings in `holdfast status`";
         registry.register("warnings", help, gauge(verdict.warnings().count()));
         let has = |topic: &Topic| (topic.id(), verdict.warnings().any(|found| topic.is_of(found)));
         registry.register(
             "finding",
-            "Whether a warning has this id",
+            "1 if the status has a warning with this id",
             gauges("id", Topic::ALL.iter().map(has)),
         );
         let conditions = (1..).map_while(|number| Condition::try_from(number).ok());
         let conditions =
             conditions.map(|condition| (condition_name(condition), condition == verdict.condition));
-        registry.register("condition", "1 for the verdict on the cluster", gauges("condition", conditions));
-        let help = "Whether remediation keeps clients away from a node";
+        registry.register(
+            "condition",
+            "1 for the cluster's current condition",
+            gauges("condition", conditions),
+        );
+        let help = "1 if the given node is unhealthy, so that Holdfast keeps clients away from it";
         let nodes = verdict.nodes.iter();
         registry.register("sick", help, gauges("node", nodes.map(|node| (node.node_id, node.is_sick))));
         let names = Family::<[(&str, String); 2], Gauge>::default();
         for node in &verdict.nodes {
             names.get_or_create(&[("node", node.node_id.to_string()), ("name", node.name.clone())]).set(1);
         }
-        registry.register("node_info", "The name of each node", names);
+        registry.register("node_info", "Always 1, with a node's id and name as labels", names);
         let own = verdict.nodes.iter().find(|node| node.node_id == self.config.node.id);
         let is_ready = own.is_some_and(|own| own.is_ready);
-        registry.register("ready", "Whether this node could serve clients", gauge(is_ready));
-        let help = "Whether new clients should be sent to this node, as /readyz says";
+        registry.register("ready", "1 if this node is ready to serve clients", gauge(is_ready));
+        let help = "1 if new clients should be sent to this node, as reported by /readyz";
         registry.register("admits_clients", help, gauge(own.is_some_and(|own| own.admits_clients)));
         let serves = is_ready && self.smbd.lease.runs() && own.is_some_and(|own| own.drain.is_none());
-        let help = "Whether this node is ready, is not drained, and has an SMB service with a lease";
+        let help = "1 if this node is ready, is not drained, and holds a service lease for its SMB server";
         registry.register("serving", help, gauge(serves));
         let nodes = verdict.nodes.iter().map(|node| (node.node_id, node.can_take_over));
-        let help = "Whether a node can take over the clients of another one, with their handles";
+        let help = "1 if the given node can take over another node's clients and their handles";
         registry.register("can_take_over", help, gauges("node", nodes));
     }
 }

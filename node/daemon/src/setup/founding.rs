@@ -22,14 +22,14 @@ pub const SAMPLE: &str = include_str!("../../../../deploy/holdfast.toml");
 /// How the file servers work together.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum Topology {
-    /// All mount one cluster file system, such as CephFS or GFS2. Every node serves every share.
+    /// Every file server serves every share, from a cluster file system such as CephFS or GFS2.
     AllActive,
-    /// One at a time serves a share, as on DRBD or a SAN. The nodes share users and secrets.
+    /// One node at a time serves a share, as on DRBD or a SAN. The nodes share users and secrets.
     ActivePassive,
-    /// Samba stays as it is: separate servers with their own users, or a cluster with CTDB.
+    /// Samba keeps its topology: separate servers with their own users, or a CTDB cluster.
     #[default]
     Unchanged,
-    /// There is no Samba. The SMB servers use gRPC.
+    /// The nodes run an SMB server other than Samba, which calls Holdfast's gRPC API.
     Grpc,
 }
 

@@ -70,14 +70,15 @@ impl Clusterd {
     pub(crate) fn register_metrics(&self, registry: &mut Registry) {
         let (members, bytes) =
             self.replica.read(|state| (state.databases().cluster().members.len(), state.databases().bytes()));
-        registry.register("clusterd_members", "The nodes that share Samba's databases", gauge(members));
+        registry.register("clusterd_members", "Number of nodes sharing Samba's databases", gauge(members));
         registry.register("clusterd_persistent_bytes", "The size of the persistent databases", gauge(bytes));
         if let Condition::Running(status) = &*self.condition.borrow() {
-            let help = "Volatile records on this node, including empty ones and copies";
+            let help =
+                "Records in Samba's volatile databases on this node, including empty records and copies";
             registry.register("clusterd_records", help, gauge(status.records));
             registry.register(
                 "clusterd_pulls",
-                "Records that have moved to this node",
+                "Samba database records that clusterd has moved to this node from other nodes",
                 ConstCounter::new(status.pulls),
             );
         }

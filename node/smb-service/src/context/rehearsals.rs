@@ -9,8 +9,8 @@ use statedb::{DurableFileId, ShareName};
 use support::checks::{Demand, Probe};
 use tokio::sync::{mpsc, oneshot, watch};
 
-/// The result that a process sent in a [`shim_protocol::Request::Rehearse`], and the channel for the reply. If the
-/// channel is dropped, the process gets `Proceed`.
+/// The result that a process sent in a [`shim_protocol::Request::Rehearse`], and the channel for the reply.
+/// If the channel is dropped, the process gets `Proceed`.
 pub(crate) type RehearsalRequest = (Option<Rehearsed>, oneshot::Sender<Reply>);
 
 /// Forwards requests to the rehearsal from the `smbd` processes that serve the sidecar's own SMB connections.

@@ -150,7 +150,7 @@ impl FailoverReports {
         ];
         registry.register(
             "failovers",
-            "Failovers by cause: the node was unreachable, its SMB service ended or was replaced, or it was drained or unhealthy",
+            "Failovers by cause: an unreachable, drained or unhealthy node, or an ended or replaced server",
             counters("cause", causes.map(|(name, cause)| (name, deaths.get(&cause).copied().unwrap_or(0)))),
         );
         let results = [
@@ -162,13 +162,13 @@ impl FailoverReports {
         ];
         registry.register(
             "failover_opens",
-            "Opens in failovers by result. Refused ones could not be given back; lost_opens counts those asked for",
+            "Opens affected by failovers, by result. An open can count as refused even if no client asked",
             counters(
                 "result",
                 results.map(|(name, result)| (name, opens.get(&result).copied().unwrap_or(0))),
             ),
         );
-        let help = "Opens in failovers that a client has asked for, and was refused";
+        let help = "Opens that a client tried to reclaim after a failover, but did not get back";
         registry.register("lost_opens", help, self.kept.lock().lost.clone());
         register_last_failover(registry, history);
     }
@@ -199,7 +199,8 @@ fn register_last_failover(registry: &mut Registry, history: &ReplicatedHistory) 
             phases.get_or_create(&[("phase", name.to_owned())]).set(after as f64 / 1000.0);
         }
     }
-    let help = "The newest failover: the time from the last heartbeat, the loss of the quorum or the drain until each phase was complete";
+    let help =
+        "Time from the start of the last failover (last heartbeat, quorum loss or drain) to each phase's end";
     registry.register("last_failover_seconds", help, phases);
 }
 

@@ -52,10 +52,10 @@ impl Reclaims {
         ];
         registry.register(
             "reclaims",
-            "Disconnected opens by result: reclaimed, expired, or purged for another client. Also refused reclaims",
+            "Disconnected opens that were reclaimed, refused, expired, or purged for another client",
             counters("result", results),
         );
-        let help = "The time that was left until the deadline when a client reclaimed its open";
+        let help = "Time that an open had left before expiry when its client reclaimed it";
         registry.register("reclaim_margin_seconds", help, self.margin.clone());
     }
 

@@ -6,8 +6,8 @@
 
 use shim_protocol::Reply;
 
-/// Answers [`shim_protocol::Request::TreeConnect`] for a share that Holdfast does not protect. The client enters the
-/// share without passing the gate.
+/// Answers [`shim_protocol::Request::TreeConnect`] for a share that Holdfast does not protect. The client
+/// enters the share without passing the gate.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct UnprotectedShare;
 

@@ -152,9 +152,9 @@ impl Degraded {
         for (reason, tally) in CloseReason::UNPROTECTED.into_iter().zip(&inner.by_reason) {
             counts.get_or_create(&[("reason", reason.to_string())]).inc_by(tally.opens);
         }
-        let help = "Opens that this node has granted without durability, or that have lost their protection";
+        let help = "Opens on this node that were granted without durability or later lost their protection";
         registry.register("degraded_opens", help, counts);
-        let help = "Durable handles of this node that have lost their protection, and are still open";
+        let help = "Durable handles on this node that are still open but no longer protected";
         registry.register("unprotected_opens", help, gauge(inner.in_use.len()));
     }
 }

@@ -144,13 +144,17 @@ impl Observed {
     }
 
     pub(crate) fn register_metrics(&self, registry: &mut Registry, protects: bool) {
-        registry.register("observing", "1 while the cluster only observes", gauge(!protects));
+        registry.register("observing", "1 if the cluster is in observe mode", gauge(!protects));
         let Counts { fences, longest_pause_ms, .. } = *self.counts.lock();
         let pause = ConstGauge::new(Duration::from_millis(longest_pause_ms).as_secs_f64());
-        registry.register("observed_longest_pause_seconds", "The longest wait for a lease renewal", pause);
+        registry.register(
+            "observed_longest_pause_seconds",
+            "Longest wait for a renewal of the service lease in observe mode",
+            pause,
+        );
         registry.register(
             "observed_fences",
-            "How often this node would have self-fenced smbd",
+            "Number of times that smbd would have self-fenced if observe mode had been off",
             ConstCounter::new(fences),
         );
     }

@@ -37,7 +37,7 @@ impl TimerKills {
     }
 
     pub(crate) fn register_metrics(&self, registry: &mut Registry) {
-        let help = "Starved or stopped processes of smbd that the lease's timer has killed while the node kept its lease";
+        let help = "Starved or stopped smbd processes that self-fenced although the node's lease was valid";
         registry.register("smbd_timer_kills", help, self.count.clone());
     }
 }

@@ -22,16 +22,16 @@ use crate::cli::in_container::PEERS;
 pub(in crate::cli) const VARIABLES: &str = "\
 Environment (see docs/operating/entry-point.md):
   HOLDFAST_SECRET       The secret of the cluster: at least 32 random characters.
-  HOLDFAST_SECRET_FILE  A file with the secret, instead.
+  HOLDFAST_SECRET_FILE  A file that contains the secret, as an alternative to HOLDFAST_SECRET.
   HOLDFAST_PEERS        The founding nodes: [NAME=]HOST[:PORT], separated by commas.
-  HOLDFAST_ADDRESS      This node, in the same form. By default it follows from the host name.
+  HOLDFAST_ADDRESS      This node's [NAME=]HOST[:PORT]. The default is derived from the host name.
   HOLDFAST_TOPOLOGY     all-active (the default), active-passive or unchanged.
   HOLDFAST_STORAGE, HOLDFAST_PROFILE, HOLDFAST_CLUSTER
-                        As the options of `holdfast init`.
-  HOLDFAST_LOG          The log filter. By default info.
+                        Equivalent to --storage, --profile and --cluster in `holdfast init`.
+  HOLDFAST_LOG          The log filter. Defaults to info.
   HOLDFAST_DAEMONS      smbd (the default), or smbd,winbindd.
   HOLDFAST_PREPARE      A shell command that has to succeed before Samba starts.
-  HOLDFAST_UI           ADDRESS:PORT for the page of the cluster.
+  HOLDFAST_UI           The ADDRESS:PORT on which to serve the web UI.
   HOLDFAST_SHIM         The library that smbd preloads.";
 
 pub(super) const SECRET: &str = "HOLDFAST_SECRET";
