@@ -346,8 +346,8 @@ impl OpenImage {
         self.groups = Some(groups.into());
     }
 
-    /// The groups of the session that made the open, as in [`shim_protocol::Request::StoreOpen`]. They do not depend
-    /// on the layout. Returns `None` if they are unknown.
+    /// The groups of the session that made the open, as in [`shim_protocol::Request::StoreOpen`]. They do not
+    /// depend on the layout. Returns `None` if they are unknown.
     #[must_use]
     pub fn groups(&self) -> Option<&[u8]> {
         self.groups.as_deref()

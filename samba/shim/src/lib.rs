@@ -2,9 +2,9 @@
 //! the cluster has committed it, and no change through such an open is lost without an error.
 //!
 //! The library hooks into Samba in two ways. First, it interposes libtdb, and so sees the *records* of opens.
-//! For the five databases of [`shim_protocol::Database`], it checks in the shared page whether a store or delete
-//! concerns the cluster. If so, it asks the sidecar, and makes the real call only after `Proceed`. Second, it
-//! is a *VFS module* on top of each share's modules, and so sees the files.
+//! For the five databases of [`shim_protocol::Database`], it checks in the shared page whether a store or
+//! delete concerns the cluster. If so, it asks the sidecar, and makes the real call only after `Proceed`.
+//! Second, it is a *VFS module* on top of each share's modules, and so sees the files.
 //!
 //! ```text
 //!   smbd ── tdb_store ──► records ── concerns the cluster? ── no ─────────────────► libtdb
@@ -35,9 +35,9 @@
 //!
 //! # What must stay true
 //!
-//! - Without [`shim_protocol::RUN_DIR_ENV`], `smbd` works as if the library were not loaded. If the variable is set
-//!   but the library cannot work, the process refuses all tree connects, and writes the reason to syslog
-//!   once.
+//! - Without [`shim_protocol::RUN_DIR_ENV`], `smbd` works as if the library were not loaded. If the variable
+//!   is set but the library cannot work, the process refuses all tree connects, and writes the reason to
+//!   syslog once.
 //! - In a Samba whose structures are unknown, the library accesses none of them (`module::without_module`).
 //! - A Samba that lacks a declared symbol is unknown (`abi::symbols`).
 //! - Only functions that Samba calls from another library are interposed. The linker may bind calls within

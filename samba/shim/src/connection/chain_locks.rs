@@ -1,8 +1,8 @@
 //! The number of chain locks that this process holds, in any database.
 //!
-//! The reply to [`shim_protocol::Request::Look`] may wait for other processes. So sending that request under a chain
-//! lock could deadlock. Samba takes chain locks only with `tdb_chainlock`, and libtdb releases its internal
-//! locks before each call returns.
+//! The reply to [`shim_protocol::Request::Look`] may wait for other processes. So sending that request under
+//! a chain lock could deadlock. Samba takes chain locks only with `tdb_chainlock`, and libtdb releases its
+//! internal locks before each call returns.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
