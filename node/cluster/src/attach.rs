@@ -63,7 +63,8 @@ type Events = mpsc::Sender<Result<pb::AttachEvent, Status>>;
 pub struct AttachPoint {
     raft: Arc<RaftNode>,
     lease: Arc<ServiceLease>,
-    /// The value is false if this sidecar serves a Samba, because a node has only one SMB service.
+    /// Whether a server may attach. This is false if the sidecar serves a Samba, because a node has only one
+    /// SMB service.
     accepts: bool,
     stop: CancellationToken,
     slot: Arc<Mutex<Option<AttachedInstance>>>,
@@ -84,7 +85,8 @@ struct AttachedInstance {
     instance: Instance,
     /// Receives the new stream when the server reattaches.
     streams: mpsc::Sender<Events>,
-    /// The value is `None` before registration, and after the incarnation has ended.
+    /// The server's incarnation and proposer. This is `None` before the server has registered, and after its
+    /// incarnation has ended.
     attached: Option<Arc<Attached>>,
 }
 
@@ -257,7 +259,8 @@ impl AttachPoint {
             bytes: Arc::new(Semaphore::new(BYTES_IN_FLIGHT_MAX)),
         });
         self.set_attached(Some(Arc::clone(&attached)));
-        // The incarnation may have been declared down during registration, before `fence` could find it.
+        // The incarnation may have been declared down during registration, before `fence` could find it in
+        // the slot, so check the state here.
         if !self.raft.read(|state| state.is_up(owner)) {
             ended.cancel();
         }
@@ -368,7 +371,8 @@ impl AttachPoint {
                 };
                 is_first = false;
                 *told = until.max(*told);
-                // The stream is closed, or the server is too far behind.
+                // Sending fails if the stream is closed, or if the server reads so slowly that its queue is
+                // full.
                 if events.try_send(event(next)).is_err() {
                     return StreamEnd::Broken;
                 }

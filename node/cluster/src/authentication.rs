@@ -16,7 +16,7 @@ use parking_lot::{Mutex, RwLock};
 use ring::hmac;
 use statedb::{ClusterVersion, DeletePending, FileKey, OpenDescription, Request, ShareName};
 
-/// How long the status reports a record that was skipped.
+/// How long the status keeps reporting that a record was skipped because of an invalid tag.
 const REPORTED_FOR: Duration = Duration::from_secs(15 * 60);
 
 /// The purposes of an open's tags. Every open has an `OPEN` tag. An open that deletes its file also has a
@@ -60,7 +60,7 @@ impl Authenticator {
         self.is_required.load(Ordering::Relaxed)
     }
 
-    /// The tag of a record: 32 bytes, or none without a key.
+    /// Computes the 32-byte tag of a record. The result is empty if this node has no key.
     pub fn tag(&self, purpose: &'static str, record: &[u8]) -> Vec<u8> {
         let text = joined(&[purpose.as_bytes(), record]);
         self.key.read().as_ref().map(|key| hmac::sign(key, &text).as_ref().to_vec()).unwrap_or_default()
@@ -124,7 +124,8 @@ impl Authenticator {
         }
     }
 
-    /// Whether a file server has reported an open that deletes this file.
+    /// Whether this node may carry out a pending deletion. The tag proves that a file server has reported an
+    /// open that deletes this file.
     pub fn accepts_deletion(&self, file: FileKey, pending: &DeletePending) -> bool {
         let DeletePending { share, path, image, tag, .. } = pending;
         self.accepts(DELETION, &file_bytes(share, path, file, image), tag.get(TAG_LEN..).unwrap_or_default())
@@ -145,7 +146,8 @@ fn open_bytes(open: &OpenDescription) -> Vec<u8> {
     ])
 }
 
-/// What the tag of a deletion covers. The image contains the user, the groups, the access and the directory.
+/// The bytes that the tag of a deletion covers. The user, the groups, the access rights and the directory are
+/// covered as part of `image`.
 fn file_bytes(share: &ShareName, path: &str, file: FileKey, image: &[u8]) -> Vec<u8> {
     let file = [file.device, file.inode, file.extid].map(u64::to_le_bytes);
     joined(&[share.as_str().as_bytes(), path.as_bytes(), file.as_flattened(), image])

@@ -21,8 +21,8 @@ struct BoundedLimit {
     bound: Bound,
 }
 
-/// The upper limit of a byte budget. An open counts as at least 1 KiB, and a snapshot has at most 16 million
-/// records.
+/// The largest valid value of `state_bytes_max` and `user_bytes_max`. Each open counts as at least 1 KiB, so
+/// this budget keeps a snapshot below its limit of 16 million records.
 const BYTES_MAX_MAX: Bound = Bound { max: 12 << 30, why: "no node has the memory for more" };
 
 /// The upper limit of `locks_max`. That many locks take up to 0.9 MB of a log entry, whose limit is 1 MiB.
@@ -65,8 +65,9 @@ pub enum Profile {
     Vm,
 }
 
-/// `[cluster.timing]` as the administrator has written it: the timeout, `node_down_after_ms`, and overrides
-/// of the values that follow from it. [`TimingConfig`] explains each value.
+/// The `[cluster.timing]` section as the administrator wrote it. `node_down_after_ms` is the cluster's
+/// timeout. The other values are derived from it, unless they are set here. [`TimingConfig`] explains each
+/// value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, into = "TimingConfig")]
 pub struct WrittenTiming {
@@ -85,7 +86,7 @@ pub struct WrittenTiming {
 pub struct TimingConfig {
     /// How often each node sends a heartbeat to every other node.
     pub heartbeat_interval_ms: u64,
-    /// After a heartbeat of its leader, a follower votes for no other node for this time.
+    /// How long a follower refuses to vote for another node after each heartbeat from its leader.
     pub leader_lease_ms: u64,
     /// How long one sync of the log may take. A slower disk is reported.
     pub disk_sync_max_ms: u64,
@@ -166,7 +167,7 @@ impl Peer {
         })
     }
 
-    /// What is wrong with the address or the name.
+    /// Returns an error message if the node's address or name is invalid.
     pub(crate) fn problem(&self) -> Option<String> {
         let Self { id, name, address } = self;
         if !is_host_and_port(address) || address.len() > ADDRESS_LEN_MAX {
@@ -221,7 +222,7 @@ impl Profile {
     }
 }
 
-/// The name on the command line and the timeout, such as `fast (0.6 s)`.
+/// Formats the profile as its command-line name followed by its timeout, such as `fast (0.6 s)`.
 impl fmt::Display for Profile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let timeout = Duration::from_millis(self.timing().node_down_after_ms);
@@ -265,7 +266,8 @@ impl WrittenTiming {
     /// result may be invalid.
     fn completed(self) -> TimingConfig {
         let mut following = TimingConfig::following(self.or(TimingConfig::default()).node_down_after_ms);
-        // The service lease and the clock skew share the timeout, so a larger skew shortens the lease.
+        // The service lease plus the clock skew must fit within the timeout. If the administrator has set a
+        // larger skew, shorten the lease by the same amount.
         following.self_fence_after_ms = (following.self_fence_after_ms + following.clock_skew_max_ms)
             .saturating_sub(self.or(following).clock_skew_max_ms);
         self.or(following)
@@ -297,8 +299,8 @@ impl Default for LimitsConfig {
 }
 
 impl LimitsConfig {
-    /// Reads the table. Keys of release 0.1.0 that have no effect any more must not keep an upgraded node
-    /// from starting, so they only cause a warning.
+    /// Deserializes `[cluster.limits]`. Obsolete keys from release 0.1.0 only cause a warning, so that they
+    /// do not prevent an upgraded node from starting.
     ///
     /// # Errors
     ///
@@ -331,16 +333,18 @@ impl LimitsConfig {
 }
 
 impl TimingConfig {
-    /// The values that follow from a timeout in milliseconds. They are valid for timeouts of 600 to 60,000.
+    /// Derives all timing values from `timeout`, in milliseconds. The result is valid for timeouts from 600
+    /// to 60,000.
     #[must_use]
     pub fn following(timeout: u64) -> Self {
-        // Shorter values would make healthy nodes self-fence, so a shorter timeout needs overrides.
+        // Never scale the values below those for 600 ms, because healthy nodes would self-fence. An
+        // administrator who wants a shorter timeout must set the other values explicitly.
         let scale = timeout.max(600);
         // Allow for chrony, which may speed up or slow down a clock by a twelfth while it corrects the time.
         let clock_skew_max_ms = scale / 12;
         Self {
             // A longer timeout is meant to tolerate longer pauses. The next three values are capped, so that
-            // it does not also delay elections or hide slow disks.
+            // a long timeout does not also delay elections or hide slow disks.
             heartbeat_interval_ms: (scale / 15).min(100),
             leader_lease_ms: (scale / 5).min(1000),
             disk_sync_max_ms: (scale / 6).min(1000),
@@ -356,7 +360,8 @@ impl TimingConfig {
         problems.is_empty()
     }
 
-    /// Appends one message for each invalid value, for the configuration and for `holdfast settings set`.
+    /// Appends one message for each invalid value. Both the configuration file and `holdfast settings set`
+    /// are validated this way.
     pub fn problems(&self, problems: &mut Vec<String>) {
         let mut require = |holds: bool, what: String| {
             if !holds {
@@ -463,7 +468,7 @@ mod tests {
     #[test]
     fn every_file_that_was_valid_with_the_fast_values_as_defaults_stays_valid() {
         let values = [0, 5, 20, 40, 50, 69, 130, 400, 540, 581, 600, 2000, 2900, 8000, 60_000];
-        // A value is missing in half of the files.
+        // Half of the indexes are out of range, so each setting is omitted from about half of the files.
         let value = || values.get(rand::random_range(0..2 * values.len())).copied();
         let files = (0..200_000).map(|_| WrittenTiming {
             heartbeat_interval_ms: value(),

@@ -21,8 +21,8 @@ use crate::settings::CurrentTimeouts;
 pub trait Consensus: Debug + Send + Sync {
     /// The id of this node.
     fn id(&self) -> NodeId;
-    /// The number of the range from which this node allocates persistent ids. It no longer changes once this
-    /// node has applied an entry. Returns `None` if this node was removed.
+    /// This node's slot, which selects the range from which it allocates persistent ids. The slot is fixed
+    /// once the node has applied its first entry. Returns `None` if the node was removed.
     fn slot(&self) -> Option<u8>;
     /// Calls `read` once, with the state as far as this node has applied it.
     fn with_state(&self, read: &mut dyn FnMut(&State));

@@ -24,12 +24,12 @@ use tracing::{error, warn};
 /// How many events are kept: enough for one minute at a thousand reclaims a second.
 const EVENTS_MAX: usize = 65_536;
 
-/// How many bytes the kept events may take together. Only events with the path of a file to delete are long:
-/// at most 64 KiB.
+/// The maximum total size of the retained events, in bytes. The only large events are those that name a file
+/// to delete, whose path can take up to 64 KiB.
 const EVENT_BYTES_MAX: usize = 32 * 1024 * 1024;
 
-/// Events are dropped at this age, so that a burst does not take memory forever. A listener that is so far
-/// behind reads the state again.
+/// Events are dropped at this age, so that a burst does not take memory forever. A listener that falls
+/// further behind must read the state again.
 const AGE_MAX: Millis = Millis(10 * 60 * 1000);
 
 /// This many of the newest events are kept regardless of their age, so that operators can inspect them.
@@ -218,7 +218,8 @@ fn bytes(event: &Event) -> usize {
         EventKind::DeleteFile { share, path, .. } => share.as_str().len() + path.len(),
         _ => 0,
     };
-    // The subject's share and path are counted, although an existing open may share their memory.
+    // Count the subject's share and path in full, even though an open that still exists may share these
+    // strings.
     let of_subject =
         event.subject.as_ref().map_or(0, |subject| subject.share.as_str().len() + subject.path.len());
     size_of::<DatedEvent>() + names + of_subject
@@ -234,7 +235,8 @@ pub struct Subscription {
 }
 
 impl Subscription {
-    /// Continues at another event. After [`Missed`], pass the number of the first kept event.
+    /// Moves the listener to the event with number `position`. After [`Missed`], pass the number of the
+    /// oldest retained event.
     pub fn continue_at(&mut self, position: u64) {
         self.position = position;
     }
@@ -298,7 +300,7 @@ mod tests {
         let ring = ring(0);
         let mut subscription = ring.subscribe(2);
         let reading = tokio::spawn(async move { read(&mut subscription).await });
-        // Events before its position do not end the wait.
+        // Events before the subscription's position do not wake the reader.
         ring.push(events(0..2), 0, true);
         tokio::task::yield_now().await;
         assert!(!reading.is_finished());

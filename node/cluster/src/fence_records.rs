@@ -7,7 +7,7 @@ use crate::authentication::{Authenticator, joined};
 
 /// A part of a [`statedb::FenceTarget`].
 pub trait FenceRecord: Sized {
-    /// See [`Authenticator`].
+    /// The purpose of the tag, which names this kind of record. See [`Authenticator`].
     const PURPOSE: &'static str;
 
     /// The bytes that the tag covers.

@@ -1,12 +1,14 @@
 //! Generations of a cluster: how a node serves without a quorum, and how the others learn of it.
 //!
-//! A node that an administrator forces to serve alone may have missed committed entries: a break, a dirty
-//! mark, a close. So it cannot trust any of its opens. It discards its state, and begins a new *generation*:
-//! a new log, with this node as the only voter. Terms and logs of different generations cannot be compared,
-//! so their nodes refuse each other's messages. A node that meets a later generation self-fences its SMB
-//! service, discards its state, and is rebuilt like a node with a new disk.
+//! A node that an administrator forces to serve alone may have missed committed entries, such as those that
+//! break a lease, mark an open as dirty, or close it. So it cannot trust any of its opens. It discards its
+//! state, and begins a new *generation*: a new log, with this node as the only voter. Terms and logs of
+//! different generations cannot be compared, so their nodes refuse each other's messages. A node that meets a
+//! later generation self-fences its SMB service, discards its state, and is rebuilt like a node with a new
+//! disk.
 //!
-//! In both cases the state is discarded at a start of the sidecar, so that none of it stays in memory.
+//! Both the forced node and the nodes that follow it discard their state when the sidecar next starts, so
+//! that none of the old state stays in memory.
 
 use std::fs::{self, File};
 use std::io;
@@ -25,13 +27,14 @@ pub(crate) const FILE: &str = "generation";
 /// record what hooks have done.
 const OF_A_GENERATION: [&str; 6] = ["log", "applied", "applied.next", "vote", "election", "differs"];
 
-/// One history of the cluster. If two generations meet, the greater one wins. The greater generation is the
-/// one that was forced later, unless a clock was wrong. The default value is the first generation.
+/// Identifies a generation of the cluster. When nodes of two generations meet, the greater generation wins.
+/// This is the one that was forced later, unless a clock was wrong. The default value is the first
+/// generation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
 pub(crate) struct Generation {
     /// When the generation began, in ms since 1970.
     pub(crate) forced_at_ms: u64,
-    /// The node that was forced.
+    /// The node that began this generation when it was forced to serve alone.
     pub(crate) forced_node: u64,
 }
 
@@ -67,8 +70,8 @@ pub(crate) enum Entry {
 /// The generation of a data directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) struct StoredGeneration {
-    /// The value is `Some` until the node has entered the generation. Until then each start discards the
-    /// state.
+    /// How the node is to enter `generation`, or `None` once it has done so. While this is set, the sidecar
+    /// discards its state every time it starts.
     pub(crate) pending: Option<Entry>,
     pub(crate) generation: Generation,
     /// The settings that this generation inherits from the previous one.

@@ -4,8 +4,9 @@
 //! and is part of every snapshot. So it survives restarts, and is the same on all nodes. Unlike the state, it
 //! affects no decision. So the state digest omits it: a difference must never stop a node.
 //!
-//! Names are shortened, so an open takes less than 1 KiB. 128 failovers with 256 opens each and 4096 lost
-//! opens take less than 36 MiB. In addition, two numbers are stored for each open that waits for its client.
+//! The size of the history is bounded. Names are truncated so that an open takes less than 1 KiB. The maximum
+//! of 128 failovers with 256 opens each, plus 4096 lost opens, therefore takes less than 36 MiB. In addition,
+//! two numbers are stored for each open that waits for its client.
 
 mod failover;
 mod rows;
@@ -39,10 +40,10 @@ const LOST_MAX: usize = 4096;
 /// rows.
 const WAITING_ROWS: u64 = 4093;
 
-/// The length of a sample.
+/// The period that one activity sample covers.
 pub const SAMPLE_MS: u64 = 30_000;
 
-/// The number of samples: one hour.
+/// How many samples are retained. Together they cover one hour.
 const SAMPLES: u64 = 120;
 
 /// Cluster time counts as paused if, between two entries, the time of day advances by this many milliseconds
@@ -56,7 +57,8 @@ const OUTAGE_GAP_MAX_MS: u64 = 3000;
 /// The shortest standstill of cluster time that counts as an outage, in ms. A leader change takes less.
 const OUTAGE_MIN_MS: u64 = 2000;
 
-/// If an SMB service dies within this time after an outage, the outage counts as the cause. In ms.
+/// If an SMB service dies within this many milliseconds after an outage, its death is attributed to the
+/// outage.
 const DIED_OF_OUTAGE_WITHIN_MS: u64 = 10_000;
 
 /// The history as of one log entry. A clone is cheap: it shares all rows until they change.
@@ -81,7 +83,7 @@ pub(crate) struct Input<'a> {
     pub(crate) transitions: &'a [Transition],
 }
 
-/// What a command has done to the failovers, for the metrics and the log of a node.
+/// The effect of a command on the failovers. Each node reports it in its metrics and log messages.
 #[derive(Clone, Debug)]
 pub enum FailoverProgress {
     /// A failover has begun.
@@ -267,7 +269,8 @@ impl ReplicatedHistory {
         let counted = now_ms.saturating_sub(position.now_ms);
         position.unix_ms = unix_ms;
         position.now_ms = now_ms;
-        // While clients wait, cluster time stands still although canaries are committed.
+        // While `clients_wait` is set, cluster time stands still even though canaries are being committed.
+        // Use the higher threshold then, so that the gaps between canaries are not mistaken for an outage.
         let shortest = if position.clients_wait { OUTAGE_MIN_MS } else { STANDSTILL_MIN_MS };
         if before_ms == 0 || unix_ms.saturating_sub(before_ms).saturating_sub(counted) < shortest {
             return;
@@ -315,7 +318,8 @@ impl ReplicatedHistory {
                 note(StepKind::NewLeader, unix_ms.saturating_sub(led_for.0), Some(leader));
             }
         }
-        // An SMB service that self-fenced during an outage is only declared down afterwards.
+        // An SMB service that self-fenced during an outage can only be declared down after the outage. Add
+        // the outage to the steps of its failover.
         if let Some(outage) = self.position.outage
             && !failover::is_drain(cause)
             && alive_at.saturating_sub(outage.end_ms) < DIED_OF_OUTAGE_WITHIN_MS
@@ -329,7 +333,8 @@ impl ReplicatedHistory {
         *self.failovers.entry(id) = failover;
 
         while self.failovers.keys().len() > FAILOVERS_MAX {
-            // An `smbd` in a restart loop must not displace the failovers that have affected clients.
+            // Failovers without opens are evicted first once they fill half of the list. Otherwise an `smbd`
+            // in a restart loop would displace the failovers that have affected clients.
             let without_opens = self.failovers.values().rev().filter(|failover| opens_of(failover) == 0);
             let oldest = without_opens.skip(FAILOVERS_MAX / 2).last().or(self.failovers.values().next());
             let Some(id) = oldest.map(|oldest| oldest.id) else { break };
@@ -350,7 +355,7 @@ impl ReplicatedHistory {
             | TransitionKind::Disconnected { from }
             | TransitionKind::Closed { loss: Loss::SmbService(from), .. } => Some(from.into()),
             TransitionKind::Closed { loss: Loss::Nothing, reason: Some(_) } => drained.map(Into::into),
-            // The open waits until its reclaim is granted.
+            // A claimed open still counts as waiting until its reclaim is granted.
             TransitionKind::Claimed => {
                 self.note_claim(transition.open);
                 return None;
@@ -358,8 +363,8 @@ impl ReplicatedHistory {
             TransitionKind::ClaimedAhead => return None,
             TransitionKind::Reclaimed { .. } | TransitionKind::Closed { .. } => None,
         };
-        // A drained node can die before its open has moved. The open then counts for the death, not the
-        // drain.
+        // A drained node can die before its open has moved. The open then leaves the failover of the drain,
+        // and is counted in the failover of the node's death.
         let waited_in = self.end_wait(transition.open);
         let id = match from {
             Some(_) => self.failovers.values().rev().find(|failover| failover.died == from)?.id,
@@ -384,7 +389,8 @@ impl ReplicatedHistory {
         self.waiting.get(open.0 % WAITING_ROWS).is_some_and(|row| row.claimed.contains(&open.0))
     }
 
-    /// Returns the failover in which the open was waiting, if any.
+    /// Removes an open from the waiting opens. Returns the id of the failover in which it was waiting, if
+    /// any.
     fn end_wait(&mut self, open: DurableFileId) -> Option<u64> {
         let id = self.failover_of(open)?;
         let row = self.waiting.entry(open.0 % WAITING_ROWS);
@@ -432,7 +438,7 @@ impl ReplicatedHistory {
         note_step(failover, kind, self.position.unix_ms, Some(*node), opens);
     }
 
-    /// Records a step of the storage fence, if the entry at `index` has taken one.
+    /// Adds a step to the failover of `node` if the entry at `index` has advanced the node's storage fence.
     fn note_storage(&mut self, node: NodeId, index: u64, state: &State) {
         use StepKind::{FenceBegun, FenceFailed, StorageFenced, StorageReleased};
 

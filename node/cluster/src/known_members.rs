@@ -1,8 +1,9 @@
 //! The newest committed membership that this node knows. Every part of the sidecar reads the nodes here.
 //!
-//! The membership comes from this node's log, or from a peer: a node that was away must learn who its peers
-//! are before it can get their entries. A copy in the data directory lets a restarted sidecar renew its
-//! service lease before it has loaded its log. Quorums are always computed from the membership in the log.
+//! The membership usually comes from this node's log. It can also come from a peer, because a node that was
+//! down must learn who its peers are before it can receive entries from them. A copy in the data directory
+//! lets a restarted sidecar renew its service lease before it has loaded its log. Quorums are always computed
+//! from the membership in the log.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -22,7 +23,8 @@ use crate::config::Peer;
 use crate::generation::{Generation, replace_file};
 use crate::members::Members;
 
-/// The copy in the data directory: a CRC-32 (little-endian), and a `KnownMembership`.
+/// The file in the data directory that stores the membership. It contains a little-endian CRC-32 followed by
+/// a `KnownMembership` message.
 pub(crate) const FILE: &str = "members";
 
 /// The membership as this node knows it. Cheap to clone.
@@ -103,8 +105,8 @@ impl KnownMembers {
 }
 
 /// Replaces each invalid name or address in `members` with the values from `known`, before it can reach a
-/// file name, a metric or a printed command. The check is not made during decoding, because the log must stay
-/// readable.
+/// file name, a metric or a printed command. The check is not made during decoding, because one invalid name
+/// would then make the log unreadable.
 fn skip_invalid_entries(members: &mut Members, known: &Members) {
     for (id, member) in &mut members.nodes {
         let entry = Peer { id: *id, name: member.name.clone(), address: member.address.clone() };

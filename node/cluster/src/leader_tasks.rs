@@ -35,8 +35,9 @@ const CHECKS_PER_HEARTBEAT: u32 = 2;
 /// a short burst does not move the leadership.
 const LOAD_WINDOW: Duration = Duration::from_secs(10);
 
-/// The leadership moves only if a window has at least this many entries. A transfer pauses commits for a
-/// leader lease, 0.6 s by default, and forwarding costs each request about 0.2 ms.
+/// The leadership moves to the busiest node only if at least this many entries were applied in a window.
+/// Under a lighter load a transfer does not pay: it pauses commits for one leader lease (0.6 s by default),
+/// and saves only about 0.2 ms of forwarding per request.
 const LOAD_MIN: u64 = 1000;
 
 /// The task that commits the entries which become due without a request.
@@ -166,8 +167,9 @@ impl LeaderPlacement {
                 let _ = applied.changed().await;
                 continue;
             }
-            // The leadership goes only to a named successor. An open election could elect another drained
-            // node, or split the vote, and without a leader all SMB services eventually self-fence.
+            // Transfer the leadership only if there is a suitable successor. An election without a preferred
+            // candidate could choose another drained node or split the vote, and without a leader all SMB
+            // services eventually self-fence.
             let Some(successor) = self.leadership.leading().and_then(|_| self.hand_over.successor(|_| true))
             else {
                 continue;
@@ -178,8 +180,8 @@ impl LeaderPlacement {
         }
     }
 
-    /// Transfers the leadership to a node that makes most requests, which are then no longer forwarded. Never
-    /// returns.
+    /// Transfers the leadership to the node that makes most of the requests, so that they no longer have to
+    /// be forwarded. Never returns.
     pub async fn follow_load(self) {
         loop {
             self.leadership.until_elected().await;
@@ -238,7 +240,8 @@ impl Load {
         let mut busy = self.requests.iter().filter(|(owner, now)| {
             before.requests.get(owner).is_some_and(|then| now.saturating_sub(*then) > entries / 3 * 2)
         });
-        // A restarted sidecar skips sequence numbers, so two nodes can seem to be the busiest.
+        // A restarted sidecar skips sequence numbers, so two nodes can seem to be the busiest. Choose neither
+        // in that case.
         busy.next().filter(|_| entries >= LOAD_MIN && busy.next().is_none()).map(|(owner, _)| owner.node)
     }
 }
@@ -286,7 +289,8 @@ impl DownDeclarations {
         let leading =
             self.leadership.leading().filter(|leading| leading.caught_up && self.timeouts.are_agreed())?;
         let timeouts = self.timeouts.now();
-        // Without a quorum, this leader is partitioned itself, and may already have a successor.
+        // Declare no node down unless a quorum has recently followed this leader. Otherwise the leader may be
+        // the node that is cut off, and may already have a successor.
         self.leadership.last_quorum_acked().filter(|acked| acked.elapsed() < timeouts.self_fence_after())?;
         let up = self.applied.read(|state| {
             let up = state.nodes().filter(|(_, node)| node.state == NodeState::Up);
@@ -299,8 +303,8 @@ impl DownDeclarations {
         let silence = self.silence(leading, node);
         warn!(node_id = %node, %incarnation, silent_for = %silence.lasted, "the SMB service of a node has not renewed its lease; declaring it down");
         let declaration = Command::NodeDown { node, incarnation, silence: Some(silence) };
-        // A leader that was paused finds all nodes silent. So the declaration is only valid in this leader's
-        // term.
+        // To a leader that was paused, all nodes seem silent. Propose the declaration only in this leader's
+        // term, so that it fails if another leader has been elected meanwhile.
         match self.proposals.in_term(leading.term, declaration).await {
             Ok((_, Outcome::NodeDown { disconnected, closed })) => info!(
                 node_id = %node, %incarnation, disconnected = disconnected.len(), closed = closed.len(),

@@ -110,13 +110,14 @@ pub(crate) trait RaftView: Send + Sync {
     /// Whether this node still has all its votes and acknowledged entries.
     fn state_is_intact(&self) -> bool;
 
-    /// Whether this node may vote: its state is intact, and every leader lease from before its restart has
-    /// expired.
+    /// Whether this node may vote. It may if its state is intact and every leader lease from before its
+    /// restart has expired.
     fn votes(&self) -> bool;
 
     /// The voters, according to the newest membership in the log.
     fn voters(&self) -> Voters;
-    /// The regular nodes of the newest membership in the log. The set is empty if this node has no log yet.
+    /// The nodes that normally vote, according to the newest membership in the log. The set is empty if this
+    /// node has no log yet.
     fn regular_nodes(&self) -> BTreeSet<u64>;
     /// Whether the membership lets this node campaign.
     fn may_campaign(&self) -> bool;
@@ -155,7 +156,7 @@ pub struct PeerStatus {
     pub is_recovering: bool,
     /// Whether the peer's sidecar is being stopped, according to its last heartbeat.
     pub is_leaving: bool,
-    /// Whether some nodes are not voters, according to the peer's last heartbeat.
+    /// Whether the peer's last heartbeat reported a membership in which some nodes are not voters.
     pub has_fewer_voters: bool,
     /// Whether the peer's canary or a sync is stalled, according to its last heartbeat.
     pub is_stalled: bool,
@@ -174,7 +175,7 @@ pub struct PeerStatus {
     pub refusal_reason: Option<String>,
 }
 
-/// The liveness thread. It ends when this is dropped.
+/// A handle to the liveness thread. Dropping the handle stops the thread.
 #[derive(Debug)]
 pub struct Liveness {
     shared: Arc<Shared>,
@@ -242,7 +243,8 @@ struct Shared {
     /// Asks the other threads for a sign of progress.
     ask_progress: watch::Sender<()>,
     is_stuck: AtomicBool,
-    /// Whether this node may campaign, propose, and ask for a service lease: see [`listening`].
+    /// Whether this node has tried to reach every peer since the last outage. Until it has, it must not
+    /// campaign, propose, or request a service lease. See [`listening`].
     has_listened: AtomicBool,
     is_leaving: AtomicBool,
     /// The generation that this node must enter. Once it is set, the node does not campaign, propose or
@@ -250,7 +252,8 @@ struct Shared {
     next_generation: watch::Sender<Option<NextGeneration>>,
     /// Whether this node has stopped requesting service leases, because only its own commits are stalled.
     is_left_behind: AtomicBool,
-    /// After this node has stepped down: until when it must not lead, in nanoseconds of [`LeaseInstant`].
+    /// The time until which this node must not lead because it has stepped down, in nanoseconds of
+    /// [`LeaseInstant`].
     aside_until: AtomicU64,
     /// Wakes the liveness thread, so that it starts its next round at once.
     wake: Notify,
@@ -343,12 +346,11 @@ impl Liveness {
         });
     }
 
-    /// A task for the main runtime that proves that the runtime does not hang. It ends with the liveness
-    /// thread.
+    /// Returns a task that runs on the main runtime and regularly tells the liveness thread that this runtime
+    /// is not hung. The task ends when the liveness thread stops.
     ///
-    /// A busy runtime must not count as hung, but a timer only puts this task at the end of the long run
-    /// queue. So the liveness thread also wakes the task: tokio gives wake-ups from other threads an earlier
-    /// turn.
+    /// A busy runtime must not count as hung. A timer alone would put the task at the end of a long run
+    /// queue, so the liveness thread also wakes it. Tokio runs a task sooner if another thread has woken it.
     pub(crate) fn report_progress(&self) -> impl Future<Output = ()> + use<> {
         let weak = Arc::downgrade(&self.shared);
         let mut asked = self.shared.ask_progress.subscribe();
@@ -384,8 +386,8 @@ impl Liveness {
         self.shared.table().quorum_followed_at(term, LeaseInstant::now())
     }
 
-    /// When this node last received a heartbeat from its leader. On the leader: when a quorum last followed
-    /// it. This node may not know yet of opens that were granted elsewhere since then.
+    /// When this node last received a heartbeat from its leader or, if it is the leader, when a quorum last
+    /// followed it. This node may not yet know of opens that other nodes have granted since then.
     #[must_use]
     pub fn heard_leader_at(&self) -> Option<LeaseInstant> {
         match self.shared.leads_in() {
@@ -405,7 +407,8 @@ impl Liveness {
         self.shared.sees_quorum()
     }
 
-    /// Whether [`Self::sees_quorum`] has been false for longer than a service lease and an election.
+    /// Whether [`Self::sees_quorum`] has been false for longer than it takes for a service lease to expire
+    /// and an election to complete.
     pub(crate) fn is_quorum_lost(&self) -> bool {
         let table = self.shared.table();
         table.quorum_seen_at.is_some_and(|at| at.elapsed() >= table.timeouts.node_down_after() + LISTEN_MAX)
@@ -416,7 +419,8 @@ impl Liveness {
         self.shared.table().others_form_quorum(LeaseInstant::now())
     }
 
-    /// Whether this node may propose: it has made sure that no peer serves alone.
+    /// Whether this node has finished checking for a peer that was forced to serve alone. It must not propose
+    /// before then.
     pub(crate) fn has_listened(&self) -> bool {
         self.shared.has_listened()
     }
@@ -519,8 +523,8 @@ impl Liveness {
 }
 
 impl Shared {
-    /// The loop of the thread: one round for each heartbeat, and an additional one when something has
-    /// changed.
+    /// The main loop of the liveness thread. It runs one round per heartbeat interval, and an extra round
+    /// whenever the thread is woken.
     async fn run(self: &Arc<Self>) {
         let mut owner = self.lease.owner();
         loop {
@@ -535,7 +539,8 @@ impl Shared {
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
                 () = self.wake.notified() => {}
-                // A new incarnation asks for its lease at once. The sender lives as long as `self`.
+                // Wake up for a new incarnation, so that it requests its lease at once. The channel cannot
+                // close, because its sender lives as long as `self`.
                 _ = owner.changed() => {}
                 () = self.stop.cancelled() => return,
             }
@@ -636,7 +641,8 @@ impl Shared {
     }
 
     fn end_generation(&self, next: Generation, entry: Entry) {
-        // A removed node may have been forced, and members may have followed it.
+        // Ignore a generation that is not newer, or that was begun by a removed node. The latter can still be
+        // reported by a member that has followed the removed node.
         if next <= self.identity.generation || self.identity.members.now().is_removed(next.forced_node) {
             return;
         }
@@ -647,7 +653,8 @@ impl Shared {
             }
             is_later
         });
-        // The owner is copied out of the channel, because `fence` writes to that channel.
+        // Copy the owner out of the channel first. `fence` writes to that channel, and would deadlock while
+        // it is borrowed.
         let owner = *self.lease.renewed().owner().borrow();
         owner.into_iter().for_each(|owner| self.lease.renewed().fence(owner));
     }
@@ -728,8 +735,8 @@ impl Shared {
                 LeaseResponse::LeaseGranted { quorum_age, lease: timeouts.self_fence_after() }
             }
             true => LeaseResponse::RetryLater,
-            // This response is sent even if this leader has declared the service down itself. A service that
-            // never had a lease has no expiry to wait for, and needs this response.
+            // Respond with `Fenced` even if this leader has declared the service down itself. A service that
+            // never had a lease would otherwise not find out, because it has no lease that could expire.
             false => LeaseResponse::Fenced,
         }
     }
@@ -850,7 +857,7 @@ impl Shared {
 }
 
 /// Gives the calling thread real-time priority, so that it runs at once even if the processors are busy. CTDB
-/// does the same for its daemon. Without the permission for this, the priority stays normal.
+/// does the same for its daemon. If the process lacks the permission, the thread keeps its normal priority.
 fn raise_priority() {
     /// This priority is above all ordinary processes, and one step above the lowest real-time priority.
     const PRIORITY: libc::sched_param = libc::sched_param { sched_priority: 2 };

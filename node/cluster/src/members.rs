@@ -21,8 +21,8 @@ use crate::voters::{Presence, Voters};
 /// The nodes of the cluster, and which of them vote.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Members {
-    /// The log entry of this membership. The value is `None` if it is not from the log of the current
-    /// generation.
+    /// The position of the log entry that contains this membership. It is `None` if the membership does not
+    /// come from the log of the current generation.
     pub(crate) position: Option<LogId>,
     /// The id of the cluster, which the first leader chooses at random. It is 0 before that.
     pub cluster_id: u64,
@@ -37,11 +37,12 @@ pub struct Members {
 pub struct Member {
     /// The name of the node, or an empty string if it has none.
     pub name: String,
-    /// `host:port`
+    /// The `host:port` at which the node is reached.
     pub address: String,
-    /// The node's range of Samba's persistent ids, below `NODES_MAX`. It never changes.
+    /// Selects the range from which the node allocates Samba's persistent ids. The slot is less than
+    /// `NODES_MAX`, and never changes.
     pub slot: u8,
-    /// Whether the node joins, is regular, or retires.
+    /// Whether the node is joining, is a regular member, or is being removed.
     pub standing: Standing,
 }
 
@@ -90,7 +91,7 @@ impl Members {
         self.nodes.keys().filter_map(|id| Some((*id, self.get(*id)?)))
     }
 
-    /// One of the [active](Self::active) nodes.
+    /// Returns the node with this id, if it is [active](Self::active).
     pub fn get(&self, id: u64) -> Option<&Member> {
         let votes = || self.voters.0.iter().any(|set| set.contains(&id));
         self.nodes.get(&id).filter(|member| member.standing != Standing::Retiring || votes())
@@ -147,7 +148,7 @@ impl Members {
         self.add_as(id, name, address)
     }
 
-    /// Like [`Self::add`], with an id that no node has ever had.
+    /// Like [`Self::add`], but the caller chooses the id. It must be an id that no node has ever had.
     pub(crate) fn add_as(&mut self, id: u64, name: &str, address: &str) -> Result<u64, RefusedChange> {
         let new = Peer { id, name: name.to_owned(), address: address.to_owned() };
         new.problem().map_or(Ok(()), |problem| Err(RefusedChange::Invalid(problem)))?;
@@ -166,8 +167,8 @@ impl Members {
         Ok(id)
     }
 
-    /// Begins to remove a node. The call is idempotent. `is_settled` says whether the regular nodes may
-    /// change now.
+    /// Begins to remove a node. The call is idempotent. `is_settled` is true if enough time has passed since
+    /// the last change that a regular node may be added or removed.
     pub(crate) fn remove(
         &mut self,
         id: u64,
@@ -193,7 +194,8 @@ impl Members {
         Ok(())
     }
 
-    /// [`Voters::next`] for the regular nodes.
+    /// The next change of the voters, if one is due. Calls [`Voters::next`] with the presence of each regular
+    /// node.
     pub(crate) fn next_voters(&self, presences: &BTreeMap<u64, Presence>) -> Option<Voters> {
         let presence = |id| (id, presences.get(&id).copied().unwrap_or(Presence::Absent));
         self.voters.next(&self.regular().into_iter().map(presence).collect())

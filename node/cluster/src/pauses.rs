@@ -17,8 +17,8 @@ pub struct Pauses {
 pub struct Found {
     /// How many times the lease has expired.
     pub ends: u64,
-    /// The worst delay of a renewal, relative to the expiry of the lease. It is negative if all renewals came
-    /// in time.
+    /// How late the slowest renewal was, in nanoseconds after the expiry of the lease. It is negative if all
+    /// renewals came in time.
     pub latest_renewal: Option<i64>,
     /// How long ago the lease expired, if it is still not renewed.
     pub overdue: Option<Duration>,
@@ -27,7 +27,7 @@ pub struct Found {
 impl Pauses {
     /// Records that the lease was renewed at `now`, and lasts until `until`.
     pub(crate) fn renewed(&mut self, now: u64, until: u64) {
-        // The response was delayed by a pause, and its lease has already expired.
+        // Ignore a renewal that was delayed for so long that the new lease has already expired.
         if until <= now {
             return;
         }

@@ -111,7 +111,8 @@ impl Proposer {
             let applied = self.consensus.read(State::applied).unwrap_or_default();
             return Ok((applied, Outcome::Rejected(Rejection::DiskFull)));
         }
-        // A node of an older release could not decode the entry.
+        // Refuse `ClaimAhead` until all nodes are upgraded, because a node of an older release could not
+        // decode the entry.
         if matches!(request, Request::ClaimAhead { .. })
             && self.consensus.timeouts().version() < ClusterVersion::REMEDIATION
         {
@@ -137,8 +138,8 @@ impl Proposer {
         Ok(decided)
     }
 
-    /// Like [`Self::propose`], but also waits until a quorum has synced the decision. Use it if a request
-    /// revokes a client's caching, and the replicated state cannot tell that it does.
+    /// Like [`Self::propose`], but also waits until a quorum has synced the decision. Use it for a request
+    /// that revokes a client's caching in a way that the replicated state cannot detect.
     ///
     /// # Errors
     ///
@@ -203,13 +204,14 @@ fn must_outlive_power_failure(state: &State, request: &Request) -> bool {
         // If the dirty mark were lost, a client could reclaim the open although its unsynced changes are
         // gone.
         Request::FileChanging(report) => report.is_dirty && !state.are_relaxed(&report.opens),
-        // If this request were lost, a file that a client has saved would be deleted.
+        // `KeepFile` cancels a pending deletion. If the request were lost, a file that a client has saved
+        // would be deleted.
         Request::KeepFile(_) => true,
         _ => false,
     }
 }
 
-/// A sequence number in use. Dropping this value frees the number, also if the request is abandoned.
+/// A sequence number in use. Dropping this value frees the number, even if the request is abandoned.
 struct Outstanding<'a> {
     proposer: &'a Proposer,
     sequence: u64,
@@ -221,11 +223,11 @@ impl Drop for Outstanding<'_> {
     }
 }
 
-/// The sequences in use.
+/// The sequence numbers that are in use.
 #[derive(Debug)]
 struct Sequences {
     next: u64,
-    /// The requests without a response.
+    /// The sequence numbers of the requests that have no response yet.
     asked: BTreeSet<u64>,
 }
 
@@ -234,7 +236,7 @@ impl Sequences {
         Self { next: first, asked: BTreeSet::new() }
     }
 
-    /// The first sequence whose response the cluster has to keep.
+    /// The lowest sequence number whose response the cluster must still remember.
     fn first_outstanding(&self) -> u64 {
         self.asked.first().copied().unwrap_or(self.next)
     }

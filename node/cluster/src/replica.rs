@@ -98,7 +98,8 @@ impl Replica {
     /// entries that this node acknowledged before a restart.
     ///
     /// This is a read barrier: it commits a new entry, and waits until that entry is applied. Asking for the
-    /// leader's commit index would not be enough: the message may have been sent before the restart.
+    /// leader's commit index would not be enough: a message with that index may date from before this node's
+    /// restart.
     pub async fn caught_up(&self) {
         match self.propose_until_answered(Command::Barrier).await {
             Some((log_id, _)) => self.applied_through(log_id.index).await,

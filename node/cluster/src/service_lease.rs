@@ -27,9 +27,9 @@ use tracing::{error, info, warn};
 
 use crate::pauses::Pauses;
 
-/// A restarted sidecar renews the lease of a running SMB service while it loads its state. This is the limit
-/// for that phase, across restarts, so that another node takes over from a sidecar that cannot start. Loading
-/// a million opens takes 10 s.
+/// How long a restarted sidecar may renew the lease of a running SMB service while it is still loading its
+/// state. The time accumulates across restarts, so that another node takes over if the sidecar cannot start.
+/// For comparison, loading a million opens takes 10 s.
 const RESUMED_FOR_MAX: Duration = Duration::from_secs(30);
 
 /// An instant on the lease clock ([`lease_clock_ns`]), which the page shared with `smbd` also uses. The
@@ -84,7 +84,7 @@ impl LeaseInstant {
     ///
     /// # Panics
     ///
-    /// Never: the kernel has such a clock.
+    /// Panics if the kernel has no `CLOCK_MONOTONIC`, which does not happen on Linux.
     #[must_use]
     pub fn monotonic_ns(self) -> u64 {
         let clock = clock_gettime(ClockId::CLOCK_MONOTONIC).expect("the kernel has a monotonic clock");
@@ -176,7 +176,8 @@ impl ResumeMarker {
     /// Whether this start of the sidecar may resume the lease. Creates the marker if there is none.
     fn may_continue(&self, now: LeaseInstant) -> bool {
         let since = fs::read_link(&self.0).ok().and_then(|since| since.to_str()?.parse().ok());
-        // A time in the future dates from before a reboot, which resets the clock.
+        // Ignore a marker whose time is in the future. It was written before a reboot, which resets the
+        // clock.
         if let Some(since) = since.map(LeaseInstant).filter(|since| *since <= now) {
             return now.since(since) < RESUMED_FOR_MAX;
         }
@@ -220,8 +221,8 @@ impl Page {
 }
 
 impl ServiceLease {
-    /// The trial lease of observe mode. It is renewed like a real lease, but its expiry ends no process. To
-    /// all other parts of the sidecar, this node has no SMB service meanwhile.
+    /// The trial lease of observe mode. It is renewed like a real lease, but its expiry ends no process.
+    /// While only the trial lease runs, the rest of the sidecar treats this node as having no SMB service.
     pub fn trial(&self) -> &Self {
         self.trial.get_or_init(Box::default)
     }
@@ -386,7 +387,7 @@ impl ServiceLease {
     }
 
     fn count_self_fence(&self, page: Option<&dyn LeasePage>) {
-        // In observe mode, an expired lease ends no process.
+        // Count nothing in observe mode, where an expired lease ends no process.
         if page.is_some_and(LeasePage::is_observing) {
             return;
         }
@@ -407,7 +408,7 @@ impl ServiceLease {
     pub fn register_metrics(&self, registry: &mut Registry) {
         let help = "Number of times that this node's SMB service has lost its service lease since boot";
         registry.register("fenced", help, self.self_fences.clone());
-        // Missing while no SMB service is registered here.
+        // This metric is omitted while no SMB service has a lease on this node.
         if let Some(until) = *self.until().borrow() {
             let help = "Time until this node's service lease expires, unless it is renewed";
             registry.register(

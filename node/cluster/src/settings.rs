@@ -25,7 +25,8 @@ pub struct Values {
     pub limits: LimitsConfig,
     /// `[cluster] observe`, as 0 or 1.
     pub observe: u64,
-    /// The position in [`RemediationLimit::ALL`]. This setting cannot be given in the configuration file.
+    /// The remediation limit, as an index into [`RemediationLimit::ALL`]. This setting cannot be given in the
+    /// configuration file.
     pub remediation: u64,
 }
 
@@ -128,7 +129,7 @@ impl Timeouts {
         Duration::from_millis(self.timing.heartbeat_interval.0)
     }
 
-    /// After a heartbeat of its leader, a follower votes for no other node for this time.
+    /// How long a follower refuses to vote for another node after each heartbeat from its leader.
     #[must_use]
     pub fn leader_lease(&self) -> Duration {
         Duration::from_millis(self.timing.leader_lease.0)
@@ -170,8 +171,8 @@ impl Timeouts {
         self.node_down_after() + Duration::from_secs(1)
     }
 
-    /// The longest time until a silent node is declared down. The worst case: the leader dies just before its
-    /// declaration, and the next leader waits again.
+    /// The longest time until a silent node is declared down. In the worst case, the leader dies just before
+    /// it would declare the node down, and the next leader starts waiting anew.
     #[must_use]
     pub fn declaration_within(&self) -> Duration {
         let leaderless = Duration::from_millis(self.timing.leaderless_at_most().0);
@@ -193,8 +194,8 @@ impl From<Timing> for Timeouts {
     }
 }
 
-/// The newest timeouts and the cluster version, forevery thread. Reading takes a lock that is only held for a
-/// few instructions.
+/// The newest timeouts and the cluster version, shared by all threads. Reading takes a lock that is only held
+/// for a few instructions.
 #[derive(Clone, Debug)]
 pub struct CurrentTimeouts(watch::Sender<Newest>);
 

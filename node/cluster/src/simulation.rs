@@ -6,12 +6,12 @@
 //!    └─ faults                                └─ the real RaftNode, leases, heartbeats, peer streams, stores
 //! ```
 //!
-//! One seed determines the cluster, what its clients do, and what goes wrong: links that are cut (also in one
-//! direction, or again and again), late, lost and too large packets, processes that are killed or stopped,
-//! machines that lose power, one or all of them, slow, hung, full and failing disks, clocks that are fast,
-//! slow or set, and data directories that were wiped, damaged or replaced by an old copy. A killed process
-//! loses what it has not written. Most clusters have short logs, so that nodes need snapshots. Meanwhile, in
-//! every millisecond:
+//! One seed determines the cluster, what its clients do, and which faults occur. Links are cut, sometimes in
+//! one direction or repeatedly. Packets are delayed, lost, or dropped for their size. Processes are killed or
+//! paused, and one or all machines lose power. Disks become slow, hang, fill up or fail. Clocks run fast or
+//! slow, or are set. Data directories are wiped, damaged or replaced by an old copy. A killed process loses
+//! what it has not written. Most clusters have short logs, so that nodes need snapshots. After every
+//! simulated millisecond, the simulator checks that:
 //!
 //! - no granted open is lost, and neither is any acknowledged change of its lease or its locks. If most
 //!   machines have lost power, that holds for persistent opens, and for those that a quorum had synced;
@@ -20,31 +20,32 @@
 //! - an open belongs to the SMB server that has granted it as long as the lease of that server lasts;
 //! - nodes that have applied the same entries have the same state, and its invariants hold.
 //!
-//! A node whose files are damaged notices it, or the damage does not matter. If it refuses to start, it gets
-//! an empty directory.
+//! If a node's files are damaged, the node must either detect the damage or be unaffected by it. A node that
+//! refuses to start is given an empty directory.
 //!
-//! Then there are no new faults, and links and disks work again. Within 30 s, every node has to serve again
-//! with the same state, and every client gets its open back. It may take a minute longer if a disk was lost,
-//! and a machine has lost power.
+//! At the end of a run, the faults stop, and links and disks are repaired. Within 30 s, all nodes must serve
+//! again with the same state, and every client must have its open back. Recovery may take a minute longer if
+//! the run included both a lost disk and a power failure.
 //!
-//! # False greens
+//! # Gray faults and membership changes
 //!
 //! Seeds from one million on have lasting *gray* faults instead, which heartbeats do not show: links that
-//! drop large packets, and disks that hang. They check `holdfast status` against the death of a node
-//! (`world/gray.rs`). Seeds from two million on add and remove nodes during the faults (`world/resize.rs`).
+//! drop large packets, and disks that hang. These seeds check that the cluster survives the death of a node
+//! whenever `holdfast status` says that it would (`world/gray.rs`). Seeds from two million on add and remove
+//! nodes during the faults (`world/resize.rs`).
 //!
 //! # What is simulated
 //!
-//! The nodes run the code of `holdfast run` from the stores to the SMB server's requests, with the default
-//! or the short timeout. [`crate::os`] gives them connections, threads and the log. Functions of
-//! libc are replaced for their clocks and random numbers (`tests/seeds`). Each node has a tokio runtime of
-//! its own, whose time only passes when the world says so. A second of a cluster takes about a second of
-//! processor time.
+//! The nodes run the real code of `holdfast run`, from the stores up to the handling of an SMB server's
+//! requests, with either the `default` or the `fast` timing profile. [`crate::os`] gives them connections,
+//! threads and the log. The libc functions for clocks and random numbers are replaced (`tests/seeds`). Each
+//! node has its own tokio runtime, whose time passes only when the simulator advances it. One simulated
+//! second takes about a second of processor time.
 //!
 //! # What a seed reproduces
 //!
-//! Everything that the nodes do: each message, each decision and the order of all tasks. The test compares
-//! two runs of one seed.
+//! A seed reproduces everything that the nodes do: each message, each decision and the order of all tasks. A
+//! test verifies this by comparing two runs of the same seed.
 //!
 //! # What is left out
 //!
@@ -54,8 +55,8 @@
 //!   log notices a full or failing disk.
 //! - A log file that has lost synced entries at its end. If the leader is lost too, nobody can notice that
 //!   (`docs/operating/limits.md`), and random faults can take the leader at any time. A node that has lost
-//!   entries beside a living leader is tested in `cluster/raft/tests.rs`.
-//! - TLS, and Samba's path, which the crate `smbd` simulates.
+//!   entries while the leader is still running is tested in `raft/tests.rs`.
+//! - TLS and Samba. The `smb-service` crate has its own simulator for the code that serves Samba.
 
 mod clients;
 mod network;
@@ -72,7 +73,8 @@ use self::world::{GRAY_SEEDS, RESIZE_SEEDS, SLOW_ELECTION_SEED, World};
 /// catches the planted bugs `entries-not-in-tail` and `purged-before-stored`.
 const SEEDS: [u64; 2] = [2, 12];
 
-/// The seeds that `make test-long` adds, besides the gray ones. One has faults of more than a minute.
+/// The seeds that `make test-long` runs in addition to the seeds with gray faults. One of them has faults
+/// that last more than a minute.
 const LONG_SEEDS: [u64; 5] = [8, 49, 50, 152, 2_001_839];
 
 #[test]
@@ -113,8 +115,8 @@ fn a_seed_does_the_same_in_each_run() {
 fn one_case() {
     let Some(seed) = seeds::case() else { return };
     let seed = seed.parse().expect("the other tests set a number");
-    // Create the directory before the simulation starts. Inside it, random names depend on the seed, so two
-    // runs could collide.
+    // Create the directory before the simulation starts. During the simulation, random names depend on the
+    // seed, so two runs could choose the same directory.
     let dir = world::directory();
     seeds::simulate(seed, crate::raft::NOISY_TARGETS_FILTER, || match World::run(seed, dir.path()) {
         Ok(summary) => summary,

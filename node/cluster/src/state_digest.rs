@@ -138,7 +138,8 @@ impl Digests {
         }
     }
 
-    /// The state whose digest is to be computed next. After `None`, the next request needs a new thread.
+    /// Takes the state whose digest is to be computed next. If this returns `None`, the calling thread must
+    /// end, and the next request starts a new thread.
     fn take_next(&self) -> Option<Requested> {
         let mut newest = self.0.lock();
         let next = newest.next.take();
@@ -184,10 +185,10 @@ mod tests {
 
     use super::*;
 
-    /// During an upgrade, both releases apply the same log, send each other commands, outcomes and snapshots,
-    /// and compare their digests. The file has random commands of the kinds that Samba's nodes propose, also
-    /// with settings that are not the defaults. Each `ProposedCommand` is followed by its `Outcome`, and by
-    /// the digest after it in 8 bytes. Release 0.1.0 has computed and encoded all of them.
+    /// During an upgrade, two releases apply the same log, exchange commands, outcomes and snapshots, and
+    /// compare their digests. The test file was written by release 0.1.0. It has random commands of the kinds
+    /// that nodes with Samba propose, including non-default settings. Each `ProposedCommand` is followed by
+    /// its `Outcome`, and by the 8-byte digest of the resulting state.
     #[test]
     fn a_log_of_release_0_1_0_gives_the_same_outcomes_and_digests() {
         let file = fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/../../proto/testdata/release-0.1.0.log"));
@@ -212,7 +213,8 @@ mod tests {
         assert!(index >= 1000, "the log has only {index} entries");
     }
 
-    /// Compares the states of node 1 and of its peers, of which some have no digest of this entry yet.
+    /// Compares the digest of node 1 with those of its peers. `None` stands for a peer that has only the
+    /// digest of an earlier entry.
     fn compare<const PEERS: usize>(own: u64, peers: [Option<u64>; PEERS]) -> Comparison {
         let digest = |sum: Option<u64>| {
             sum.map_or(StateDigest { index: 8, sum: 0 }, |sum| StateDigest { index: 9, sum })

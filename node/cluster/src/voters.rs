@@ -33,12 +33,12 @@ impl Voters {
         Self(vec![voters.into_iter().collect()])
     }
 
-    /// The nodes of all sets.
+    /// The ids of all voters, including both the old and the new set during a change.
     pub(crate) fn ids(&self) -> BTreeSet<u64> {
         self.0.iter().flatten().copied().collect()
     }
 
-    /// Whether a change is in progress.
+    /// Whether a change of the voters is in progress.
     pub(crate) fn is_joint(&self) -> bool {
         self.0.len() > 1
     }
@@ -89,8 +89,8 @@ impl Voters {
         let present = those(|node| node != Presence::Absent);
         let loses_quorum =
             self.is_quorum(|node| present.contains(&node)) && !self.is_quorum(|node| staying.contains(&node));
-        // After the voters are reduced, the cluster cannot restart without the remaining ones. So they are
-        // only reduced if that keeps an SMB service running.
+        // Reduce the voters only if that keeps an SMB service running. A reduction is risky, because the
+        // cluster then cannot restart without the remaining voters.
         let keeps_service = nodes.values().any(|node| matches!(node, Presence::Staying { serves: true, .. }));
         (loses_quorum && keeps_service).then(|| self.joint_with(staying))
     }
@@ -100,7 +100,8 @@ impl Voters {
 mod tests {
     use super::*;
 
-    /// A letter for each node: `s` serves, `v` only votes, `n` is newly back, `l` leaves, `-` is absent.
+    /// Parses one letter per node: `s` serves, `v` only votes, `n` has just returned, `l` is leaving, and `-`
+    /// is absent.
     fn nodes(letters: &str) -> BTreeMap<u64, Presence> {
         let presence = |letter| match letter {
             '-' => Presence::Absent,
@@ -110,7 +111,7 @@ mod tests {
         (1..).zip(letters.chars().map(presence)).collect()
     }
 
-    /// The ids of each set, with a blank between the sets.
+    /// Parses sets of single-digit node ids that are separated by a space, such as "123 1".
     fn voters(sets: &str) -> Voters {
         Voters(sets.split(' ').map(|set| set.bytes().map(|id| u64::from(id - b'0')).collect()).collect())
     }

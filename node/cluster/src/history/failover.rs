@@ -15,7 +15,7 @@ const STEPS_MAX: usize = 128;
 /// How many bytes of a path are retained. A client can send a path of up to 64 KiB.
 const PATH_BYTES_MAX: usize = 512;
 
-/// How many bytes are retained of a share's name, of a SID and of an address.
+/// How many bytes of a share name, SID or client address are retained.
 const NAME_BYTES_MAX: usize = 96;
 
 /// What has become of an open in a failover. [`Failover`] has a count for each.
@@ -35,7 +35,7 @@ pub enum OpenResult {
 }
 
 impl OpenResult {
-    /// Returns `None` if the open waits for its client.
+    /// The result that a transition implies. Returns `None` if the open is still waiting for its client.
     fn of(kind: TransitionKind) -> Option<Self> {
         Some(match kind {
             TransitionKind::Orphaned { .. }
@@ -84,7 +84,8 @@ pub(super) fn is_complete(failover: &Failover, state: &State) -> bool {
 /// The failover without its opens, and with its steps in time order.
 pub(super) fn summary(failover: &Failover) -> Failover {
     let mut steps = failover.steps.clone();
-    // Simultaneous steps are sorted by the number of their kind, except for these kinds.
+    // Steps with the same time are sorted by the numeric value of their kind. That would put the following
+    // kinds out of order, so they take the rank of another kind.
     let rank = |kind| match kind {
         StepKind::Drained | StepKind::QuorumLost | StepKind::QuorumRestored => StepKind::Unspecified,
         StepKind::StorageReleased
@@ -161,7 +162,8 @@ pub(super) fn note_transition(
 }
 
 /// Adds an open to the failover's bounded list. The list starts with the lost opens, continues with the other
-/// closed opens, and ends with the reclaimed opens, smallest margin first.
+/// closed opens, and ends with the reclaimed opens. Among the reclaimed opens, those that came closest to
+/// their timeout are first.
 pub(super) fn add_open(failover: &mut Failover, open: FailoverOpen) {
     let rank = |open: &FailoverOpen| (!open.is_lost, open.margin_ms, open.durable_file_id);
     let at = failover.opens.partition_point(|known| rank(known) < rank(&open));
@@ -191,7 +193,7 @@ pub(super) fn described(Transition { open, kind, subject }: &Transition, unix_ms
     }
 }
 
-/// Shortens a text at its beginning, because the end of a path has the name of the file.
+/// Truncates a text to its last `bytes_max` bytes. The end is kept because a path ends with the file name.
 fn end_of(text: &str, bytes_max: usize) -> String {
     if text.len() <= bytes_max {
         return text.to_owned();

@@ -98,7 +98,8 @@ fn a_failover_is_known_from_the_last_sign_of_life_to_the_last_handle() {
     }
     node.note(1, 11_000, reclaimed(59_000));
     node.note(2, 13_000, reclaimed(57_000));
-    // These were never orphans of this failover, or not any more.
+    // The failover must ignore these transitions: open 99 was never part of it, and open 1 is already
+    // reclaimed.
     node.note(99, 13_500, reclaimed(1));
     node.note(1, 13_500, TransitionKind::Closed { reason: None, loss: Loss::Nothing });
 

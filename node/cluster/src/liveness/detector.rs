@@ -19,7 +19,7 @@ use crate::service_lease::LeaseInstant;
 /// What the leader knows about the liveness of the nodes. Only a leader has a detector.
 #[derive(Debug)]
 pub(super) struct Detector {
-    /// When each node is overdue, unless it sends a heartbeat.
+    /// The deadline for each node's next heartbeat.
     overdue_at: BTreeMap<NodeId, LeaseInstant>,
     /// Incarnations that are being declared down. They get no more leases, even if the proposal fails.
     being_declared_down: BTreeMap<NodeId, Owner>,
@@ -72,8 +72,8 @@ impl Detector {
         let up: BTreeMap<NodeId, Incarnation> =
             up.into_iter().map(|owner| (owner.node, owner.incarnation)).collect();
         if let Some(before) = &self.up_at_last_check {
-            // A new incarnation has registered with this leader, which counts as a heartbeat of its node. The
-            // first check is skipped, because its incarnations registered with an earlier leader.
+            // Treat the registration of a new incarnation as a heartbeat from its node. This does not apply
+            // to the first check, because the incarnations found then registered with an earlier leader.
             let registered = up.iter().filter(|&(node, incarnation)| before.get(node) != Some(incarnation));
             let registered: Vec<NodeId> = registered.map(|(&node, _)| node).collect();
             registered.into_iter().for_each(|node| self.give_time(node, now + node_down_after));

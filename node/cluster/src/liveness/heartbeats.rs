@@ -24,7 +24,8 @@ use crate::net::transport::{Stream, Transport};
 use crate::service_lease::LeaseInstant;
 use crate::settings::Timeouts;
 
-/// How many lease requests may be queued for forwarding to one peer. Each node has only one SMB service.
+/// How many lease requests may be queued for forwarding to one peer. A short queue is enough, because each
+/// node has only one SMB service.
 const FORWARDS_MAX: usize = 16;
 
 /// If the leader has not responded to a lease request for this many heartbeat intervals, this node asks the
@@ -44,7 +45,8 @@ struct Sent {
     at: LeaseInstant,
     leads_in: Option<u64>,
     service: Option<Owner>,
-    /// If the heartbeat requests an interim lease: the timeouts that were in effect when it was sent.
+    /// The timeouts that were in effect when the heartbeat was sent. Set only if it requests an interim
+    /// lease.
     interim: Option<Timeouts>,
     /// Where to send the response, if this heartbeat forwards another node's lease request.
     forwarded: Option<oneshot::Sender<LeaseResponse>>,
@@ -195,8 +197,8 @@ async fn respond_to_heartbeats(
             let refusal_reason = Some(refused.to_string());
             let generation = match refused {
                 RefusedSender::OtherGeneration { theirs, own } => {
-                    // Only a caller with a node's certificate is trusted. In plain text, this node learns the
-                    // generation through its own outgoing connection.
+                    // Adopt the caller's generation only if the caller has a node certificate. Without TLS,
+                    // this node learns of a new generation through its own outgoing connection instead.
                     if caller.is_node() {
                         shared.end_generation(theirs, Entry::Follows);
                     }
@@ -214,7 +216,8 @@ async fn respond_to_heartbeats(
         let response = tokio::select! {
             beat = incoming.next() => {
                 let Some(beat) = beat.transpose()? else { return Ok(()) };
-                // A node that was removed meanwhile gets no more leases. It is told why when it reconnects.
+                // Close the stream if the peer has since been removed, so that it gets no more leases. The
+                // peer is told the reason when it reconnects.
                 if shared.identity.check(caller, hello.envelope).is_err() {
                     return Ok(());
                 }
@@ -244,7 +247,8 @@ impl Shared {
         Sent { at, leads_in: self.leads_in(), service, interim: asks.then_some(timeouts), forwarded: None }
     }
 
-    /// The report to the leader: for each node, how long ago this node's last endorsement of it expired.
+    /// Builds the report that tells the leader how long ago this node's last endorsement of each node
+    /// expired.
     fn unendorsed(&self) -> Vec<pb::Unendorsed> {
         let now = LeaseInstant::now();
         let timeouts = self.identity.timeouts.now();
@@ -258,7 +262,8 @@ impl Shared {
     /// Returns the response to a heartbeat, and the SMB service whose lease request must be forwarded to the
     /// leader, if any.
     fn heartbeat_received(&self, from: u64, beat: pb::Heartbeat) -> (pb::HeartbeatResponse, Option<Owner>) {
-        // A node that may have lost a vote must not follow: the leader may already have a successor.
+        // A node that may have forgotten a vote must not follow a leader, because that vote may have elected
+        // the leader's successor.
         let raft = self.raft().filter(|raft| raft.state_is_intact());
         let leads_in = beat.leads_in.zip(raft).filter(|(term, raft)| raft.accepts_term(*term));
         let follows = leads_in.is_some_and(|(term, raft)| {
@@ -272,8 +277,8 @@ impl Shared {
                 // Wake the thread, so that it requests a service lease from the new leader at once.
                 self.wake.notify_one();
             }
-            // This node confirms a leader only once it has the cluster's settings. After a restart it needs
-            // them to know how long it must not vote.
+            // Confirm the leader only once this node has the cluster's settings. If the node restarts, it
+            // needs the agreed length of the leader lease to know how long it must refrain from voting.
             follows && self.identity.timeouts.are_agreed()
         });
         self.update_peer_state(from, beat.state.unwrap_or_default());
@@ -323,8 +328,8 @@ pub(super) fn micros(length: Duration) -> u64 {
     u64::try_from(length.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// The length of a lease or an endorsement in a message. Returns `None` if it is longer than any
-/// configuration allows.
+/// Converts the length of a lease or an endorsement that a peer has sent. Returns `None` if it is longer than
+/// any configuration allows.
 fn lease(us: u64) -> Option<Duration> {
     Some(Duration::from_micros(us)).filter(|lease| *lease <= NODE_DOWN_AFTER_MAX)
 }

@@ -32,7 +32,7 @@ use crate::settings::Timeouts;
 use crate::voters::Voters;
 
 /// How long interim leases can prolong the last lease from a leader. Nothing commits without a leader, so
-/// clients' requests wait meanwhile. Samba's own clients time out after this time.
+/// clients' requests wait meanwhile. The limit equals the request timeout of Samba's own clients.
 const INTERIM_MAX: Duration = Duration::from_secs(20);
 
 /// [`INTERIM_MAX`] on the clock of another node, which may run a tenth faster.
@@ -53,11 +53,11 @@ pub(super) struct Interim {
     /// The nodes whose endorsements count. `endorsers_since` is when this set last changed.
     endorsers: Voters,
     endorsers_since: LeaseInstant,
-    /// For each node, including this one: when this node's newest endorsement for it expires.
+    /// When the newest endorsement that this node has given to each node (including itself) expires.
     given: BTreeMap<u64, LeaseInstant>,
-    /// For each peer: until when its endorsement allows this node's SMB service to serve.
+    /// The time until which each peer's endorsement allows this node's SMB service to serve.
     received: BTreeMap<u64, LeaseInstant>,
-    /// For each peer and each node: a period in which the peer had no endorsement running for the node.
+    /// The peers' reports. `reports[peer][node]` is a period during which `peer` did not endorse `node`.
     reports: BTreeMap<u64, BTreeMap<u64, RangeInclusive<LeaseInstant>>>,
 }
 
@@ -88,7 +88,7 @@ impl Interim {
         self.endorsers.ids().into_iter().collect()
     }
 
-    /// Notes a lease from a leader.
+    /// Records that a leader has granted this node a service lease that ends at `until`.
     pub(super) fn granted(&mut self, until: LeaseInstant) {
         self.granted_until = self.granted_until.max(Some(until));
     }
@@ -117,8 +117,8 @@ impl Interim {
         endorses
     }
 
-    /// Records that peer `by` endorses this node's lease until `until`. Returns until when a majority
-    /// endorses it.
+    /// Records that peer `by` endorses this node's lease until `until`. Returns the time until which a
+    /// majority endorses the lease.
     pub(super) fn endorsed(&mut self, by: u64, until: LeaseInstant) -> Option<LeaseInstant> {
         // This node endorses all its own requests.
         for node in [by, self.id] {
@@ -148,8 +148,8 @@ impl Interim {
         self.reports.insert(by, periods);
     }
 
-    /// The latest instant at which `node` is known to have had no interim lease. The result holds only if the
-    /// node's leases from leaders had expired by then.
+    /// The latest instant at which `node` is known to have had no interim lease. The result is valid only if
+    /// every lease that a leader granted to the node had expired by that instant.
     pub(super) fn unendorsed_at(&self, node: u64, now: LeaseInstant, timeouts: &Timeouts) -> LeaseInstant {
         let period = |by: u64| match by == self.id {
             true => Some(self.ended(node, now, timeouts)?..=now),
@@ -188,7 +188,7 @@ mod tests {
         node
     }
 
-    /// A follower responds at once to a heartbeat of its leader.
+    /// Simulates a follower that reports its expired endorsements to the leader without any network delay.
     fn report(follower: &Interim, leader: &mut Interim, now: LeaseInstant) {
         let ended =
             (1..=3).filter_map(|node| Some((node, now.since(follower.ended(node, now, &timeouts())?))));

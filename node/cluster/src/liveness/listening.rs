@@ -17,13 +17,13 @@ pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a node listens at most: enough for the connection attempt in progress, and for one more.
 pub(super) const LISTEN_MAX: Duration = OPEN_TIMEOUT.saturating_mul(2);
 
-/// Whether this node has listened since its last outage.
+/// Tracks whether this node has tried to reach every peer since it was last without a quorum.
 #[derive(Debug, Default)]
 pub(super) struct Listening {
     /// Whether listening is complete. This starts as true if the SMB service still has a lease when the
     /// sidecar starts, because there was no outage in that case.
     pub(super) is_done: bool,
-    /// Since when a quorum is reachable.
+    /// When a quorum became reachable.
     since: Option<LeaseInstant>,
     /// When a quorum was last reachable. Initially the time of the first update.
     reached_at: Option<LeaseInstant>,
@@ -69,8 +69,8 @@ mod tests {
     fn after_an_outage_every_silent_peer_is_tried_once_more() {
         let at = |ms: u64| LeaseInstant::from_ns(ms * 1_000_000);
         let mut listening = Listening::default();
-        // The time, when a failed attempt to reach node 3 began, whether a quorum is reachable, and the
-        // result.
+        // Each row has the current time, the start of a failed attempt to reach node 3, whether a quorum is
+        // reachable, and the expected value of `is_done`.
         for (ms, attempt, reaches_quorum, is_done) in [
             (0, Some(0), false, false),
             (100, None, true, false),
@@ -79,7 +79,7 @@ mod tests {
             // This gap is too short to count as an outage.
             (800, None, false, true),
             (850, None, true, true),
-            // The process was paused.
+            // This long gap simulates a paused process, which must listen again.
             (5000, None, true, false),
             (5500, None, true, false),
             (6000, None, true, false),

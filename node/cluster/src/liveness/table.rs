@@ -16,7 +16,8 @@ use crate::service_lease::LeaseInstant;
 use crate::settings::Timeouts;
 use crate::voters::Voters;
 
-/// After this many missing heartbeats a node counts as silent. On a busy machine, two may be late.
+/// A node counts as silent after this many missed heartbeats. The value leaves a margin, because two
+/// heartbeats may be late on a busy machine.
 const SILENT_AFTER_HEARTBEATS: u32 = 5;
 
 /// How long an election may take before the next node campaigns, in leader leases. Votes usually take
@@ -24,8 +25,8 @@ const SILENT_AFTER_HEARTBEATS: u32 = 5;
 /// candidate would interrupt the election.
 const ELECTION_LEASES: u32 = 2;
 
-/// How often the election timeout doubles at most. It doubles after every second failed election, so after
-/// one split vote the next election is still over before SMB services self-fence.
+/// The maximum number of times that the election timeout doubles. It doubles only after every second failed
+/// election, so that the retry after a single split vote still ends before SMB services self-fence.
 const DOUBLINGS_MAX: u32 = 3;
 
 /// How long a reason to step down must persist before the leader acts on it, in leader leases. The delay lets
@@ -36,8 +37,8 @@ const STEP_DOWN_AFTER_LEASES: u32 = 3;
 /// node can be elected.
 const ASIDE_FOR_LEASES: u32 = 15;
 
-/// How long a successor that the leader has named is preferred, in leader leases. The old leader's lease must
-/// expire first, and the election has to be over before SMB services self-fence.
+/// How long elections prefer the successor that the leader has named, in leader leases. This must outlast the
+/// old leader's lease, but leave time to complete an election before SMB services self-fence.
 const SUCCESSOR_PREFERRED_LEASES: u32 = 2;
 
 /// How long a node is marked as a failed leader after it has stepped down because nothing committed. The next
@@ -54,7 +55,7 @@ const LEFT_BEHIND_AFTER: Duration = Duration::from_secs(5);
 pub(super) enum StepDown {
     /// A transfer of the leadership was requested.
     HandOver,
-    /// Another node reaches more nodes.
+    /// Another node can reach more of the cluster than this leader can.
     Surpassed,
     /// The commits of a quorum of peers are stalled, and these peers could commit without this leader.
     Stalled,
@@ -73,7 +74,8 @@ pub(super) struct Peer {
     pub(super) refusal_reason: Option<String>,
 }
 
-/// A heartbeat of this leader that a peer has accepted. A later term is newer, whatever the send time is.
+/// A heartbeat of this leader that a peer has accepted. Heartbeats are ordered by term first, and then by
+/// send time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct AcceptedHeartbeat {
     term: u64,
@@ -113,13 +115,13 @@ struct Promise {
 /// The elections since this node last had a leader.
 #[derive(Debug, Default)]
 struct Candidacy {
-    /// Since when a quorum is ready to vote.
+    /// When a quorum became ready to vote.
     electable_since: Option<LeaseInstant>,
     /// How many elections this node has seen since it last had a leader, including its own.
     elections: u32,
     /// When the newest of these elections began.
     newest_election_at: Option<LeaseInstant>,
-    /// The random part of the timeout of that election, in `0.0..1.0`.
+    /// The random part of the newest election's timeout, in `0.0..1.0`.
     jitter: f64,
     /// Whether this node has decided to campaign, but has not asked for votes yet.
     campaigns: bool,
@@ -133,8 +135,8 @@ impl Candidacy {
     }
 }
 
-/// What one node knows about its peers. This type has all inputs of an election, so it decides synchronously
-/// and its tests are table-driven.
+/// What one node knows about its peers. The table holds everything that decisions about elections depend on,
+/// so they are synchronous and can be tested without a network.
 #[derive(Debug)]
 pub(super) struct Table {
     id: u64,
@@ -156,13 +158,13 @@ pub(super) struct Table {
     random: StdRng,
     /// The stalled operations of this node.
     pub(super) stalls: Stalls,
-    /// Since when this leader has a reason to step down.
+    /// When this leader's current reason to step down first appeared.
     unfit_since: Option<LeaseInstant>,
     /// When this node stepped down because nothing committed. Reset to `None` after [`FAILED_FOR`].
     failed_at: Option<LeaseInstant>,
-    /// Since when this node's commits are stalled while the other nodes commit.
+    /// When this node's commits began to be stalled while the other nodes kept committing.
     left_behind_since: Option<LeaseInstant>,
-    /// After this node has stepped down: until when it neither leads nor campaigns.
+    /// The time until which this node neither leads nor campaigns, because it has stepped down.
     pub(super) aside_until: Option<LeaseInstant>,
     /// Whether this node last stepped down on request, and not because it was unfit.
     has_handed_over: bool,
@@ -210,8 +212,9 @@ impl Table {
         !self.voters.is_quorum(|node| node != self.id)
     }
 
-    /// Ends the pause after a step-down early, and returns true if it did. The pause ends if no quorum is
-    /// possible without this node, or if this node has handed over and its successor now leads.
+    /// Lets a node that has stepped down campaign again before `aside_until`. This happens if no quorum is
+    /// possible without the node, or if it has transferred the leadership and now follows a new leader.
+    /// Returns true if the wait was cut short.
     pub(super) fn return_if_needed(&mut self, now: LeaseInstant) -> bool {
         let has_successor = self.has_handed_over && self.leader(now).is_some();
         (self.is_needed() || has_successor) && self.aside_until.take().is_some()
@@ -298,7 +301,8 @@ impl Table {
     /// Follows a leader whose heartbeat has arrived. Returns false if this node must not follow it.
     /// Otherwise this node votes for no other node until the leader lease expires.
     pub(super) fn follow(&mut self, leader: u64, term: u64, now: LeaseInstant) -> bool {
-        // A sole voter elects itself without calling `may_vote`, so its campaign must be checked here.
+        // A sole voter elects itself without calling `may_vote`, so check here that it does not follow
+        // another leader while it campaigns.
         let elects_itself = self.candidacy.campaigns && self.voters.is_quorum(|node| node == self.id);
         if elects_itself || self.term_min.is_none_or(|term_min| term < term_min) {
             return false;
@@ -391,8 +395,8 @@ impl Table {
         };
         let is_unfit = self.stalls.sync || self.has_failed_as_leader();
         let own_rank = rank(last, is_unfit, self.reachable_nodes(now).len(), self.id);
-        // A peer does not count if it has a newer log with fewer voters. It would never vote for this node,
-        // and would not be elected instead of this node either.
+        // Ignore a peer whose log is newer and has a reduced set of voters. Such a peer would never vote for
+        // this node, but would not win the election itself either.
         let is_ready = |peer: &Peer| {
             peer.state.votes
                 && self.hears(peer, now)
@@ -441,7 +445,8 @@ impl Table {
         self.hands_over = Some(HandOverRequest { to, at: now });
     }
 
-    /// The successor in a requested transfer, until this leader steps down.
+    /// The node to which this leader was asked to transfer the leadership. Returns `None` once the leader has
+    /// stepped down.
     pub(super) fn successor(&self) -> Option<u64> {
         self.hands_over.and_then(|request| request.to)
     }
@@ -459,7 +464,7 @@ impl Table {
     pub(super) fn should_step_down(&mut self, led_for: Duration, now: LeaseInstant) -> Option<StepDown> {
         let is_announced =
             |request: HandOverRequest| now.since(request.at) >= self.timeouts.heartbeat_interval();
-        // A new leader gets time to commit: the stalls may date from an earlier leader.
+        // Give a new leader time to commit, because the peers may have stalled under the previous leader.
         let is_stalled = led_for >= self.timeouts.stalled_after() && self.has_replacement(now);
         let unfit = is_stalled.then_some(StepDown::Stalled);
         let is_surpassed = self.is_surpassed(now) && !self.is_needed();
@@ -735,7 +740,7 @@ mod tests {
         assert_eq!(first_true(&mut table, start, &[second], steps_down), None);
     }
 
-    /// Node 2 or 3 of three, with a stalled canary.
+    /// The state of node `id` (2 or 3) in a cluster of three nodes, while its canary is stalled.
     fn waiting(id: u64) -> PeerState {
         PeerState { hears: [1, 5 - id].into(), commit_is_stalled: true, has_service: true, ..voter(7) }
     }

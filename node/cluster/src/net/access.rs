@@ -8,8 +8,9 @@
 //! | a unix socket | the one of that socket |
 //! | plain text, which is only possible within one machine | none: the caller may do everything |
 //!
-//! Peer streams between nodes ([`crate::raft`], [`crate::liveness`]) are only for the role
-//! `node`. A node can also speak only for itself: its certificate names its id ([`Caller::may_speak_for`]).
+//! Peer streams between nodes ([`crate::raft`], [`crate::liveness`]) are only for the role `node`. A node
+//! cannot send messages on behalf of another node, because its certificate contains its id
+//! ([`Caller::may_speak_for`]).
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -39,7 +40,7 @@ impl Role {
     pub const ALL: [Self; 4] = [Self::Node, Self::SmbServer, Self::Operator, Self::Viewer];
 }
 
-/// The roles that may call each method. A method without an entry is refused for all.
+/// The roles that may call each method. A method without an entry is refused for every role.
 pub const METHODS: [(&str, &[Role]); 40] = {
     use Role::{Node, Operator, SmbServer, Viewer};
     [
@@ -87,7 +88,8 @@ pub const METHODS: [(&str, &[Role]); 40] = {
     ]
 };
 
-/// Whether a method changes something: an operator may call it, and a viewer may not.
+/// Whether a method changes the cluster. These are the methods that an operator may call but a viewer may
+/// not.
 #[must_use]
 pub fn changes(method: &str) -> bool {
     let roles = METHODS.iter().find(|(known, _)| *known == method).map_or(&[][..], |(_, roles)| *roles);
@@ -105,7 +107,7 @@ pub struct CertificateName {
     pub which: String,
 }
 
-/// The longest name in bytes. It is one label of a DNS name.
+/// The maximum length of a certificate name, in bytes. The name must fit into one label of a DNS name.
 const NAME_LEN_MAX: usize = 63;
 
 impl CertificateName {
@@ -140,7 +142,8 @@ impl FromStr for CertificateName {
     }
 }
 
-/// How many calls of an operator or viewer may be in progress on one connection. A command needs one or two.
+/// How many calls of an operator or viewer may be in progress on one connection. A `holdfast` command needs
+/// only one or two.
 pub(crate) const CALLS_MAX: u16 = 32;
 
 /// The other end of a connection. It is attached to every gRPC request.
@@ -181,7 +184,7 @@ impl Caller {
         Self::new(Who::Certificate(name), Some(remote), is_from_here(remote, local))
     }
 
-    /// The node with this id, to which this process has connected.
+    /// The identity of node `id`, for a connection that this process has opened to that node.
     #[must_use]
     pub fn node(id: u64) -> Self {
         let name = CertificateName { role: Role::Node, which: id.to_string() };
@@ -257,8 +260,8 @@ impl Caller {
         self.role() == Some(Role::SmbServer)
     }
 
-    /// Takes a permit for a call, until the response is sent. Returns `None` if calls of this role are not
-    /// counted.
+    /// Acquires a permit for one call. The permit must be held until the response is sent. Returns `None` if
+    /// calls of this role are not counted.
     ///
     /// # Errors
     ///
@@ -378,7 +381,7 @@ mod tests {
         assert_eq!(known.len(), METHODS.len());
     }
 
-    /// Adjacent methods with the same roles share a row.
+    /// In the documented table, adjacent methods with the same roles share a row.
     #[test]
     fn the_documented_roles_match_the_enforced_roles() {
         let mut expected =

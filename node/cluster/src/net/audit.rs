@@ -11,15 +11,16 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tracing::{info, warn};
 
-/// The target of all lines.
+/// The `tracing` target of all audit messages.
 pub const TARGET: &str = "audit";
 
 /// How many refusals of one caller are logged in each [`PERIOD`]. A node with an expired certificate
 /// reconnects many times a second, and must not crowd out other callers.
 const OF_CALLER_MAX: u32 = 3;
 
-/// How many callers are tracked. Unauthenticated addresses have a separate limit of the same size. So at most
-/// 360 lines are logged in each [`PERIOD`], 120 MB a day.
+/// The maximum number of callers whose refusals are logged in one [`PERIOD`]. The limit applies separately to
+/// authenticated callers and to unauthenticated addresses. This caps the log at 360 lines per period, or 120
+/// MB a day.
 const CALLERS_MAX: usize = 60;
 
 /// How much of a method's name is logged. The caller could send a name of any length.

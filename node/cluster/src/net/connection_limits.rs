@@ -6,7 +6,8 @@
 //! one host cannot keep a peer out, because a peer is authenticated after one round trip. During a flood from
 //! many hosts, a peer may have to retry.
 //!
-//! Each certificate then has a limit of its own, so one caller cannot use up the memory or the connections.
+//! After authentication, each certificate has its own connection limit, so that one caller cannot use up the
+//! memory or the connections.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -110,8 +111,8 @@ pub struct Permit {
 }
 
 impl Permit {
-    /// Resolves when this connection must be closed to make room for another. Never resolves for a known
-    /// caller.
+    /// Resolves when this connection must be closed to make room for another. Never resolves once the caller
+    /// is authenticated.
     pub fn lost(&self) -> WaitForCancellationFutureOwned {
         self.displaced.clone().cancelled_owned()
     }
@@ -140,7 +141,8 @@ impl Permit {
         taken.unauthenticated.remove(&self.number);
         taken.known.insert(self.number, certificate.cloned());
         drop(taken);
-        // Use a new token, because a newer connection may have cancelled the old token since the handshake.
+        // Replace the token, because a newer connection may have cancelled it since the handshake. An
+        // authenticated connection must not be displaced.
         self.displaced = CancellationToken::new();
         Ok(self)
     }
@@ -200,8 +202,7 @@ mod tests {
         permit.lost().now_or_never().is_some()
     }
 
-    /// One host opens as many connections as it can, then others do. The newest connection is always
-    /// admitted.
+    /// First one host floods the port, and then many hosts do. The newest connection is always admitted.
     #[test]
     fn a_new_stranger_displaces_the_oldest_one_but_never_a_known_caller() {
         let limits = ConnectionLimits::default();

@@ -1,8 +1,8 @@
-//! The addresses of the nodes, if the configuration has host names.
+//! Resolves the host names in the addresses of the nodes.
 //!
 //! If the first DNS server does not respond, the resolver of the system asks the second one after 5 s. A node
-//! that cannot connect to the others for that long is declared down. So its connections use the last known
-//! addresses while a name is being resolved.
+//! that cannot connect to the others for that long is declared down. Its connections therefore use the last
+//! known addresses while a name is being resolved.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,7 +18,8 @@ use tokio::time::Instant;
 /// How long a connection waits for a DNS lookup before it uses the last known addresses.
 const RESOLVE_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// How long a pending lookup stays valid. Without a limit, its result could be used months later.
+/// A lookup that was started longer ago than this is discarded. Otherwise a result that no connection had
+/// collected could be used months later.
 const ANSWER_COUNTS_FOR: Duration = Duration::from_secs(30);
 
 /// The names that this process has resolved. All its connections share them, like the resolver of the system.
@@ -111,7 +112,8 @@ mod tests {
                 Ok(addresses)
             }
         };
-        // An attempt to connect gives up before there is a response, and a later one gets it.
+        // The first connection attempt gives up before the lookup completes. The next attempt gets that
+        // lookup's result.
         let first = tokio::time::timeout(SLOW / 5, names.addresses_of("files1:7400", slowly(&old))).await;
         assert!(first.is_err(), "{first:?}");
         assert_eq!(names.addresses_of("files1:7400", pending()).await.unwrap(), old);

@@ -159,7 +159,8 @@ async fn receive<M: Message + Default>(stream: &mut (impl AsyncRead + Unpin), le
     M::decode(&*bytes).map_err(io::Error::other)
 }
 
-/// Accepts only the certificate with this fingerprint, from a server that has its key.
+/// A verifier that accepts only the certificate with this fingerprint. The server must also prove that it has
+/// the certificate's private key.
 #[derive(Debug)]
 struct Pinned([u8; 32]);
 
@@ -217,7 +218,8 @@ mod tests {
     use super::*;
     use crate::net::pki::DAY;
 
-    /// Whether a server with these credentials gets the request for the CA in `dir`.
+    /// Whether a joining machine, whose token names the CA in `dir`, reveals the token to a server with these
+    /// credentials.
     async fn learns_the_token(
         dir: &Path,
         chain: Vec<CertificateDer<'static>>,

@@ -63,10 +63,10 @@ const PONG_TIMEOUT: Duration = Duration::from_secs(10);
 /// HTTP/2 flow-control window of a stream, in bytes. The largest messages take a few round trips.
 const STREAM_WINDOW: u32 = 128 * 1024;
 
-/// HTTP/2 flow-control window of a connection. h2 closes a connection that has too many small unread frames:
-/// it charges `256 - len` bytes for each frame, and allows half of this window in total. A stream window full
-/// of the smallest messages (5 bytes) is charged 51 times its size. This window is large enough that flow
-/// control blocks the sender before h2 closes the connection.
+/// The HTTP/2 flow-control window of a connection, in bytes. It must be large enough that the stream window
+/// blocks a sender before h2 closes the connection for having too many small unread frames. h2 charges
+/// `256 - len` bytes for each such frame, up to half of the connection window in total. A stream window full
+/// of the smallest messages (5 bytes) is thus charged 51 times its size.
 const CONNECTION_WINDOW: u32 = 128 * STREAM_WINDOW;
 
 /// Capacity of the queue for each kind of connection. Further connections wait in their tasks.
@@ -93,8 +93,9 @@ pub fn server() -> Server<Stack<Authorize, Identity>> {
         .layer(Authorize)
 }
 
-/// Like [`server`], but with a low stream limit for [outsiders](Caller::is_outsider). HTTP/2 must enforce the
-/// limit, because a refusal by the service would stay in memory until the caller reads it.
+/// Like [`server`], but with a low stream limit for [outsiders](Caller::is_outsider). The limit must be
+/// enforced at the HTTP/2 level. If the service refused the excess calls, each error response would stay in
+/// memory until the caller reads it.
 #[must_use]
 pub fn server_for_outsiders() -> Server<Stack<Authorize, Identity>> {
     server().max_concurrent_streams(u32::from(CALLS_MAX))
@@ -203,8 +204,8 @@ pub(crate) fn sort_all<S: Into<os::TcpStream> + Send>(
                 () = queues.calls.closed() => return,
             };
             let stream: os::TcpStream = stream.into();
-            // Nagle's algorithm would delay a small message by up to 40 ms. A connection that is already
-            // broken has no address.
+            // Disable Nagle's algorithm, which would delay a small message by up to 40 ms. Skip a connection
+            // that is already broken.
             let Ok(remote) = stream.set_nodelay(true).and_then(|()| stream.peer_addr()) else { continue };
             let permit = limits.admit(remote.ip());
             let transport = transport.clone();
@@ -266,8 +267,8 @@ async fn sort(
     Ok(())
 }
 
-/// Does the handshake. Returns `None` if the connection is for `clusterd` or for a join, and has been dealt
-/// with.
+/// Performs the handshake. Returns `None` if the connection needs no further handling, because it was passed
+/// to `clusterd` or was a join request.
 async fn authenticate(
     stream: os::TcpStream,
     transport: &Transport,
@@ -278,7 +279,7 @@ async fn authenticate(
         within_handshake(stream.peek(&mut first)).await?;
     }
     match (first, &queues.clusterd, transport) {
-        // The caller retries if `clusterd` is not running.
+        // Ignore an error: if `clusterd` is not running, the connection is closed and the caller retries.
         ([hand_off::MARK], Some(clusterd), _) => _ = hand_off::pass(&stream, clusterd),
         ([join::MARK], _, Transport::Tls(tls)) => {
             let served = join::serve(stream, Authority::beside(tls.dir()), &queues.joins);
@@ -293,7 +294,7 @@ async fn within_handshake<T>(step: impl Future<Output = io::Result<T>>) -> io::R
     tokio::time::timeout(HANDSHAKE_TIMEOUT, step).await.unwrap_or(Err(io::ErrorKind::TimedOut.into()))
 }
 
-/// The connections that a listener has accepted. `of_whom` is the kind of callers, for the log.
+/// The connections that a listener has accepted. `of_whom` describes the callers in log messages.
 ///
 /// Logs `accept` errors and backs off. Otherwise tonic would spin silently when file descriptors run out.
 fn accepted<S: Send>(
@@ -314,7 +315,7 @@ fn accepted<S: Send>(
 #[derive(Debug)]
 pub struct Connection<S> {
     stream: S,
-    /// The value is `None` when the preface has been received.
+    /// The deadline for the HTTP/2 preface, or `None` once the preface has been received.
     silence: Option<Silence>,
     caller: Caller,
     /// The permit of a unix socket connection. A TCP stream carries its own [`Permit`].
@@ -409,7 +410,8 @@ pub fn for_operators(path: &Path) -> anyhow::Result<UnixListener> {
     let listener = at_socket("operator_socket", path)?;
     match Group::from_name(OPERATORS) {
         Ok(Some(group)) => {
-            // An unprivileged user can only chown to one of its own groups.
+            // A failure is only a warning, because an unprivileged user can chown only to one of its own
+            // groups.
             if let Err(error) = std::os::unix::fs::chown(path, None, Some(group.gid.as_raw())) {
                 warn!(%error, path = %path.display(), "failed to give group {OPERATORS} access to the operator socket");
             }
@@ -438,7 +440,7 @@ pub fn at_socket(setting: &str, path: &Path) -> anyhow::Result<UnixListener> {
     fchmod(socket.as_fd(), mode).with_context(creating)?;
     let address = socket2::SockAddr::unix(path).with_context(creating)?;
     socket.bind(&address).with_context(creating)?;
-    // The umask may have removed permissions.
+    // Set the mode again, because `bind` applies the umask, which may have removed permissions.
     std::fs::set_permissions(path, PermissionsExt::from_mode(SOCKET_MODE))
         .context(cannot("set the permissions of", path))?;
     socket.listen(BACKLOG).with_context(listening)?;

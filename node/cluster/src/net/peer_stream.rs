@@ -39,8 +39,9 @@ use tokio_util::codec::{Decoder, Encoder, Framed};
 
 use super::transport::{Stream, Transport, has_left};
 
-/// The limit on the length of a message between nodes, in bytes. The longest message is a batch of entries:
-/// 1 MiB, one more entry of at most 1 MiB, and the framing. Messages of a snapshot have the same limit.
+/// The limit on the length of a message between nodes, in bytes. The longest message is a batch of entries,
+/// which has up to 1 MiB plus one more entry of at most 1 MiB, plus the framing. Messages of a snapshot have
+/// the same limit.
 pub(crate) const MESSAGE_LEN_MAX: usize = 8 * 1024 * 1024;
 
 /// The first bytes of a peer stream. The listener distinguishes peer streams from HTTP/2 by the first byte.
@@ -63,7 +64,7 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 const HELLO_LEN_MAX: usize = 1024;
 
 /// Padding that makes a message longer than a jumbo frame. The message is then sent in full-size packets,
-/// like the entry of an open.
+/// like the log entry for an open, so it reveals a link that drops such packets.
 pub(crate) fn padding() -> Vec<u8> {
     vec![0; 10_000]
 }
@@ -92,9 +93,9 @@ pub(crate) enum PeerStreamError {
     /// A message is too long.
     #[error("a message of {len} bytes exceeds the limit of {max} bytes")]
     TooLong {
-        /// Its length.
+        /// The length of the message, in bytes.
         len: usize,
-        /// The longest that is accepted.
+        /// The maximum accepted length, in bytes.
         max: usize,
     },
     /// A message is invalid.
@@ -153,7 +154,8 @@ impl<In: Message + Default> Decoder for Frames<In> {
         if len > self.len_max {
             return Err(PeerStreamError::TooLong { len, max: self.len_max });
         }
-        // No memory is reserved in advance, so that announcing a long message costs this node nothing.
+        // Wait for the rest of the message without reserving memory for it. Otherwise a peer could use up
+        // memory merely by announcing a long message.
         if rest.len() < len {
             return Ok(None);
         }

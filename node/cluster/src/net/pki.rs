@@ -31,7 +31,7 @@ use crate::net::tls::{
     self, CA_FILE, CERTIFICATE_FILE, CLOCKS_DIFFER_BY, KEY_FILE, PRIVATE, PUBLIC, REVOKED_FILE, serial, write,
 };
 
-/// The name of the CA's directory, beside that of a node's certificates.
+/// The name of the CA's directory, which is a sibling of the node's certificate directory.
 pub const PKI_DIR: &str = "pki";
 /// The private key of the CA.
 const CA_KEY_FILE: &str = "ca.key";
@@ -218,8 +218,8 @@ impl Authority {
 
     /// Signs an unrevoked certificate of `name` again, with the same lifetime from now on. Returns it in PEM.
     ///
-    /// The key stays, and so does the serial number, which rcgen derives from the key. So every copy of the
-    /// CA can revoke the result, even a backup from before this call.
+    /// The new certificate has the same key and the same serial number, because rcgen derives that number
+    /// from the key. So every copy of the CA can revoke the result, even a backup from before this call.
     pub(crate) fn extend(&self, name: &CertificateName, serial: &[u8]) -> anyhow::Result<String> {
         let [record, revoked] = [ISSUED_DIR, REVOKED_DIR].map(|dir| self.record(dir, name, serial));
         ensure!(!revoked.exists(), "this certificate of {name} is revoked");
@@ -252,7 +252,7 @@ impl Authority {
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }
         let certificate = params.signed_by(key, &self.issuer()?)?;
-        // The CA records the certificate first, so that every certificate can be revoked.
+        // Record the certificate before returning it, because the CA can revoke only recorded certificates.
         write(&self.record(ISSUED_DIR, name, &serial(certificate.der())?), &certificate.pem(), PUBLIC)?;
         Ok(certificate.pem())
     }
@@ -273,7 +273,8 @@ impl Authority {
         let mut certificates = BTreeSet::new();
         for name in names {
             let of_name = self.certificates(ISSUED_DIR, Some(name))?;
-            // Revoked certificates count, too: an interrupted call may not have added them to the CRL.
+            // Also accept a name whose certificates are already revoked, because an interrupted call may not
+            // have added them to the CRL.
             let has_any = !of_name.is_empty() || !self.certificates(REVOKED_DIR, Some(name))?.is_empty();
             ensure!(has_any, "{name} has no certificate to revoke");
             certificates.extend(of_name.into_iter().map(|(_, path)| path));
@@ -358,7 +359,7 @@ impl Authority {
         let list = CertificateRevocationListParams {
             this_update: now,
             next_update: now + CA_VALID_FOR,
-            // The CRL number must increase with each list.
+            // Use the time as the CRL number, because the number must increase with each list.
             crl_number: now.unix_timestamp().to_be_bytes().to_vec().into(),
             issuing_distribution_point: None,
             revoked_certs,
@@ -503,7 +504,7 @@ mod tests {
         assert!((29 * DAY..=30 * DAY).contains(&left), "{left:?}");
     }
 
-    /// A new authority, and the files of node 2 with a certificate for 730 days, of which `left` remain.
+    /// Creates an authority, and gives node 2 a 730-day certificate that expires in `left` days.
     fn aged(dir: &Path, left: u32) -> (Authority, Tls) {
         let authority = Authority::at(dir);
         let name = "node-2".parse().expect("a name");
@@ -550,7 +551,8 @@ mod tests {
         tls.install(&authority.extend(&name, &number).expect("its own")).expect("it fits the key");
         assert!((729 * DAY..=730 * DAY).contains(&tls.valid_for()), "{:?}", tls.valid_for());
 
-        // A backup of the CA knows only the old certificate.
+        // Put the old record back, to simulate a CA that was restored from a backup made before the
+        // extension.
         fs::write(authority.record(ISSUED_DIR, &name, &number), old).expect("a file");
         assert_eq!(authority.list().expect("an authority").len(), 2, "one record for each key");
         authority.revoke(std::slice::from_ref(&name)).expect("it has one");

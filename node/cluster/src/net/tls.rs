@@ -97,7 +97,7 @@ pub(super) const PRIVATE: u32 = 0o600;
 #[derive(Debug)]
 pub struct Tls {
     dir: PathBuf,
-    /// The stamp of the files, taken before they were read.
+    /// The modification times and sizes of the files, taken just before the files were read.
     stamp: Stamp,
     current: watch::Sender<Arc<Credentials>>,
     /// Why the newest files could not be loaded. The value is `None` if they are in use.
@@ -213,7 +213,8 @@ impl Tls {
         let problem = self.problem.lock().clone();
         let left = self.valid_for();
         let failure = self.serial_to_renew().and(self.renewal_failure.get().pop());
-        // A short-lived certificate must get its chance to be renewed first.
+        // Renewal begins in the last third of the lifetime. Warn only in the last quarter, so that a
+        // short-lived certificate can be renewed before it is reported.
         let is_urgent = left <= WARN_BEFORE.min(self.current().validity.lifetime / 4);
         let ending = (is_urgent || failure.is_some()).then(|| {
             let when = match left.as_secs() / (24 * 60 * 60) {
@@ -230,7 +231,8 @@ impl Tls {
                 // An expired certificate endangers the handles, because a failover may need new connections.
                 _ if left.is_zero() => Cost::Protection,
                 true => Cost::Attention,
-                // An early failure to renew is only a note, because the CA may be offline on purpose.
+                // While the expiry is still far off, a failed renewal is only informational, because the CA
+                // may be offline on purpose.
                 false => Cost::Nothing,
             };
             finding(cost, text)
@@ -317,7 +319,8 @@ impl Tls {
     }
 }
 
-/// `current` must be subscribed before the handshake, so that no change of the files is missed.
+/// Identifies the peer of a completed handshake by its certificate. The caller must subscribe to `current`
+/// before the handshake, so that no change of the certificate files is missed.
 fn secured<S>(stream: TlsStream<S>, current: watch::Receiver<Arc<Credentials>>) -> io::Result<Secured<S>> {
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
     let peer = chain.first().and_then(name_in).ok_or_else(|| {
@@ -383,7 +386,8 @@ pub(super) fn validity(
     verifier: &dyn ClientCertVerifier,
     chain: &[CertificateDer<'_>],
 ) -> Result<Validity, rustls::Error> {
-    // Verifying at the earliest or the latest possible time fails with an error that contains the date.
+    // Extract each date from the error that results from verifying the certificate at the earliest or the
+    // latest possible time.
     let bound = |at| match verify(verifier, chain, UnixTime::since_unix_epoch(at)) {
         Err(rustls::Error::InvalidCertificate(
             CertificateError::ExpiredContext { not_after: date, .. }
@@ -457,7 +461,8 @@ pub(crate) fn verifier(
     let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider())
         .with_crls(revoked)
         .only_check_end_entity_revocation()
-        // During a CA rotation, the CRL may cover only one of the two CAs.
+        // Accept a certificate whose CA has no CRL. During a CA rotation, the CRL may cover only one of the
+        // two CAs.
         .allow_unknown_revocation_status()
         .build()?;
     Ok(Arc::new(ShortChains(verifier)))
@@ -556,7 +561,8 @@ impl Credentials {
         Self::with(dir, read(&dir.join(CERTIFICATE_FILE))?)
     }
 
-    /// Loads the other files of `dir` for a chain of certificates, which must not be empty.
+    /// Builds credentials from the chain `certificates`, which must not be empty, and from the key, the CA
+    /// and the CRL in `dir`.
     fn with(dir: &Path, certificates: Vec<CertificateDer<'static>>) -> anyhow::Result<Self> {
         let roots = read_roots(&dir.join(CA_FILE))?;
         let path = dir.join(CERTIFICATE_FILE);

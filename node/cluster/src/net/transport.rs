@@ -30,8 +30,8 @@ use crate::net::host_names;
 use crate::net::tls::{Secured, Tls, node_name};
 use crate::os::{StdTcpStream, TcpStream};
 
-/// The time without data after which TCP probes the other end, and the interval between probes. In whole
-/// seconds.
+/// How long a connection may be idle before TCP sends a keepalive probe, and the interval between probes. It
+/// must be a whole number of seconds.
 const KEEP_ALIVE: Duration = Duration::from_secs(1);
 
 /// How the connections of this process are protected.
@@ -106,8 +106,9 @@ impl Transport {
     }
 }
 
-/// Opens a TCP connection. The kernel repeats a lost SYN only after a second, and a service lease may end
-/// that soon after a network has returned. So during this second, further attempts are started in parallel.
+/// Opens a TCP connection, and starts another attempt every 100 ms during the first second. The kernel
+/// retransmits a lost SYN only after a second, which after a network outage may be too late to renew a
+/// service lease.
 async fn connect_tcp(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
     const ATTEMPTS: u32 = 10;
     const INTERVAL: Duration = Duration::from_millis(100);
@@ -137,8 +138,8 @@ pub(super) fn has_left(error: &io::Error) -> bool {
 pub struct Stream {
     /// The socket, either in plain text or wrapped in TLS.
     io: Either<Socket, Box<TlsStream<Socket>>>,
-    /// These resolve when the certificate of the other end is revoked: one for the task that reads, and one
-    /// for the task that writes. The value is `None` in plain text.
+    /// Futures that resolve when the peer's certificate is revoked: one for the reading task, and one for the
+    /// writing task. Both are `None` without TLS.
     revoked: Box<[Option<Revoked>; 2]>,
     permit: Option<Permit>,
 }

@@ -14,8 +14,8 @@
 //!
 //! After an entry that revokes caching, responses wait for the disks ([`super::revocations`]).
 //!
-//! Before this node begins to acknowledge early, it records that on disk. If its machine crashes meanwhile,
-//! it may have lost entries, and recovers from the others before it participates again
+//! Before this node begins to acknowledge early, it sets a flag on disk. If the machine crashes while the
+//! flag is set, the node may have lost entries, and recovers from its peers before it participates again
 //! ([`super::recovery`]).
 
 use std::collections::VecDeque;
@@ -37,7 +37,8 @@ const UNSYNCED_FOR_MAX: Duration = Duration::from_secs(1);
 
 /// Whether an entry is acknowledged only when it is synced, whatever the state of the cluster is.
 pub(super) fn always_waits_for_disk(payload: &Payload) -> bool {
-    // Canaries are exempt too: entries are acknowledged in order, so a waiting canary would delay requests.
+    // Canaries, like requests of SMB servers, need not wait for the disk. Entries are acknowledged in order,
+    // so a waiting canary would delay the requests behind it.
     !matches!(payload, Payload::Normal(proposed) if matches!(proposed.command, Command::FromSmbServer { .. } | Command::Canary))
 }
 
@@ -164,7 +165,8 @@ impl Acknowledgements {
         waiting.is_early && waiting.appends.is_empty() && waiting.unsynced.is_empty()
     }
 
-    /// Acknowledges an append that was written while [`Self::is_at_rest`], and has no sync of its own.
+    /// Acknowledges an append for which no sync is requested. [`Self::is_at_rest`] must have been true when
+    /// the append was written.
     pub(super) fn acknowledge_unsynced(&self, next: u64, callback: IOFlushed<TypeConfig>) {
         self.advance(next);
         callback.io_completed(Ok(()));

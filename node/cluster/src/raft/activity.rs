@@ -16,8 +16,8 @@ use crate::net::peer_stream;
 /// continue while a client pauses briefly.
 const IDLE_AFTER: Duration = Duration::from_secs(10);
 
-/// How often an idle node syncs its log, and sends a full-size probe to each peer. It notices a hung disk or
-/// a wrong MTU later by at most this time.
+/// How often an idle node syncs its log, and sends a full-size probe to each peer. Being idle therefore
+/// delays the detection of a hung disk or a wrong MTU by at most this interval.
 pub(super) const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(20);
 
 /// When this node last saw a request or a sign of a fault. The initial value is the start of the node. Clones

@@ -20,11 +20,11 @@ use crate::members::Members;
 /// The contents of files in the data directory, by their names.
 pub type Files = BTreeMap<String, Vec<u8>>;
 
-/// The files of a running node.
+/// Builds the backup files from the state of a running node.
 ///
 /// # Errors
 ///
-/// Fails if the node has not got the state of a cluster yet.
+/// Fails if the node has not received the state of a cluster yet.
 pub(super) fn of_running_node(applied: &AppliedState, members: &Members) -> anyhow::Result<Files> {
     let settings = inherited_settings(applied).context("this node has no settings yet")?;
     let mut files = of_members(members)?;

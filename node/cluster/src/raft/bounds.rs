@@ -17,8 +17,8 @@ use super::types::Vote;
 /// The bound keeps a faulty peer from overflowing the term. An overflow would take 2³² stored votes in a row.
 const TERMS_AHEAD_MAX: u64 = 1 << 32;
 
-/// How far the log may be ahead of the newest applied entry: 34 years at 1,000 entries a second, four months
-/// at 100,000.
+/// How far a peer's log index may be ahead of the newest applied entry. This allows for 34 years at 1,000
+/// entries a second, or four months at 100,000.
 const ENTRIES_AHEAD_MAX: u64 = 1 << 40;
 
 /// How far cluster time may be ahead of the newest applied time: a century. Cluster time does not run faster
@@ -72,7 +72,7 @@ impl Known {
     }
 }
 
-/// The response to a vote is checked against the term of that vote.
+/// Builds the bounds for a peer's response from the term of the vote that this node has sent.
 impl From<&Vote> for Known {
     fn from(sent: &Vote) -> Self {
         Self { term: sent.leader_id.term, ..Self::default() }
@@ -115,7 +115,7 @@ mod tests {
     #[test]
     fn a_peer_may_be_years_ahead_but_not_at_the_end_of_the_range() {
         let known = Known { term: 7, index: 1000, now: Timestamp(5_000) };
-        // A year with an election every 10 ms, and with 10,000 entries a second.
+        // The peer is one year ahead, with an election every 10 ms and 10,000 entries a second.
         assert_eq!(known.check_term("VoteRequest", "vote", 7 + YEAR_MS / 10), Ok(()));
         assert_eq!(known.check_index("SnapshotHead", "last_log_id", 1000 + 10 * YEAR_MS), Ok(()));
         assert_eq!(known.check_time("ProposedCommand", "proposed_at_ms", Timestamp(10 * YEAR_MS)), Ok(()));

@@ -10,7 +10,7 @@
 //!   of them leads.
 //!
 //! A canary, sync or probe that is still pending after `stalled_after` is reported in the node's `Stalls`.
-//! While no client works, canaries are not padded, and probes and syncs are rare (`activity.rs`).
+//! While the cluster is idle, canaries are not padded, and probes and syncs are rare (`activity.rs`).
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -39,7 +39,8 @@ use crate::identity::Identity;
 use crate::liveness::{Liveness, PeerStatus, Stalls};
 use crate::net::peer_stream::{self, PeerStreamError};
 
-/// The pause between two canaries or probes. Cluster time advances only while entries commit (`clock.rs`).
+/// The pause between two canaries or probes. It must be short, because cluster time advances only while
+/// entries commit (`clock.rs`).
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// The pause after a failed attempt.
@@ -173,7 +174,7 @@ impl Canaries {
         }
     }
 
-    /// The checks that are overdue. The liveness thread calls this, so it waits for nothing.
+    /// The checks that are overdue. The liveness thread calls this, so it must not block.
     pub(super) fn stalls(&self) -> Stalls {
         let stalled_after = self.identity.timeouts.now().stalled_after();
         let probes = self.probes.lock();
@@ -195,7 +196,8 @@ impl Canaries {
             let dir = self.store.data_dir.display();
             Some(format!("a sync of its log has not returned for {seconds} s: check the disk of {dir}"))
         } else if !self.liveness.has_quorum() || self.voting.recovery().is_some() {
-            // A lost quorum and a recovery are reported separately, and explain the missing canary.
+            // Report nothing here. A lost quorum or a recovery already explains the stalled canary, and is
+            // reported separately.
             None
         } else if stalls.commit {
             Some(format!(

@@ -20,7 +20,7 @@ use crate::os;
 /// The table of the history's rows. [`stored_record`] assigns the other tables.
 pub(super) const HISTORY: Table = Table::new(10);
 
-/// How often a checkpoint looks for space on a full disk.
+/// How often the free space is checked while a full disk prevents a checkpoint.
 const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A copy of the state and the history as of one log entry.
@@ -39,7 +39,7 @@ pub(super) struct Checkpoints {
     pub(super) status: Arc<StoreStatus>,
 }
 
-/// The right to write a checkpoint.
+/// The lock on the store, which must be held to write a checkpoint.
 pub(super) type Turn = OwnedMutexGuard<AppliedStore>;
 
 impl Checkpoints {
@@ -53,8 +53,9 @@ impl Checkpoints {
         index < self.next_index.load(Ordering::Acquire)
     }
 
-    /// Writes and syncs what `take` returns, if anything. On a full disk it waits for space, and calls `take`
-    /// again, because the state may have shrunk. No other checkpoint is written until the result is dropped.
+    /// Writes and syncs the checkpoint that `take` returns, if any. If the disk is full, waits and calls
+    /// `take` again, because the state may have shrunk meanwhile. No other checkpoint is written until the
+    /// returned guard is dropped.
     pub(super) async fn write(&self, take: impl Fn() -> Option<Checkpoint>) -> io::Result<Turn> {
         loop {
             let mut store = Arc::clone(&self.store).lock_owned().await;
@@ -95,7 +96,7 @@ impl Checkpoint {
     }
 }
 
-/// About how many bytes the records of a state have.
+/// The approximate size of a state's records, in bytes.
 pub(super) fn len_of(state: &State) -> u64 {
     state.held_bytes() + state.databases().bytes()
 }

@@ -1,8 +1,8 @@
 //! Cluster time at the leader.
 //!
-//! A leader starts from the cluster time of the newest applied entry. It adds the time on its monotonic clock
-//! since it applied that entry, perhaps still as a follower. So cluster time never runs faster than real
-//! time, even after many leader changes.
+//! A leader starts from the cluster time of the newest applied entry. It adds the time that has passed on its
+//! monotonic clock since it applied that entry, even if it was still a follower then. So cluster time never
+//! runs faster than real time, even after many leader changes.
 //!
 //! The clock pauses while no client could reclaim its open, which only postpones deadlines. The two cases
 //! are:
@@ -21,7 +21,8 @@ use statedb::{Millis, Timestamp};
 
 use crate::liveness::Leading;
 
-/// How far a timestamp may be ahead of the newest applied timestamp. Canaries commit at a shorter interval.
+/// How far a timestamp may be ahead of the newest applied timestamp. Canaries commit more often than this, so
+/// the limit does not slow the clock of a healthy cluster.
 const STEP_MAX: Duration = Duration::from_millis(1500);
 
 /// After this time without an SMB service, a leader lets time run again, so that no open lives forever. No

@@ -21,7 +21,7 @@ use super::types::{
 use crate::members::Members;
 use crate::voters::Voters;
 
-/// A log id in the type of the replicated state.
+/// Converts openraft's log id to the type that the replicated state uses.
 pub(super) fn state_log_id(log_id: &LogId) -> statedb::LogId {
     statedb::LogId { term: log_id.leader_id.term, index: log_id.index }
 }
@@ -131,7 +131,7 @@ pub(super) fn nodes(members: &Members) -> BTreeMap<u64, Node> {
     nodes.map(|(id, member)| (id, Node { member, cluster_id, last_node_id })).collect()
 }
 
-/// Fails if a voter is not a node.
+/// Converts `members` to openraft's type. Fails if a voter is missing from the list of nodes.
 pub(super) fn membership(members: &Members) -> Result<Membership, WireError> {
     if members.voters.0.is_empty() && members.nodes.is_empty() {
         return Ok(Membership::default());

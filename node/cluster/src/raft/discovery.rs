@@ -134,7 +134,8 @@ impl Discovery {
         if Generation::from(known.generation) == self.identity.generation {
             members.adopt(theirs);
         } else if theirs.is_removed(self.identity.id) {
-            // This node has missed its removal, and was forced to serve alone.
+            // The peer's generation has removed this node, which missed the removal and was then forced to
+            // serve alone. Adopt the peer's membership, so that this node stops.
             members.change(|known| *known = theirs);
         }
         // If a node is still reachable at its known address, a sender with the same id at another address
@@ -150,8 +151,8 @@ impl Discovery {
         Ok(())
     }
 
-    /// Keeps the membership file in the data directory current, and forgets the starts of removed nodes.
-    /// Never returns.
+    /// Keeps the membership file in the data directory current, and forgets the recorded start numbers of
+    /// removed nodes. Never returns.
     pub(super) async fn store_members(self: Arc<Self>) {
         let mut newest = self.identity.members.subscribe();
         loop {

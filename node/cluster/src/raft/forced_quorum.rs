@@ -49,7 +49,7 @@ impl ForcedQuorum {
             _ if self.liveness.sees_quorum() => Err(Status::failed_precondition(
                 "a quorum is reachable, so no node may serve alone: see `holdfast status`",
             )),
-            // An election may still be in progress.
+            // Ask the caller to retry, because an election may still be in progress.
             false => Err(Status::unavailable(
                 "too soon after the loss of the quorum or the start of this sidecar: retry",
             )),
@@ -96,8 +96,8 @@ impl ForcedQuorum {
     }
 }
 
-/// The settings that outlive the state, in a new generation and in a backup. Returns `None` if the state has
-/// none.
+/// The settings that are carried over into a new generation or a backup. Returns `None` if the state has no
+/// settings yet.
 pub(super) fn inherited_settings(applied: &AppliedState) -> Option<StoredGeneration> {
     let settings = applied.read(|state| state.settings().copied())?;
     let values = Values::of_cluster(&settings);

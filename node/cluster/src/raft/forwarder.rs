@@ -93,7 +93,7 @@ async fn forward(
             }
             Err(error) => {
                 debug!(error = %chain(&error), address, "cannot connect to a peer");
-                // Proposals that were queued meanwhile would fail, too.
+                // Also fail the proposals that were queued meanwhile, because they could not be sent either.
                 let mut refused = Some(first);
                 while let Some(Proposal { responder, .. }) = refused {
                     // The receiver is gone if the caller has given up.

@@ -22,8 +22,9 @@ use crate::liveness::Liveness;
 /// How long the leader may take to respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long to wait for the next leader: the operator's command waits for 5 s. The election begins after a
-/// leader lease, which is at most a second unless it is overridden.
+/// How long a transfer waits for the next leader. This must be shorter than the 5 s for which the operator's
+/// command waits, and longer than the leader lease that delays the election. That lease is at most a second
+/// unless it is overridden.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// How many entries a successor may lag behind. It has one heartbeat interval to catch up before this leader
@@ -54,8 +55,8 @@ impl HandOver {
         }
     }
 
-    /// The best successor of this leader among the wanted nodes: a voter that is neither drained nor stalled,
-    /// and has nearly the whole log.
+    /// Chooses the best successor for this leader among the nodes that `is_wanted` accepts. The successor
+    /// must be a reachable voter that is neither drained nor stalled, and has nearly the whole log.
     pub(crate) fn successor(&self, is_wanted: impl Fn(NodeId) -> bool) -> Option<NodeId> {
         let newest = self.applied.read(State::applied)?.index;
         let heard = self.liveness.peers().into_iter().filter(|peer| peer.is_reachable && !peer.is_stalled);

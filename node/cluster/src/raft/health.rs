@@ -74,7 +74,8 @@ impl Health {
     async fn found_faulty(&self) -> String {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            // Raft notices a failed store only when it writes, and it writes nothing during recovery.
+            // Check the store here, because Raft notices a failed store only when it writes, and it writes
+            // nothing during recovery.
             if let Some(failure) = self.store.status.failure() {
                 return chain(failure).to_string();
             }

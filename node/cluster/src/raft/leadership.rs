@@ -57,7 +57,8 @@ impl Leadership {
         let (term, caught_up) = {
             let metrics = self.watched.metrics.borrow_watched();
             let is_leader = metrics.state == ServerState::Leader && metrics.current_leader == Some(self.id.0);
-            // A node with a stale data directory must not lead, even if unaware peers have elected it.
+            // A node with a stale data directory must not lead, even if it was elected by peers that do not
+            // know this.
             if !is_leader || !self.voting.state_is_intact() {
                 return None;
             }

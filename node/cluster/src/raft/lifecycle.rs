@@ -56,8 +56,8 @@ const VOTE_TIMEOUT: Duration = Duration::from_secs(2);
 /// peer is noticed earlier, because its heartbeats stop.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How often openraft sends its own heartbeats. If no quorum has responded for [`VOTE_TIMEOUT`], it accepts
-/// no proposal until its next heartbeat.
+/// How often openraft sends its own heartbeats. The interval also affects recovery: once no quorum has
+/// responded for [`VOTE_TIMEOUT`], openraft accepts no proposal until its next heartbeat.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The maximum number of entries in one message. A message also has a limit in bytes.
@@ -291,8 +291,8 @@ impl RaftNode {
         if let Err(error) = self.base.openraft.shutdown().await {
             return warn!(%error, "Raft did not stop cleanly");
         }
-        // From now on this node neither votes nor acknowledges, so a later crash of the machine loses
-        // nothing.
+        // This node no longer votes or acknowledges entries. Sync both and record a clean stop, so that a
+        // later crash of the machine does not force a recovery.
         let stopped = async {
             self.early_acknowledgement.stop().await?;
             self.base.voting.write(ElectionStore::stop).await
@@ -402,15 +402,16 @@ fn openraft_config(timeouts: &Timeouts) -> openraft::Config {
     let vote_timeout = VOTE_TIMEOUT.max(2 * timeouts.disk_sync_max());
     openraft::Config {
         cluster_name: "holdfast".to_owned(),
-        // The liveness thread sends the heartbeats for the leases. openraft's heartbeats make a follower
-        // notice missing entries.
+        // openraft's heartbeats serve to make a follower notice missing entries. The leases depend on the
+        // separate heartbeats of the liveness thread.
         heartbeat_interval: Millis::from(HEARTBEAT_INTERVAL).0,
-        // The timeout of a vote request. openraft also uses this value for its own leader lease. `server`
+        // The timeout of a vote request. openraft also uses this value for its own leader lease. `server.rs`
         // bypasses that lease, because the liveness thread decides when a node may vote.
         election_timeout_min: Millis::from(vote_timeout).0,
         election_timeout_max: Millis::from(vote_timeout).0 + 1,
         max_payload_entries: REPLICATE_ENTRIES_MAX,
-        // `purge` decides when the state is stored and the log is purged.
+        // Disable automatic snapshots, because `purge.rs` decides when the state is stored and the log is
+        // purged.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         // The leader replicates an entry in parallel with its own sync.

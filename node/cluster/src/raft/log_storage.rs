@@ -53,7 +53,8 @@ pub(super) struct LogStorage {
     /// The state machine. Its checkpoint must include an entry before the log may purge that entry.
     applied: StateMachine,
     pub(super) election: Arc<ElectionStore>,
-    /// The newest changes, in memory. The value is `None` if entries always wait for the disk.
+    /// A copy of the newest changes to the log, kept in `memory_dir`. If it is `None`, entries are
+    /// acknowledged only after they are synced.
     tail: Option<Arc<Tail>>,
     pub(super) acknowledgements: Arc<Acknowledgements>,
     activity: Activity,
@@ -127,7 +128,8 @@ impl LogStorage {
             .collect()
     }
 
-    /// Writes changes to the tail. Returns their number in the tail, or `None` if they were not written.
+    /// Writes changes to the tail. Returns the sequence number that the tail has assigned to this write, or
+    /// `None` if nothing was written.
     fn keep(&self, changes: impl IntoIterator<Item = Change>) -> Option<u64> {
         match self.tail.as_ref()?.write(changes) {
             Ok(number) => Some(number),
@@ -163,8 +165,8 @@ impl LogStorage {
             let election = Arc::clone(&self.election);
             os::run_blocking(move || election.acknowledge_early(false)).await?;
         }
-        // This comes last, because `EarlyAcknowledgement::run` would undo it while the flag on disk is set.
-        // No entry has been appended since the sync.
+        // Clear the flag in memory last, because `EarlyAcknowledgement::run` would set it again while the
+        // flag on disk is still set. This order is safe, because no entry has been appended since the sync.
         self.acknowledgements.set_early(false);
         Ok(())
     }
@@ -187,7 +189,8 @@ impl LogStorage {
         let appended_at = Instant::now();
         Box::new(move |result| {
             match result {
-                // A waiting request also waits for the preceding sync, so measure from the append.
+                // A request that waits for the disk may also have to wait for the preceding sync, so measure
+                // the time since the append.
                 Ok(_) if waits_for_disk => sync_times.add(appended_at.elapsed()),
                 Ok(took) => sync_times.add(took),
                 Err(error) => {
@@ -265,11 +268,12 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
         os::run_blocking(move || election.save_vote(vote)).await.map_err(|error| self.failed(error))?;
         let stores = self.applied.status();
         let on_synced: OnSynced = Box::new(move |result| {
-            // Raft gets the error with its next write.
+            // Only record a failure here. Raft gets the error with its next write.
             let _ = result.map_err(|error| stores.fail(error));
         });
         self.store.save_vote(vote, on_synced).map_err(|error| self.failed(error))?;
-        // Reserve terms for later votes in the background. If that fails, the vote that needs them fails.
+        // Reserve terms for later votes in the background. An error is ignored here, because a vote that
+        // needs those terms tries again and reports it.
         let election = Arc::clone(&self.election);
         tasks::spawn("reserve-terms", os::run_blocking(move || election.reserve_terms()));
         Ok(())
@@ -353,8 +357,7 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
     }
 
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
-        // purged ≤ applied on disk: the stored state must have the effects of an entry before the log drops
-        // it.
+        // The checkpoint must include the effects of an entry before the log drops that entry.
         self.applied.store_through(upto.index).await?;
         self.recent.lock().purge(upto.index);
         self.acknowledgements.purged(upto.index + 1);

@@ -1,4 +1,4 @@
-//! Answers which nodes vote, according to this node's log.
+//! Reports which nodes vote, according to this node's log.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ pub struct LoggedMembership {
 }
 
 impl LoggedMembership {
-    /// The content of [`Self::newest`].
+    /// The membership from [`Self::newest`], converted to `Members`.
     pub(super) fn members(&self) -> Members {
         convert::stored_members(&self.newest())
     }
@@ -40,7 +40,7 @@ impl LoggedMembership {
     /// That is safe, because the quorums of two consecutive steps intersect.
     pub(super) fn voters(&self) -> Voters {
         match self.newest().membership().get_joint_config() {
-            // This node has no log yet.
+            // This node has no log yet, so assume that all regular nodes vote.
             sets if sets.iter().all(BTreeSet::is_empty) => Voters::of(self.identity.members.now().regular()),
             sets => Voters(sets.clone()),
         }
@@ -63,7 +63,8 @@ impl LoggedMembership {
         !self.is_learner() || self.committed().voter_ids().any(|node| node == self.identity.id)
     }
 
-    /// Whether a node was forced to serve alone: the log's first membership has one voter, and still applies.
+    /// Whether a node was forced to serve alone and still does. In that case the newest membership is the
+    /// first entry of the log, and has only one voter.
     pub(crate) fn is_forced(&self) -> bool {
         self.newest().log_id().is_some_and(|log_id| log_id.index == 0) && !self.members().has_regular_voters()
     }

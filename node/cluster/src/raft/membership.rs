@@ -56,7 +56,8 @@ pub struct MembershipChanges {
     leadership: Arc<Leadership>,
     membership: LoggedMembership,
     presences: Presences,
-    /// Set while this node leads and all regular nodes are committed as voters.
+    /// The current voters, and since when they have been unchanged. It is set only while this node leads and
+    /// the committed voters are exactly the regular nodes.
     stable_voters: Mutex<Option<StableVoters>>,
 }
 
@@ -242,7 +243,7 @@ impl MembershipChanges {
         }
         let committed = async {
             self.commit_members(&members).await?;
-            // The committed membership is published a moment later.
+            // Wait until the committed membership is published, which happens shortly after the commit.
             while self.membership.newest_known().nodes.len() == 1 {
                 sleep(Duration::from_millis(2)).await;
             }
@@ -258,10 +259,10 @@ impl MembershipChanges {
             .leadership
             .leading()
             .filter(|leading| leading.caught_up && !self.liveness.has_stepped_down())?;
-        // Before each step, wait until a quorum of the current voters confirms this leader again. Service
-        // leases count from the newest confirmation, and they are safe only if the next election needs a node
-        // that took part in it. So the new voters must take part in a confirmation before they can elect a
-        // leader without the old voters.
+        // Before each step, wait until a quorum of the current voters has accepted a new heartbeat of this
+        // leader. Service leases count from the newest such heartbeat, and are safe only if the next election
+        // needs the vote of a node that accepted it. The new voters must therefore accept a heartbeat before
+        // they can elect a leader without the old voters.
         let asked_at = LeaseInstant::now();
         self.liveness.wake();
         while self.liveness.quorum_followed_at(leading.term) < Some(asked_at) {
@@ -294,7 +295,7 @@ impl MembershipChanges {
             let why = "this node does not serve alone by force: run the command on the node that was forced";
             return Err(Status::failed_precondition(why));
         }
-        // A node that has just been rebuilt needs a moment to get the newer entries.
+        // Wait briefly for a majority, because a node that has just been rebuilt needs a moment to catch up.
         let deadline = Instant::now() + STEADY_AFTER;
         let from = self.membership.members();
         loop {
@@ -314,13 +315,14 @@ impl MembershipChanges {
         let restored = async {
             let voters = from.voters.joint_with(from.regular());
             self.commit_members(&Members { voters, ..self.updated(&from) }).await?;
-            // `advance_membership` commits the second step.
+            // Wait for `advance_membership` to commit the second step, which ends the joint membership.
             while !self.membership.members().has_regular_voters() {
                 sleep(self.timeouts.now().heartbeat_interval()).await;
             }
             Some(())
         };
-        // The second step and the check for it each wait for a heartbeat interval.
+        // Allow two extra heartbeat intervals, because `advance_membership` and the loop above each poll once
+        // per interval.
         let within = CHANGE_TIMEOUT + 2 * self.timeouts.now().heartbeat_interval();
         timeout(within, restored).await.ok().flatten().ok_or_else(not_committed)
     }

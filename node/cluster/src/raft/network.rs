@@ -109,8 +109,7 @@ impl Envelopes {
     }
 }
 
-/// The newest entry that a peer has acknowledged to this node, and the term in which this node led at that
-/// time.
+/// The newest entry that a peer has acknowledged to this node as the leader, and the term in which it did so.
 #[derive(Clone, Debug, Default)]
 struct Acknowledged(Arc<Mutex<Acknowledgement>>);
 
@@ -221,7 +220,7 @@ impl Peers {
         &self.shared.activity
     }
 
-    /// Every peer.
+    /// The ids of all peers.
     pub(super) fn ids(&self) -> impl Iterator<Item = u64> {
         self.shared.envelopes.identity.peers().into_iter()
     }
@@ -375,7 +374,8 @@ fn no_peer() -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::from_string("the node is not a member of the cluster"))
 }
 
-/// The error for a failed peer stream or an invalid response. An immediate retry would fail in the same way.
+/// The error for a failed peer stream or an invalid response. It makes openraft back off, because an
+/// immediate retry would fail in the same way.
 fn back_off(error: impl std::error::Error + 'static) -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::new(&error))
 }
@@ -511,7 +511,8 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         let cancel = std::pin::pin!(cancel);
         let keeps_entries = self.peers.retention().sends_snapshot();
         if !self.takes_entries().await {
-            // Frees the snapshot: it is a copy of the whole state, and the peer may be down for days.
+            // Drop the snapshot before waiting, because it is a copy of the whole state and the peer may be
+            // down for days.
             drop((snapshot, keeps_entries));
             let again = async {
                 while !self.takes_entries().await {
@@ -529,9 +530,9 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         let mut peer = self.peer()?;
         let chunks =
             send_snapshot(peer.envelope, &vote, snapshot).map_err(|error| NetworkError::new(&error))?;
-        // There is no timeout: the peer responds when it has stored all opens. If the peer dies, the
-        // connection ends. If its disk hangs, a retry would hang, too, and the log is still purged at its
-        // size limit.
+        // The call has no timeout, because the peer responds only after it has stored all opens. If the peer
+        // dies, the connection ends. If its disk hangs, a retry would hang too. Waiting does not let the log
+        // grow without bound, because it is still purged at its size limit.
         let response = tokio::select! {
             response = peer.client.install_snapshot(chunks) => {
                 response.map_err(|status| failed(&status))?.into_inner()
@@ -721,7 +722,8 @@ mod tests {
         acknowledged.check(2, 4, conflict(10)).unwrap().unwrap_err();
         let lost = acknowledged.check(2, 4, conflict(9));
         assert!(matches!(lost, Err(RPCError::Unreachable(_))), "{lost:?}");
-        // In another term this is no loss: another leader may have replaced entries that were not committed.
+        // In a later term the same conflict does not indicate data loss, because another leader may have
+        // replaced uncommitted entries.
         acknowledged.check(2, 5, conflict(9)).unwrap().unwrap_err();
     }
 
@@ -748,7 +750,7 @@ mod tests {
         tokio::spawn(async move {
             loop {
                 let (stream, _) = listener.accept().await.unwrap();
-                // The liveness thread connects too.
+                // Ignore connections with another preface, which come from the liveness thread.
                 if let Ok((_, mut peer_stream)) =
                     peer_stream::accept(stream.into(), peer_stream::PREFACE).await
                 {

@@ -1,5 +1,5 @@
 //! Requests to other nodes that do not concern Raft. [`PeerRequestHandler`](super::PeerRequestHandler)
-//! handles them there.
+//! handles them on the receiving node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,11 +12,12 @@ use tonic::{Code, Status};
 use super::network::{self, Peers};
 use crate::liveness::Liveness;
 
-/// How long a node may take to report on itself. It only reads a few values.
+/// How long a node may take to report on itself. The timeout is short, because the node only reads a few
+/// values.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The timeout of a report that lists non-durable opens, which are read from the databases of a busy `smbd`.
-/// The operator's command waits for 5 s.
+/// It must be shorter than the 5 s for which the operator's command waits.
 pub const REPORT_ON_OPENS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a node may take to sign a certificate, and to sync its record.
@@ -28,7 +29,7 @@ pub trait PeerRequests: Send + Sync {
     /// The peers that are reachable.
     fn reachable(&self) -> Box<dyn Iterator<Item = NodeId> + Send>;
 
-    /// Whether this node itself has had a heartbeat of a peer within this time.
+    /// Whether this node has received a heartbeat directly from `node` within the given time.
     fn has_heard(&self, node: NodeId, within: Duration) -> bool;
 
     /// The address at which the peers reach this node, according to this node's own files.
@@ -95,8 +96,9 @@ impl PeerClient {
         Ok(response.into_inner().certificate)
     }
 
-    /// Asks a peer about itself. Returns `None` if it does not respond in time. `facts_version` is the
-    /// version of its facts that this node already has. See `ReportRequest.key_proof`.
+    /// Requests a peer's report on itself. Returns `None` if the peer does not respond in time.
+    /// `facts_version` is the version of the peer's facts that this node already has. For `key_proof`, see
+    /// `ReportRequest.key_proof`.
     pub async fn report_of(
         &self,
         peer: NodeId,

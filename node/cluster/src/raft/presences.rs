@@ -47,7 +47,8 @@ impl Presences {
         let voters = self.membership.voters().ids();
         let leads = self.leadership.leading().is_some();
         let applied = self.applied.read(State::applied).map_or(0, |applied| applied.index);
-        // Only the leader knows how far a learner lags behind.
+        // Only the leader knows how far a learner lags behind, so the other nodes assume that it has caught
+        // up.
         let lags = |node| {
             let lacked = self
                 .peers

@@ -47,8 +47,8 @@ pub enum ProposeError {
     /// No leader was found in time. The command was not and will not be proposed.
     #[error("no leader is known: no quorum of nodes is reachable")]
     NoLeader,
-    /// The command may have been committed, or may still be committed later. Retry it with the same
-    /// sequence.
+    /// The command may have been committed, or may still be committed later. Retry it with the same sequence
+    /// number.
     #[error("it is unknown whether the command was or will be committed; retry it before acting")]
     Unknown,
     /// The command was refused before it was proposed, and will be refused again.
@@ -99,7 +99,7 @@ impl Proposals {
     /// # Errors
     ///
     /// See [`ProposeError`]. After [`ProposeError::Unknown`], the same command may be proposed again: a
-    /// request with a sequence is idempotent.
+    /// request with a sequence number is idempotent.
     pub(crate) async fn propose(&self, command: Command) -> Answer {
         let deadline = Instant::now() + PROPOSE_TIMEOUT.max(2 * self.timeouts.now().leader_lease());
         let definite = |answer| match answer {
@@ -150,7 +150,7 @@ impl Proposals {
                 // This node usually applies the entry before the leader's response arrives.
                 decided = self.applied.own_requests.decided(&command) => Ok(decided),
                 answer = self.propose_remote(leader, &command) => answer,
-                // A leader that hangs may never respond.
+                // Stop waiting when another leader is elected, because a hung leader may never respond.
                 _ = self.watched.until_leader(|newest| newest != leader) => Err(ProposeError::Unknown),
             },
             None => Err(ProposeError::NotLeader { leader: None }),
@@ -187,7 +187,8 @@ impl Proposals {
 
     async fn propose_leading(&self, term: Option<u64>, command: Command) -> Answer {
         let not_leader = || ProposeError::NotLeader { leader: self.leadership.leader() };
-        // All replicas must apply commands with the same limits, so the first command of a cluster sets them.
+        // Refuse all other commands until the cluster's first settings are committed, because all replicas
+        // must apply commands with the same limits.
         if !self.timeouts.are_agreed() && !matches!(command, Command::ChangeSettings(_)) {
             return Err(not_leader());
         }

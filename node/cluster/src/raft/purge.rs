@@ -26,13 +26,14 @@ use super::types::LogId;
 use super::watched::Watched;
 use crate::liveness::Liveness;
 
-/// How often the size is checked. A fast disk can write about 50 MiB in this time.
+/// How often the size of the log is checked. A fast disk can write about 50 MiB in this time.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long openraft may take for a step of a purge before the size is checked again.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A checkpoint of a state up to this size in bytes costs little more than its syncs.
+/// A state of up to this many bytes counts as small. Its checkpoint costs little more than the syncs, so its
+/// size never postpones a purge.
 const SMALL_STATE_LEN: u64 = 4 * 1024 * 1024;
 
 /// Once the log has this many entries, it is purged regardless of the size of the state, because a restart
@@ -54,8 +55,9 @@ pub struct LogLimits {
 }
 
 impl LogLimits {
-    /// An open of Samba takes about 1 KiB. So with a small state, the log grows to about 20 MiB, and a peer
-    /// may be four minutes behind while there are a thousand changes a second.
+    /// The default limits. The entry for a Samba open takes about 1 KiB, so with a small state the log grows
+    /// to about 20 MiB. At a thousand changes a second, a peer can fall four minutes behind without needing a
+    /// snapshot.
     pub const DEFAULT: Self =
         Self { kept_entries: 10_000, len: 64 * 1024 * 1024, len_for_peers: 256 * 1024 * 1024 };
 
@@ -65,7 +67,7 @@ impl LogLimits {
         if state_len > SMALL_STATE_LEN.max(log.len) && log.entries < REPLAYED_MAX {
             return None;
         }
-        // An estimate that assumes entries of equal length.
+        // Estimates how many entries fit into `len` bytes, assuming that all entries have the same length.
         let entries_in = |len: u64| log.entries.saturating_mul(len) / log.len.max(1);
         let mut kept = match log.len > self.len {
             true => entries_in(self.len / 4),
@@ -84,7 +86,7 @@ impl LogLimits {
 #[derive(Clone, Copy, Debug)]
 struct Size {
     entries: u64,
-    /// In bytes on disk.
+    /// The size on disk, in bytes.
     len: u64,
 }
 
@@ -123,7 +125,7 @@ impl Purger {
             }
         };
         debug!(%error, "stopped purging the log");
-        // `Health::failed` reports the cause.
+        // Keep this task alive, so that `Health::failed` can report the real cause before the sidecar exits.
         std::future::pending().await
     }
 

@@ -52,7 +52,8 @@ const CONFIRM_AT_START_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause between two rounds of requests.
 const ROUND_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The pause before a failed rebuild is retried. For each attempt, the leader has to copy all opens.
+/// The pause before a failed rebuild is retried. It is long, because the leader has to copy all opens for
+/// each attempt.
 const REBUILD_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long a leader may take until it begins to send its state. It first makes a copy, which takes a second
@@ -101,8 +102,9 @@ fn waiting(round: &Round) -> RecoveryStatus {
     RecoveryStatus::Waiting { silent: peers(Option::is_none), recovering }
 }
 
-/// Before Raft starts, ensures that a vote lost in a machine crash cannot count. Skipping the reserved terms
-/// is always safe, but would depose a leader. So the terms are skipped only if there is no leader.
+/// Ensures, before Raft starts, that a vote which was lost in a machine crash cannot count. This node could
+/// always do so by skipping every term in which it may have voted (its reserved terms), but that would depose
+/// the current leader. So it skips them only if there is no leader.
 pub(super) async fn settle_votes(id: u64, voting: &Voting, peers: &Peers) -> Result<(), StoreError> {
     if voting.store().forgotten() != LostState::Votes {
         return Ok(());
@@ -163,7 +165,8 @@ impl Recoverer {
                     () = self.voting.until_state_is_intact(true) => {}
                 }
             }
-            // Wait for the leader lease after recovery: only then does a rebuilt node know its length.
+            // Wait for one leader lease before voting. This must follow the recovery, because a rebuilt node
+            // learns the length of the lease only from the copied state.
             self.voting.wait_for_lease(self.timeouts.now().leader_lease()).await;
             self.voting.status.send_replace(None);
             self.liveness.wake();

@@ -64,7 +64,8 @@ impl ReplicationStream {
         if let Self::Opening(opening) = self {
             // The task is only cancelled when this process ends.
             let opened = opening.await.unwrap_or(Err(PeerStreamError::Closed));
-            // A finished task must not be polled again, even if it has failed.
+            // Reset the state before `opened?` can return an error, because a finished task must not be
+            // polled again.
             *self = Self::Closed;
             *self = Self::Open(OpenPeerStream { frames: opened?, unanswered: VecDeque::new() });
         }

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// Tracks which entries the peers need. The peer connections and the purge task share it.
 #[derive(Debug, Default)]
 pub(super) struct Retention {
-    /// Counts the snapshots in transit: each transfer holds a clone of this `Arc`.
+    /// Counts the snapshots in transit. Each transfer holds a clone of this `Arc`.
     snapshots: Arc<()>,
     /// The entries up to this index are purged even if a follower needs them.
     given_up: AtomicU64,

@@ -18,8 +18,8 @@ use super::base::Base;
 use super::propose::Proposals;
 use super::state_machine::AppliedState;
 
-/// How long to wait, after the leader's response, until this node has applied the request's entry. Applying
-/// shows whether a barrier is needed. On a timeout, the node commits a barrier anyway.
+/// How long to wait, after the leader's response, until this node has applied the request's entry. Only then
+/// does the node know whether a barrier is needed. On a timeout, the node commits a barrier anyway.
 const APPLY_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// Delays responses until a quorum has synced the entries that revoked caching.

@@ -26,7 +26,7 @@ pub trait PeerRequestHandler: Send + Sync + 'static {
     /// See `SettledResponse`.
     fn is_settled(&self, open: DurableFileId, applied: u64) -> impl Future<Output = bool> + Send;
 
-    /// See `SettledRequest.writers`.
+    /// Whether no late write can come from these processes any more. See `SettledRequest.writers`.
     fn are_writers_settled(&self, writers: &[u32]) -> bool;
 
     /// This node's status report.
@@ -89,8 +89,8 @@ impl<A: PeerRequestHandler> RaftService<A> {
             .max_encoding_message_size(MESSAGE_LEN_MAX)
     }
 
-    /// The sender of a request, and its message. Fails unless the `envelope` in the message is that of a
-    /// peer.
+    /// Returns the sender's node id and the message of a request. Fails unless the message's envelope
+    /// identifies a valid peer.
     fn admit<T>(
         &self,
         request: Request<T>,

@@ -63,7 +63,8 @@ impl SettingsChanges {
                         changed.await;
                         continue;
                     }
-                    // An unreachable node has `None`, which is less than every version.
+                    // An unreachable node blocks the upgrade, because its version is `None`, which is less
+                    // than every other version.
                     _ => match self.newest_versions().into_values().min().flatten() {
                         Some(version) if version > settings.version => SettingsChange::Upgrade(version),
                         _ => continue,
@@ -71,7 +72,7 @@ impl SettingsChanges {
                 },
             };
             let command = Command::ChangeSettings(Box::new(ChangeSettings { after, change }));
-            // The wait was measured by this leader, so no other leader may propose the command.
+            // Bind the proposal to this term, because the waiting time was measured only within this term.
             match self.proposals.in_term(leading.term, command).await {
                 Ok((_, Outcome::SettingsChanged)) => {}
                 Ok((_, outcome)) => debug!(%outcome, "the change of settings was refused"),
@@ -95,7 +96,8 @@ impl SettingsChanges {
         let versions = self.newest_versions();
         let newest = versions.values().copied().flatten().max();
         let version = self.identity.timeouts.version();
-        // A new cluster gets its version only after every node has been reachable.
+        // A new cluster gets its version only after every node has been reachable, and does not count as
+        // upgrading until then.
         if version == ClusterVersion::default() || newest <= Some(version) {
             return Vec::new();
         }

@@ -158,7 +158,7 @@ impl Snapshots {
     ) -> Result<SnapshotOf<TypeConfig, SnapshotState>, WireError> {
         let invalid = |error: String| WireError::invalid("SnapshotChunk", "records", error);
         let limits = self.store.first_limits;
-        // On a blocking thread, because this takes long if there are many opens.
+        // Build the state on a blocking thread, because this is slow if there are many opens.
         let state = os::run_blocking(move || State::from_records(limits, records));
         let state =
             tasks::supervised("decode-snapshot", state).await.map_err(|error| invalid(error.to_string()))?;

@@ -45,8 +45,9 @@ use crate::state_digest::Digests;
 /// The maximum number of entries that are applied without releasing the lock. Readers wait meanwhile.
 const APPLY_BATCH_MAX: usize = 256;
 
-/// After this time the lock is released between two entries. An entry that handles the opens of a dead node
-/// takes some milliseconds, and a restarted node may have hundreds of them in its log.
+/// How long entries may be applied before the state's lock is released for readers. A limit on their number
+/// is not enough: an entry that handles the opens of a dead node takes several milliseconds, and a restarted
+/// node may have hundreds of them in its log.
 const APPLY_FOR_MAX: Duration = Duration::from_millis(2);
 
 /// How many batches of [`StateChange`] a listener may be behind before it has to read the whole state.
@@ -141,16 +142,17 @@ struct Machine {
     state: State,
     history: ReplicatedHistory,
     membership: StoredMembership,
-    /// The end of the last batch that has changed the settings, since this state was loaded.
+    /// The last log index of the newest batch that changed the settings, or `None` if they have not changed
+    /// since this state was loaded.
     settings_index: Option<u64>,
     /// When this node applied the entry that set the current cluster time of `state`.
     time_since: Instant,
     /// The time of day at cluster time 0, in ms since 1970, computed from the newest entry. The value is 0 if
     /// unknown. It changes when cluster time stands still, or when a wall clock is set.
     unix_origin_ms: u64,
-    /// For each inode, the index of the newest entry that has revoked caching, until a quorum is known to
-    /// have synced it ([`super::revocations`]). The key `None` stands for unknown files. The streams of a
-    /// file share its inode.
+    /// The cache revocations that a quorum may not have synced yet ([`super::revocations`]). Maps each inode
+    /// to the index of the newest entry that revoked caching of that file or one of its streams. The key
+    /// `None` stands for unknown files.
     unsynced_revocations: BTreeMap<Option<u64>, u64>,
 }
 
@@ -341,7 +343,8 @@ impl StateMachine {
         if self.checkpoints.cover(index) {
             return Ok(());
         }
-        // After a panic, the state may contain a half-applied entry, which a restart would not replay.
+        // Never write a checkpoint if the lock is poisoned. After a panic the state may contain a
+        // half-applied entry, which a restart would not replay.
         let take = || self.shared.machine.read().expect("no entry has panicked").checkpoint();
         self.checkpoints.write(|| (!self.checkpoints.cover(index)).then(take)).await.map(drop)
     }
@@ -443,7 +446,8 @@ impl StateMachine {
         proposed: Arc<Proposed>,
         effects: &mut Effects,
     ) -> Outcome {
-        // Checked here as well as on append, to cover entries that are replayed after a restart.
+        // The log checks for persistent opens when it appends an entry. Check again here, to cover entries
+        // that are replayed after a restart.
         if acknowledge::makes_persistent(&proposed.command) {
             self.checkpoints.status.note_persistent();
         }

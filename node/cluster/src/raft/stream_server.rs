@@ -135,15 +135,15 @@ impl StreamServer {
         let (mut outgoing, incoming) = peer_stream.split();
         let results = Box::pin(self.openraft.stream_append(requests(from, self.checks.known(), incoming)));
         let responses = stream::unfold((results, None), |(mut results, mut before)| async move {
-            // An error means that Raft has stopped.
+            // End the stream on an error, which means that Raft has stopped.
             let result = results.next().await?.ok()?;
             let upto = result.as_ref().ok().copied().flatten();
             if let Some(upto) = upto {
                 self.store.acknowledgements.reach(upto.index).await;
             }
-            // Check again: this node may just have learnt that its data directory is stale. A leader that was
-            // removed from the cluster must not get an early acknowledgement either, because no recovery
-            // would ask that leader for its log.
+            // Check again before acknowledging, because this node may just have learnt that its data
+            // directory is stale. Also refuse a leader that was removed from the cluster: if this node lost
+            // the entries in a crash, its recovery would not ask that leader for them.
             if !self.voting.state_is_intact() || self.identity.members.now().is_removed(from) {
                 return None;
             }
@@ -178,7 +178,8 @@ impl StreamServer {
             Ok(command) => self.proposals.as_leader(command).await,
             Err(error) => Err(ProposeError::Refused { reason: error.to_string() }),
         };
-        // The peer computes the outcome when it applies the entry, and needs this response only if it lags.
+        // A successful response to an SMB service's request may be delayed. The peer computes the outcome
+        // itself when it applies the entry, and needs the response only if it lags.
         let is_awaited = !(is_decided_by_peer && proposed.is_ok());
         let result = match proposed {
             Ok((log_id, outcome)) => PbResult::Applied(pb::Applied {
@@ -225,7 +226,8 @@ async fn send<M>(
     mut outgoing: impl Sink<M, Error = PeerStreamError> + Unpin,
 ) -> Result<(), PeerStreamError> {
     let mut responses = pin!(responses.fuse());
-    // A flush does not cancel this timer: a new timer for each commit costs more than an extra flush.
+    // The timer that flushes delayed responses. An earlier flush does not cancel it, because starting a new
+    // timer for each commit costs more than an extra flush.
     let mut held_back = pin!(Fuse::terminated());
     while !responses.is_done() {
         let (mut ready, mut is_due) = tokio::select! {

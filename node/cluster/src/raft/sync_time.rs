@@ -13,7 +13,8 @@ const REMEMBERED_FOR: Duration = Duration::from_secs(20);
 /// How long syncs of the log take.
 #[derive(Debug)]
 pub(super) struct SyncTimes {
-    /// The longest sync of the last seconds, kept in two halves of [`REMEMBERED_FOR`].
+    /// The longest sync in the current and in the previous period. Each period lasts half of
+    /// [`REMEMBERED_FOR`].
     recent: Mutex<Halves>,
     /// All syncs since this process started.
     pub(super) all: Histogram,

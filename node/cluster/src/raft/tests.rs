@@ -1,5 +1,5 @@
-//! openraft's storage suite with Holdfast's stores, and clusters of nodes in one process, connected by
-//! loopback.
+//! Runs openraft's storage test suite against Holdfast's stores, and tests clusters whose nodes run in one
+//! process and connect over loopback.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -49,7 +49,8 @@ use crate::replica::Replica;
 use crate::service_lease::ServiceLease;
 use crate::settings::CurrentTimeouts;
 
-/// Slower than the defaults, because many tests run at the same time on few processors.
+/// The service lease and the timeout are much longer than the defaults, because many tests run at the same
+/// time on few processors.
 pub(super) const TIMING: TimingConfig = TimingConfig {
     heartbeat_interval_ms: 50,
     leader_lease_ms: 400,
@@ -121,7 +122,8 @@ fn the_stores_pass_the_storage_suite_of_openraft() {
     runtime.block_on(Suite::test_all(Stores)).expect("all of the suite passes");
 }
 
-/// A port that no other test takes while nothing listens there. The address contains the process id.
+/// Returns a loopback address and port that no other test will take, even while nothing listens there. The IP
+/// address is unique because it is derived from the process id.
 pub(super) fn free_endpoint() -> SocketAddr {
     static NEXT_PORT: AtomicU16 = AtomicU16::new(20_000);
     let address = Ipv4Addr::from(u32::from_be_bytes([127, 128, 0, 0]) | std::process::id());
@@ -129,11 +131,11 @@ pub(super) fn free_endpoint() -> SocketAddr {
 }
 
 pub(super) struct Cluster {
-    /// Dropped before their directories.
+    /// This field comes first, so that the nodes are dropped before their directories.
     running: BTreeMap<u64, Running>,
     dirs: BTreeMap<u64, TempDir>,
     nodes: BTreeMap<NodeId, String>,
-    /// The newest cluster version that nodes support which are started from now on.
+    /// The newest cluster version that a node will support when it is next started.
     newest_version: ClusterVersion,
     log_limits: LogLimits,
     snapshots: Arc<Snapshots>,
@@ -142,14 +144,15 @@ pub(super) struct Cluster {
 /// The snapshots that leaders send to the nodes of a cluster.
 #[derive(Default)]
 struct Snapshots {
-    /// How many have been begun.
+    /// How many snapshot transfers have begun.
     received: AtomicU64,
-    /// While this is locked, no node stores one.
+    /// A test holds this lock to keep all nodes from receiving snapshots.
     stored: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Snapshots {
-    /// Counts and delays a request if it is a snapshot.
+    /// If `path` names a call that transfers a snapshot, counts the call and delays it while `stored` is
+    /// locked.
     async fn admit(&self, path: &str) {
         if path.ends_with("/InstallSnapshot") || path.ends_with("/CopyState") {
             self.received.fetch_add(1, Ordering::Relaxed);
@@ -161,8 +164,8 @@ impl Snapshots {
 /// A node with a separate runtime. Dropping the runtime ends the node at any point of its work.
 struct Running {
     node: Arc<RaftNode>,
-    /// The value is `None` only while this is dropped. A runtime must not be dropped directly in an
-    /// asynchronous test.
+    /// The node's runtime. It is an `Option` so that `drop` can take it and shut it down in the background,
+    /// because dropping a runtime inside an asynchronous test panics.
     runtime: Option<Runtime>,
 }
 
@@ -175,7 +178,7 @@ impl Drop for Running {
 }
 
 impl Cluster {
-    /// Three nodes that have never run.
+    /// Starts a new cluster of three nodes.
     pub(super) async fn new() -> Self {
         Self::of(3).await
     }
@@ -284,10 +287,10 @@ impl Cluster {
         within(self.replica(id).caught_up()).await;
     }
 
-    /// Ends a node at any point of its work, and closes its connections.
+    /// Kills a node abruptly, and closes its connections.
     async fn kill(&mut self, id: u64) {
         drop(self.running.remove(&id).expect("it runs"));
-        // One of its threads may still use the disk.
+        // Wait until the stores can be opened, because a thread of the killed node may still be using them.
         let log = self.dirs[&id].path().join("log");
         let applied = self.dirs[&id].path();
         wait::until!(LogStore::open(&log).is_ok() && AppliedStore::open(applied).is_ok(), "the stores");
@@ -330,8 +333,8 @@ impl Cluster {
         let (log_id, outcome) = commit(self.node(through), register(instance)).await;
         assert!(matches!(outcome, Outcome::Registered { .. }), "{outcome}");
         self.applied_everywhere(log_id).await;
-        // The leader raises the version when it has heard all nodes. A test that compares states would see it
-        // on some nodes only.
+        // Wait for the cluster version, which the leader raises once it has heard from all nodes. Otherwise a
+        // test that compares states could see the new version on only some nodes.
         if self.running.len() == self.dirs.len() && self.newest_version == ClusterVersion::NEWEST {
             for running in self.running.values() {
                 within(Replica::of(&running.node).until(|state| version(state) == ClusterVersion::NEWEST))
@@ -357,12 +360,13 @@ impl Cluster {
     }
 }
 
-/// The other two nodes of three.
+/// The ids of the other two nodes in a cluster of three.
 fn others(id: u64) -> [u64; 2] {
     [id % 3 + 1, (id + 1) % 3 + 1]
 }
 
-/// Registers each instance for a different node, so that every registration is the first.
+/// Builds the command that registers an instance. Each instance number gets its own node id, so the
+/// registration always creates that node's first incarnation.
 fn register(instance: u8) -> Command {
     let node = NodeId(instance.into());
     let instance = Instance([instance; 16]);
@@ -399,7 +403,7 @@ async fn a_cluster_forms_elects_and_answers_through_every_node() {
         let instance = u8::try_from(10 + id).expect("small");
         let mut changes = cluster.node(id).applied.state_changes();
         cluster.register(id, instance).await;
-        // Entries without a command are published, too.
+        // Skip the published batches that have no command, or only changes of the settings.
         let command = loop {
             let change = changes.recv().await.expect("a change");
             let StateChange::Applied { entries, .. } = &*change else { panic!("{change:?}") };
@@ -413,7 +417,8 @@ async fn a_cluster_forms_elects_and_answers_through_every_node() {
     }
     cluster.states_are_equal();
     let leader = cluster.leader().await;
-    // A node follows the leader when it knows the settings, and its next response tells the leader.
+    // The acknowledgement takes a moment, because a follower confirms the leader only after it has applied
+    // the settings.
     let acked = wait::until!(cluster.node(leader).last_quorum_acked(), "an acknowledgement");
     assert!(acked.elapsed() < wait::LIMIT);
     assert_eq!(cluster.node(cluster.follower().await).last_quorum_acked(), None);
@@ -443,7 +448,7 @@ async fn a_proposal_does_not_wait_for_a_frozen_leader() {
     cluster.register(through, 34).await;
     let frozen = cluster.running.remove(&leader).expect("it runs");
     let frozen_at = Instant::now();
-    // This blocks the only thread of its runtime.
+    // Freeze the leader by blocking the only thread of its runtime.
     frozen.runtime.as_ref().expect("it runs").spawn(async { wait::blocking_let_pass("the freeze", FREEZE) });
     cluster.register(through, 35).await;
     assert!(frozen_at.elapsed() < FREEZE, "another leader has answered");
@@ -473,7 +478,7 @@ async fn a_node_without_its_disk_votes_only_after_it_is_rebuilt_by_a_snapshot() 
     cluster.register(lost, 53).await;
     cluster.states_are_equal();
 
-    // The copied state is now on its own disk.
+    // The rebuilt node has stored the copied state, so it needs no recovery after a restart.
     cluster.kill(lost).await;
     cluster.start(lost).await;
     assert_eq!(cluster.node(lost).recovery(), None, "a killed process has forgotten nothing");
@@ -509,7 +514,7 @@ async fn an_empty_node_does_not_follow_a_stale_leader() {
     let stale = cluster.leader().await;
     let paused = cluster.running.remove(&stale).expect("it runs");
     let (resume, resumed) = std::sync::mpsc::channel::<()>();
-    // This blocks the only thread of its runtime.
+    // Pause the leader by blocking the only thread of its runtime.
     paused.runtime.as_ref().expect("it runs").spawn(async move { _ = resumed.recv() });
 
     let second = cluster.leader().await;
@@ -548,7 +553,8 @@ async fn a_cluster_is_formed_anew_when_all_directories_were_removed() {
     cluster.restart_empty(1).await;
     cluster.restart_empty(2).await;
     wait::until!(cluster.node(1).base.voting.store().start_of(2) != Start::default(), "the start of node 2");
-    // Node 1 remembers the first start of node 2, so it refuses node 2 until that has learnt about it.
+    // Wipe node 2 again. Node 1 remembers the previous start of node 2, and refuses its messages until node 2
+    // has learnt of that start.
     cluster.kill(2).await;
     cluster.restart_empty(2).await;
     cluster.restart_empty(3).await;
@@ -590,7 +596,8 @@ async fn an_old_copy_of_a_data_directory_is_recognised_and_rebuilt() {
         cluster.kill(node).await;
 
         if is_start_known {
-            // In this case, the peers notice the old copy only by the entries that the node has acknowledged.
+            // Give the old copy the newest start number. The peers can then detect the copy only because it
+            // lacks entries that the node has acknowledged.
             let newest = cluster.dirs[&node].path().join("election");
             std::fs::copy(newest, copy.path().join("election")).expect("copied");
         }
@@ -606,8 +613,9 @@ async fn an_old_copy_of_a_data_directory_is_recognised_and_rebuilt() {
     }
 }
 
-/// Starts a follower again without entries that it has acknowledged, while only the leader runs. Before that,
-/// `recover` gets its election store, the leader and the leader's newest entry. Returns both nodes.
+/// Restarts a follower without some entries that it has acknowledged, while the leader is the only other
+/// running node. Before the restart, calls `recover` with the follower's election store, the leader's id and
+/// the leader's newest entry. Returns the ids of the leader and the follower.
 async fn lose_newest_entries(
     cluster: &mut Cluster,
     recover: impl FnOnce(&ElectionStore, u64, Option<LogId>),
@@ -647,7 +655,8 @@ async fn a_node_that_does_not_know_of_its_lost_entries_stops_voting() {
     assert!(!remembers_after_recall(cluster.node(node), leader).await);
 }
 
-/// A node that forgets everything needs a leader. If a quorum did that, the cluster would never recover.
+/// A node that considers its data directory stale needs a leader to rebuild it. If that happened to a quorum
+/// after a power failure, the cluster would never recover.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_has_recovered_from_a_power_failure_is_not_taken_for_an_old_copy() {
     let mut cluster = Cluster::new().await;
@@ -675,7 +684,7 @@ async fn a_node_that_recovers_without_a_leader_votes_only_for_itself() {
     let mut cluster = Cluster::new().await;
     let leader = cluster.leader().await;
     let [id, other] = others(leader);
-    // The leader goes last, so that there is no election.
+    // Kill the leader last, so that no election begins.
     cluster.kill_all([other, leader]).await;
     let node = cluster.node(id);
     let term = node.term();
@@ -753,7 +762,7 @@ async fn a_vote_does_not_wait_for_the_disk_and_an_entry_does() {
     let acknowledged = tokio::time::timeout(Duration::from_millis(50), on_disk.reach(0)).await;
     assert!(acknowledged.is_err(), "the entry is not on disk");
 
-    // The copied directory is what a killed process leaves.
+    // A copy of the directory has the same content that a killed process would leave behind.
     let left = tempfile::tempdir().expect("a directory");
     copy_dir(dir.path(), left.path());
     let (mut left, _state_machine) = open_stores(left.path()).await;
@@ -762,7 +771,8 @@ async fn a_vote_does_not_wait_for_the_disk_and_an_entry_does() {
     within(on_disk.reach(0)).await;
 }
 
-/// The thread that syncs the log is blocked. Only what may be lost with all machines is acknowledged.
+/// While the thread that syncs the log is blocked, an entry is acknowledged only if it need not survive a
+/// power failure of all machines.
 #[tokio::test]
 async fn persistent_handles_and_incarnations_are_synced_before_they_are_acknowledged() {
     use openraft::storage::RaftLogStorage;
@@ -787,7 +797,7 @@ async fn persistent_handles_and_incarnations_are_synced_before_they_are_acknowle
     }
 }
 
-/// The new membership may make this node the whole quorum, which could recover from no other node.
+/// The new membership may make this node the only voter, which could not recover lost entries from any peer.
 #[tokio::test]
 async fn a_membership_entry_ends_early_acknowledgement_on_disk() {
     use openraft::storage::RaftLogStorage;
@@ -812,13 +822,15 @@ fn owner(instance: u8) -> Owner {
     Owner { node: NodeId(instance.into()), incarnation: Incarnation(1) }
 }
 
-/// A request of the SMB service of `register(instance)`, which has no earlier one outstanding.
+/// Builds a request from the SMB service that `register(instance)` has registered. The request states that no
+/// earlier request is outstanding.
 fn from_server(instance: u8, sequence: u64, request: Request) -> Command {
     let origin = statedb::Origin { owner: owner(instance), sequence, first_outstanding: sequence };
     Command::FromSmbServer { origin, request }
 }
 
-/// Makes requests of the SMB service of `register(instance)`, one after another, starting with this sequence.
+/// Commits requests one after another on behalf of the SMB service that `register(instance)` has registered.
+/// They are numbered from `first_sequence`.
 async fn ask(
     node: &RaftNode,
     instance: u8,
@@ -1059,7 +1071,7 @@ async fn a_replica_with_another_state_than_the_majority_stops_until_it_is_rebuil
     cluster.kill(wrong).await;
     cluster.kill(late).await;
     {
-        // Every checksum is right, but the first record, a node, is missing.
+        // Rewrite the checkpoint without its first record, which describes a node. All checksums stay valid.
         let mut store = AppliedStore::open(cluster.dirs[&wrong].path()).expect("opens");
         let stored = store.load().expect("can be read").expect("something was written");
         store.replace(&stored.meta, stored.records.into_iter().skip(1)).expect("writable");
@@ -1123,18 +1135,18 @@ async fn a_node_with_an_older_release_does_not_take_part_in_an_upgraded_cluster(
 async fn a_node_stops_before_it_applies_entries_of_a_newer_release() {
     let mut cluster = Cluster::of(1).await;
     cluster.register(1, 85).await;
-    // Only a leader with a newer release proposes this.
+    // Propose an upgrade beyond this release, as a leader with a newer release would.
     let after = cluster.node(1).read(|state| state.settings().map(|settings| settings.changed_at));
     let change = SettingsChange::Upgrade(ClusterVersion(ClusterVersion::NEWEST.0 + 1));
     let upgrade = Command::ChangeSettings(Box::new(ChangeSettings { after, change }));
-    // The registration is usually applied in the same batch.
+    // Propose a registration at the same time, so that it usually ends up in the same batch as the upgrade.
     let node = cluster.node(1);
     let (_, refused) =
         tokio::join!(node.proposals.as_leader(register(86)), node.proposals.as_leader(upgrade));
     assert!(refused.is_err(), "{refused:?}");
     let first = within(cluster.node(1).health.failed()).await;
     cluster.kill(1).await;
-    // The entry is still in the log.
+    // The node fails again after a restart, because the upgrade entry is still in its log.
     let again = match within(RaftNode::start(cluster.config(1))).await {
         Ok(node) => within(node.health.failed()).await,
         Err(error) => error.to_string(),
@@ -1143,7 +1155,7 @@ async fn a_node_stops_before_it_applies_entries_of_a_newer_release() {
         assert!(failure.contains("the release of Holdfast on node 1 is too old"), "{failure}");
     }
 
-    // The right release applies everything that was committed.
+    // A release that supports the new version applies everything that was committed.
     cluster.newest_version = ClusterVersion(ClusterVersion::NEWEST.0 + 1);
     cluster.start(1).await;
     wait::until!(registered(cluster.node(1), 86).is_some(), "the registration");
@@ -1245,8 +1257,8 @@ async fn snapshot_is_sent(cluster: &mut Cluster) -> SentSnapshot {
     SentSnapshot { follower: away, leader, newest }
 }
 
-/// If the leader purged the entries after a snapshot, a node in a busy cluster would need one snapshot after
-/// another.
+/// If the leader purged the entries that follow a snapshot while it is being sent, a node in a busy cluster
+/// would need one snapshot after another.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_entries_after_a_snapshot_are_kept_until_the_peer_has_stored_it() {
     let mut cluster = Cluster::with_log_limits(3, LogLimits { kept_entries: 2, ..LogLimits::DEFAULT }).await;

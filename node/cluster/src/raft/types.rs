@@ -38,8 +38,8 @@ pub(crate) struct Node {
 }
 
 /// Compares only the slot, so that names and addresses can change. openraft refuses a membership in which an
-/// existing node compares unequal, because a new address might lead to a different node. Holdfast prevents
-/// that by checking the envelope of each message.
+/// existing node compares unequal, because a new address might lead to a different node. Holdfast does not
+/// need that safeguard, because the envelope of each message identifies the nodes.
 impl PartialEq for Node {
     fn eq(&self, other: &Self) -> bool {
         self.member.slot == other.member.slot

@@ -116,7 +116,7 @@ impl Voting {
         self.status.borrow().clone()
     }
 
-    /// The stored votes and starts.
+    /// The store that records votes and start numbers.
     pub(super) fn store(&self) -> &Arc<ElectionStore> {
         &self.store
     }
@@ -148,7 +148,8 @@ impl Voting {
     /// candidates whose log is older than `newest_log`.
     pub(super) async fn elect_from(&self, newest_log: Option<LogId>) -> Result<(), StoreError> {
         self.write(move |store| store.elect_from(newest_log)).await?;
-        // A peer may have revealed meanwhile that the data directory is stale.
+        // Check the store again instead of sending `true`, because a peer may meanwhile have revealed that
+        // the data directory is stale.
         self.is_intact.send_replace(self.store.forgotten() == LostState::Nothing);
         Ok(())
     }

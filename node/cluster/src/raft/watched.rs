@@ -70,7 +70,7 @@ impl Watched {
                     (metrics.current_leader.map(NodeId), fatal)
                 };
                 if leader.send_if_modified(|known| std::mem::replace(known, newest) != newest) {
-                    // A new leader sends heartbeats at once.
+                    // Wake the liveness thread, so that a new leader sends heartbeats at once.
                     liveness.wake();
                     if newest.is_some() {
                         leader_changes.inc();
@@ -80,7 +80,8 @@ impl Watched {
                     failure.send_replace(fatal);
                 }
                 if metrics.changed().await.is_err() {
-                    // openraft is not supervised: after a panic, its last metrics still say "running".
+                    // openraft's task has ended. If its last metrics still say "running", it has panicked.
+                    // Report that here, because no supervisor watches that task.
                     if metrics.borrow_watched().running_state.is_ok() {
                         failure.send_replace(Some("Raft has panicked; this is a bug in Holdfast".to_owned()));
                     }

@@ -2,7 +2,7 @@
 //!
 //! Each client has one file open. It loses its connection or gives it up, and reclaims its open through any
 //! node. Most clients have a share and a file of their own, in which they lock ranges and change their lease.
-//! The others work with one file, with leases to cache what they read.
+//! The other clients share one common file, on which they hold read leases.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ use statedb::{
 use super::process::Process;
 use super::smb_server::{Action, ClientRequest, ClientResponse};
 
-/// How long an open outlives its connection: longer than a simulation.
+/// The durable timeout of each open. It is longer than a simulation, so no open expires.
 const TIMEOUT: Millis = Millis(300_000);
 
 /// How many milliseconds pass on average until a client with an open does something.
@@ -41,8 +41,9 @@ pub(super) enum Opens {
     OwnDurable,
     /// A file of its own, with a persistent handle.
     OwnPersistent,
-    /// The common file, with a durable handle. Any write of another client may end it. So the only promise is
-    /// that a stale or dirty open is not returned, even if the cluster has lost entries.
+    /// The file that several clients share, with a durable handle. A write by another client may close the
+    /// open, so the only guarantee is that a stale or dirty open cannot be reclaimed, even if the cluster has
+    /// lost entries.
     CommonDurable,
 }
 
@@ -51,7 +52,7 @@ pub(super) enum Opens {
 pub(super) struct Clients {
     clients: Vec<Client>,
     random: StdRng,
-    /// Numbers the requests.
+    /// The counter from which requests get their numbers.
     next: u64,
     /// How many reclaims have succeeded.
     pub(super) reclaimed: u64,
@@ -88,7 +89,7 @@ struct Promised {
     held: Held,
     /// What the client holds if its last change was committed, although no response arrived.
     unanswered: Option<Held>,
-    /// The newest entry that has answered a request for this open.
+    /// The log entry that decided the last answered request for this open.
     answered_by: LogId,
     /// Whether a quorum has synced `answered_by`.
     is_synced: bool,
@@ -191,14 +192,15 @@ impl Client {
             8 if self.opens == Opens::CommonDurable => Action::DirtyWrite,
             _ if self.opens == Opens::CommonDurable => Action::Write,
             8..10 => Action::Write,
-            // This is rare, because a break makes the following responses wait for the disks.
+            // Change the lease only rarely, because a lease break makes the following responses wait for the
+            // disks.
             10 => Action::ChangeLease,
             _ if held.locks[byte] == 0 => Action::Lock(lock_of(byte)),
             _ => Action::Unlock(lock_of(byte)),
         }
     }
 
-    /// The connection is lost, and with it the response to any request.
+    /// Drops the client's connection. A request in progress never gets its response.
     fn disconnect(&mut self) {
         self.server = None;
         if self.asked.take().is_some_and(|asked| asked.action == Action::Close) {
@@ -221,11 +223,13 @@ impl Client {
         }
     }
 
-    /// Reads the response to its request. `next` is [`Clients::next`].
+    /// Checks and applies the response to this client's request. `next` is the current value of
+    /// [`Clients::next`].
     fn answered(&mut self, asked: Asked, answer: &ClientResponse, next: u64) -> Result<(), Violation> {
         let mut held = asked.held;
         match (asked.action, &answer.outcome, &answer.open) {
-            // Another server has the share. It may be dead, and not declared down yet.
+            // Another server still serves the share, perhaps because it has died and is not declared down
+            // yet. The client disconnects and tries again.
             (
                 Action::Open | Action::Reclaim,
                 Outcome::Rejected(Rejection::ShareServedElsewhere { .. }),
@@ -279,7 +283,7 @@ impl Client {
 }
 
 impl Clients {
-    /// Clients that open these files.
+    /// Creates one client for each item of `opens`.
     pub(super) fn new(seed: u64, opens: impl Iterator<Item = Opens>) -> Self {
         let client =
             |(number, opens)| Client { number, opens, created: 0, server: None, open: None, asked: None };
@@ -293,8 +297,8 @@ impl Clients {
         }
     }
 
-    /// Lets the clients read their responses and make new requests. If `is_over`, they only reclaim what they
-    /// have lost.
+    /// Lets the clients read their responses and make new requests. If `is_over` is true, their only new
+    /// requests are reclaims of disconnected opens.
     pub(super) fn run(
         &mut self,
         processes: &BTreeMap<u64, &Process>,
@@ -370,8 +374,8 @@ impl Clients {
         }
     }
 
-    /// Gives up the durable opens that the cluster may have lost. Synced and persistent ones stay
-    /// promised.
+    /// Makes the clients forget the durable opens that the cluster may legitimately have lost. Synced and
+    /// persistent opens must still survive.
     pub(super) fn lose_unsynced_opens(&mut self) {
         for client in &mut self.clients {
             let is_synced = client.asked.is_none() && client.open.is_some_and(|open| open.is_synced);
@@ -383,8 +387,8 @@ impl Clients {
         }
     }
 
-    /// Compares a replica with the promises. To be called after [`Self::run`], which notices every lease that
-    /// is over.
+    /// Checks that a replica's state has everything that was granted to the clients. Call this after
+    /// [`Self::run`], which disconnects the clients of servers whose leases have expired.
     pub(super) fn check(&self, state: &State) -> Result<(), Violation> {
         let applied = state.applied().map(|applied| applied.index);
         for client in self.clients.iter().filter(|client| client.opens != Opens::CommonDurable) {
@@ -408,7 +412,7 @@ impl Clients {
         Ok(())
     }
 
-    /// Whether every client has its open, or none, and waits for nothing.
+    /// Whether no client is waiting for a response or has an open left to reclaim.
     pub(super) fn are_settled(&self) -> bool {
         let is_settled =
             |client: &Client| client.asked.is_none() && (client.open.is_none() || client.server.is_some());

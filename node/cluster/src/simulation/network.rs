@@ -1,4 +1,4 @@
-//! The simulated network: connections as the kernels of the machines keep them.
+//! The simulated network, which models the TCP connections in each machine's kernel.
 //!
 //! Bytes arrive late, but in order. On a link that is cut or loses packets, TCP sends them again after a
 //! pause that doubles each time. A connection whose other end cannot be reached ends after the time that the
@@ -36,11 +36,12 @@ const WINDOW: usize = 256 * 1024;
 /// The longest packet that passes a link with a wrong MTU. Here each write is a packet.
 const SMALL_LEN_MAX: usize = 1450;
 
-/// The first pause before TCP sends a packet again, and before it asks again for a connection.
+/// The initial retransmission timeouts of TCP, for a data packet and for a connection request.
 const SEND_AGAIN_AFTER_MS: u64 = 200;
 const CONNECT_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
-/// How long an end that has set no timeout waits for a sign of the other one: ten probes, one each second.
+/// How long a connection without its own timeout survives while the peer is unreachable. This models ten
+/// keepalive probes, one per second.
 const SILENCE_MAX: Duration = Duration::from_secs(11);
 
 /// How often the timeout of a connection is checked. Reading the timeout takes a system call.
@@ -63,7 +64,7 @@ fn node_at(address: SocketAddr) -> u64 {
 /// The network path from one node to another, in one direction.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Link {
-    /// Nothing arrives.
+    /// Whether the link drops all packets.
     pub(super) is_cut: bool,
     /// How long a packet takes at most, in milliseconds.
     pub(super) delay_max_ms: u64,
@@ -90,7 +91,7 @@ pub(super) struct Network(Arc<Mutex<State>>);
 struct State {
     now_ms: u64,
     random: StdRng,
-    /// The links that are not sound, by sender and receiver.
+    /// The links whose quality has been set, by sender and receiver. All other links have no faults.
     links: BTreeMap<(u64, u64), Link>,
     /// The machines without power.
     off: BTreeSet<u64>,
@@ -299,7 +300,7 @@ impl Network {
         UnboundedReceiverStream::new(connections)
     }
 
-    /// Opens a connection if its first packets get through.
+    /// Opens a connection. Returns `None` if a packet of the handshake is lost.
     fn try_connect(&self, from: u64, to: SocketAddr) -> Option<io::Result<TcpStream>> {
         let mut state = self.0.lock();
         let node = node_at(to);
@@ -328,7 +329,8 @@ impl Network {
         let called = stream(1);
         state.connections.insert(connection, ends);
         drop(state);
-        // If the process ends at this moment, the connection is closed.
+        // The send fails if the listening process has just ended. Dropping the stream then closes the
+        // connection.
         let _ = listener.send(Ok(called));
         Some(Ok(caller))
     }
@@ -365,7 +367,7 @@ pub(crate) enum StdTcpStream {
     Simulated(Box<SimulatedStream>),
 }
 
-/// One end of a simulated connection, as a process has it.
+/// A process's handle to one end of a simulated connection.
 #[derive(Debug)]
 pub(crate) struct SimulatedStream {
     network: Network,
@@ -384,7 +386,7 @@ impl From<real::TcpStream> for Stream {
     }
 }
 
-/// The functions of tokio's type that nodes use.
+/// The subset of the methods of tokio's `TcpStream` that nodes use.
 impl TcpStream {
     pub(crate) async fn connect(addresses: &[SocketAddr]) -> io::Result<Self> {
         match Machine::current() {
@@ -447,7 +449,7 @@ fn copy(received: &VecDeque<u8>, buffer: &mut [u8]) -> usize {
 }
 
 impl AsFd for TcpStream {
-    /// For socket options only.
+    /// The descriptor of a simulated stream carries no data, and is only good for setting socket options.
     fn as_fd(&self) -> BorrowedFd<'_> {
         match self {
             Self::Real(stream) => stream.as_fd(),
@@ -515,7 +517,7 @@ impl SimulatedStream {
 }
 
 impl Drop for SimulatedStream {
-    /// The kernel still sends what was written before.
+    /// Closes this end. Data that was already written is still delivered, as on a real socket.
     fn drop(&mut self) {
         let mut state = self.network.0.lock();
         let now_ms = state.now_ms;

@@ -34,13 +34,13 @@ thread_local! {
     static MACHINE: RefCell<Option<Machine>> = const { RefCell::new(None) };
 }
 
-/// What the code of a simulated process can reach of its machine.
+/// The parts of a simulated machine that its process can access.
 #[derive(Clone, Debug)]
 pub(super) struct Machine {
     pub(super) id: u64,
     pub(super) network: Network,
     pub(super) disk: Disk,
-    /// Changes when the machine has lost power.
+    /// The boot id, which changes whenever the machine loses power.
     pub(super) boot: u128,
     /// How many milliseconds the machine's clocks count in a second.
     pub(super) ms_per_s: u64,
@@ -70,8 +70,8 @@ impl Machine {
     }
 }
 
-/// In a simulation, the work is done at once by a task of the node. So it takes no time on its clocks, and
-/// nothing happens meanwhile.
+/// Runs blocking work. In a simulation, the work runs as an ordinary task of the node, so it takes no
+/// simulated time and nothing else runs meanwhile.
 pub(crate) fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
     match Machine::current() {
         Some(_) => tokio::spawn(async { work() }),
@@ -79,7 +79,7 @@ pub(crate) fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send 
     }
 }
 
-/// In a simulation, the thread is a task of the node.
+/// Runs a future on a new thread or, in a simulation, as a task on the node's runtime.
 pub(crate) fn spawn_thread(
     name: &'static str,
     prepare: fn(),
@@ -120,9 +120,9 @@ impl DiskFailure {
 /// What is wrong with a disk. By default, nothing.
 #[derive(Debug, Default)]
 pub(super) struct DiskFaults {
-    /// The longest sync, instead of the usual one.
+    /// Overrides the maximum duration of a sync, to simulate a slow disk.
     pub(super) sync_max_ms: Option<u64>,
-    /// Whether no sync returns.
+    /// Whether every sync hangs.
     pub(super) hangs: bool,
     /// Why syncs of the log fail. The value is `None` if they work.
     pub(super) failure: Option<DiskFailure>,
@@ -202,7 +202,8 @@ impl Disk {
     pub(super) fn lose_unwritten(&self) -> io::Result<()> {
         let mut disk = self.0.lock();
         let DiskState { random, synced, .. } = &mut *disk;
-        // A file may have been removed since, by the node or with its directory.
+        // Skip files that were removed since their last sync, either by the node or together with the data
+        // directory.
         for (path, synced) in synced.iter().filter(|(path, _)| path.exists()) {
             let file = File::options().write(true).open(path)?;
             file.set_len(random.random_range(*synced..=file.metadata()?.len()))?;
@@ -216,11 +217,11 @@ impl Disk {
         self.lose_unwritten()?;
         let mut disk = self.0.lock();
         let DiskState { random, synced, .. } = &mut *disk;
-        // What is left is on disk.
+        // Whatever has survived the power failure counts as synced.
         for (path, synced) in synced.iter_mut().filter(|(path, _)| path.exists()) {
             *synced = path.metadata()?.len();
         }
-        // The length of this file never changes.
+        // The `vote` file has a fixed length, so zero it instead of truncating it.
         let vote = data_dir.join("vote");
         if random.random() && vote.exists() {
             fs::write(&vote, vec![0; fs::read(&vote)?.len()])?;
@@ -228,15 +229,16 @@ impl Disk {
         Ok(())
     }
 
-    /// Damages one of the files below `data_dir`: a bit changes, or the end or all of it is lost. Returns
-    /// what was done.
+    /// Damages a random file under `data_dir` by flipping a bit, truncating the file, or removing it. Returns
+    /// a description of the damage.
     pub(super) fn damage(&self, data_dir: &Path) -> io::Result<String> {
         self.replaced();
         let mut disk = self.0.lock();
         let files = written_files(data_dir)?;
         let path = files.choose(&mut disk.random).expect("the node has written something");
         let mut bytes = fs::read(path)?;
-        // A log that has lost its end looks like one whose last write was torn. That is a known limit.
+        // Never truncate a log file. A node cannot tell that damage from a torn last write, which is a known
+        // limit.
         let may_lose_end = path.extension().is_none_or(|extension| extension != "wal");
         let what = match disk.random.random_range(0..4) {
             0 => {
@@ -249,7 +251,7 @@ impl Disk {
                 format!("cut off after {} bytes", bytes.len())
             }
             _ => {
-                // Most of a database file is unused, and zero.
+                // Flip a bit in a nonzero byte, because zero bytes are mostly unused space.
                 let written: Vec<_> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
                 let at = written.choose(&mut disk.random).copied().unwrap_or_default();
                 bytes[at] ^= 1 << disk.random.random_range(0..8);
@@ -261,8 +263,8 @@ impl Disk {
         Ok(format!("{name} is {what}"))
     }
 
-    /// Notes that the log is synced up to these lengths of its files, and the entry `last`, unless the disk
-    /// has failed.
+    /// Completes a simulated sync, unless the disk has failed. Records that the log's files are synced up to
+    /// the lengths in `written`, and that `last` is the newest synced entry.
     fn sync_ended(&self, written: BTreeMap<PathBuf, u64>, last: Option<LogId>) -> Result<(), DiskFailure> {
         let mut disk = self.0.lock();
         disk.has_failed = disk.has_failed.or(disk.faults.failure);
@@ -294,7 +296,7 @@ pub(crate) struct LogStore {
     unsynced: Option<mpsc::UnboundedSender<Unsynced>>,
 }
 
-/// A write that is on the real disk.
+/// A write that has reached the real disk, and waits for its simulated sync.
 struct Unsynced {
     on_synced: OnSynced,
     result: Result<Duration, StoreError>,
@@ -352,7 +354,8 @@ impl LogStore {
         let files = || lengths(self.dir()).expect("the directory of the log can be read").len();
         let before = files();
         self.write(on_synced, |log, on_synced| log.purge(upto, on_synced))?;
-        // The real log removes files after the sync of the purge, and before its next sync.
+        // Sync once more to wait until the purged files are gone. The real log removes them after it has
+        // synced the purge, and before its next sync.
         self.sync(Box::new(drop))?;
         if files() < before {
             disk.all_synced(self.dir());
@@ -380,9 +383,11 @@ impl LogStore {
     }
 }
 
-/// Reports writes as synced. Those that are made during a sync share the next one, as on a real disk.
+/// Completes the queued writes after a simulated sync. Writes that arrive during a sync share the next sync,
+/// as on a real disk.
 async fn sync(disk: Disk, dir: PathBuf, mut queue: mpsc::UnboundedReceiver<Unsynced>) {
-    // By now the node has opened the log and restored it from its tail. Both wait for the real disk.
+    // By now the node has opened the log and restored it from its tail. Both steps sync the real disk, so the
+    // current files count as synced.
     disk.all_synced(&dir);
     let mut batch = Vec::new();
     while queue.recv_many(&mut batch, usize::MAX).await > 0 {

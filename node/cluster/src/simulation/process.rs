@@ -24,7 +24,7 @@ use crate::net::transport::Transport;
 use crate::raft::{LogLimits, NoPeerRequests, RaftNode, RaftNodeConfig, RaftService};
 use crate::service_lease::ServiceLease;
 
-/// What is the same on all nodes of a cluster.
+/// The configuration that all nodes of a simulated cluster share.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Setup {
     /// The initial number of nodes. The cluster never shrinks below it.
@@ -39,12 +39,12 @@ pub(super) struct Setup {
 #[derive(Debug)]
 pub(super) struct Process {
     machine: Machine,
-    /// The value is `None` only while this is dropped.
+    /// The process's runtime. It is `None` only while the process is being dropped.
     runtime: Option<Runtime>,
     started_at_ms: u64,
-    /// The same moment on the clock of the runtime.
+    /// The start of the process on the runtime's clock.
     started_at: Instant,
-    /// Up to when the process has run.
+    /// The simulated time up to which the process has run.
     ran_until_ms: u64,
     shared: Arc<Shared>,
     /// Takes requests for the SMB server.
@@ -57,7 +57,7 @@ struct Shared {
     raft: OnceLock<Arc<RaftNode>>,
     /// Why the process has ended by itself.
     failure: OnceLock<String>,
-    /// Stands for SIGTERM.
+    /// Cancelling this token simulates SIGTERM.
     terminate: CancellationToken,
     /// Set when the process has shut down in response to `terminate`.
     has_shut_down: OnceLock<()>,
@@ -106,8 +106,8 @@ impl Process {
         Self { machine, runtime, started_at_ms: now_ms, started_at, ran_until_ms: now_ms, shared, asks }
     }
 
-    /// Runs the process for one millisecond, which ends at `until_ms`. If it was stopped before, all timers
-    /// of the time between are due at once.
+    /// Runs the process for one millisecond, which ends at `until_ms`. If the process was paused, all timers
+    /// that expired during the pause fire at once.
     pub(super) fn run(&mut self, until_ms: u64) {
         let counted_ms = |now_ms| self.machine.counted_ms(now_ms);
         let stopped_for = counted_ms(until_ms - 1).saturating_sub(counted_ms(self.ran_until_ms));
@@ -160,7 +160,7 @@ impl Process {
         self.shared.has_shut_down.get().is_some()
     }
 
-    /// The SMB server, if its lease lasts at `now_ms`.
+    /// The SMB server, if its lease is valid at `now_ms`.
     pub(super) fn serving(&self, now_ms: u64) -> Option<Serving> {
         let serving = *self.shared.smb_server.serving.lock();
         self.machine.run(now_ms, || serving.filter(Serving::may_serve))
@@ -181,7 +181,8 @@ impl Process {
 impl Drop for Process {
     fn drop(&mut self) {
         let runtime = self.runtime.take();
-        // The stores are closed when nothing refers to them any more.
+        // Release this reference to the node first, so that its stores are closed when the runtime is
+        // dropped.
         self.shared = Arc::default();
         self.machine.run(self.ran_until_ms, || drop(runtime));
     }

@@ -1,5 +1,5 @@
-//! A simulated SMB server: it attaches to its sidecar, and reports what it grants. It sends the requests of
-//! the crate `smbd`, in the same order.
+//! A simulated SMB server: it attaches to its sidecar, and reports what it grants. It sends the same requests
+//! as the `smb-service` crate, in the same order.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -44,7 +44,7 @@ pub(super) enum Action {
 /// A request of a client.
 #[derive(Clone, Debug)]
 pub(super) struct ClientRequest {
-    /// The number of the request, which its response has, too.
+    /// The number that matches this request to its response.
     pub(super) number: u64,
     /// The server to which the client is connected.
     pub(super) server: Owner,
@@ -86,7 +86,7 @@ impl Serving {
     }
 }
 
-/// Starts one SMB server after another. Each ends with its lease.
+/// Runs an SMB server, and starts a new one whenever the previous server has lost its lease.
 pub(super) async fn run(
     raft: Arc<RaftNode>,
     lease: Arc<ServiceLease>,
@@ -98,7 +98,8 @@ pub(super) async fn run(
     let fence = point.clone();
     tokio::spawn(async move { lease.run_self_fence(|owner| fence.fence(owner)).await });
     loop {
-        // No two servers start at the same moment on one node.
+        // The start time and the node id make a unique instance id, because a node never starts two servers
+        // at the same moment.
         let started_at = u128::from(LeaseInstant::now().as_ns());
         let instance = Instance((started_at << 8 | u128::from(node.0)).to_be_bytes());
         if let Ok(events) = point.attach(instance, None) {
@@ -127,7 +128,8 @@ async fn serve(
             () = sleep_until(until), if until.is_some() => return,
             event = events.next() => {
                 let Some(Ok(AttachEvent { event: Some(event) })) = event else { return };
-                // The timer may be a millisecond late. The clients have left by then.
+                // Check the lease here too, because the timer may fire a millisecond late. Once the lease has
+                // expired, the clients have disconnected and the server must stop.
                 if serving.is_some_and(|serving| !serving.may_serve()) {
                     return;
                 }
@@ -155,7 +157,8 @@ async fn serve(
                 let handler = Handler { raft, attached, shared, request };
                 tokio::spawn(async move {
                     let _in_order = share.lock().await;
-                    // After any other error, the client never gets a response, and connects again.
+                    // A refused request is a bug. After any other error, the client gets no response and
+                    // reconnects.
                     if let Err(error @ RequestError::Refused { .. }) = handler.run().await {
                         panic!("{error}");
                     }
@@ -254,7 +257,8 @@ impl Handler {
         self.propose(Request::FileSynced(synced)).await.map(drop)
     }
 
-    /// The client has left its share. The cluster keeps the share here if it has other clients.
+    /// Releases the share after the client has left it. This node keeps serving the share if it has other
+    /// clients there.
     async fn leave(&self) -> Result<(), RequestError> {
         self.propose(Request::ReleaseShare(self.request.open.share.clone())).await.map(drop)
     }

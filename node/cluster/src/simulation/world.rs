@@ -32,14 +32,15 @@ use crate::state_digest::digest_of;
 /// For how long faults are injected, in simulated time.
 const FAULTS_FOR_MS: u64 = 10_000;
 
-/// How long a cluster without faults may take until all nodes serve, and all clients have what they want.
+/// How long a cluster may take to recover once the faults have ended. By then all nodes must serve, and no
+/// client may be waiting.
 const SETTLE_TIMEOUT_MS: u64 = 30_000;
 
-/// How much longer it may take if a disk is lost after a power failure. The others may know of entries that
-/// only this disk had, and wait a minute for them.
+/// The additional recovery time if a run has both a lost disk and a power failure. The other nodes may know
+/// of entries that only the lost disk had, and wait a minute for them.
 const LOST_ENTRIES_AWAITED_MS: u64 = 65_000;
 
-/// After this time, the service manager starts a process again that has ended by itself.
+/// How long the simulated service manager waits before it restarts a process that has exited.
 const RESTART_AFTER_MS: u64 = 500;
 
 /// How long a node stays away after a clean shutdown.
@@ -48,7 +49,7 @@ const SHUT_DOWN_FOR_MS: Range<u64> = 1..5000;
 /// The advice in the error message of a node whose data directory is damaged.
 const START_EMPTY: &str = "move the node's data directory away";
 
-/// How many clients there are with durable handles of their own files.
+/// The number of clients that each have a durable handle on a file of their own.
 const CLIENTS_ALONE: usize = 6;
 
 /// The number of additional clients, which use persistent handles or share one file. A third of the
@@ -63,29 +64,32 @@ const LONG_FAULTS_EVERY: u64 = 50;
 /// faults cause a failover.
 const DEFAULT_PROFILE_EVERY: u64 = 3;
 
-/// When all nodes have participated for so long, entries are acknowledged before they are synced.
+/// How long all nodes must participate before the simulator assumes that they acknowledge entries early,
+/// without waiting for a sync.
 const ACKNOWLEDGED_EARLY_AFTER_MS: u64 = 3000;
 
 /// After one in this many faults, the simulator pauses until early acknowledgement is on again. Without these
 /// pauses, some node would nearly always be down.
 const PAUSE_EVERY: u32 = 4;
 
-/// How long a sync may take on the disks of a cluster, in milliseconds. On slow ones, a crash nearly always
-/// finds entries that are not synced.
+/// The choices for a cluster's maximum sync time, in milliseconds. With slow disks, nearly every crash
+/// happens while some entries are unsynced.
 const SYNC_MAX_MS: [u64; 3] = [3, 20, 60];
 
-/// The states are compared at every fourth log index. To compute a digest takes longer than to apply an
-/// entry.
+/// The states are compared only at every fourth log index, because computing a digest takes longer than
+/// applying an entry.
 const COMPARE_INTERVAL: u64 = 4;
 
-/// How many milliseconds the clocks of a machine count in a second. Two clocks drift apart by at most 36 ms
-/// in `node_down_after`, and `clock_skew_max` allows 50 ms.
+/// The range of clock speeds, in milliseconds counted per simulated second. With the `fast` profile, two
+/// clocks drift apart by at most 36 ms within `node_down_after`, which is less than the 50 ms of
+/// `clock_skew_max`.
 const CLOCK_RATES: Range<u64> = 970..1030;
 
 /// In one in this many clusters, the nodes have no `memory_dir`.
 const WITHOUT_MEMORY_DIRS_EVERY: u32 = 5;
 
-/// How many entries stay in the log after a purge. A simulation has a few hundred.
+/// The range for the number of entries that stay in the log after a purge. It is low, because a whole
+/// simulation appends only a few hundred entries.
 const KEPT_ENTRIES: Range<u64> = 1..60;
 
 /// Size limits that the log exceeds during a simulation. The log file does not shrink, so from then on a node
@@ -114,7 +118,7 @@ pub(super) struct World {
     /// What the extra clients open, if there are any.
     extra: Option<Opens>,
     clients: Clients,
-    /// The faults that end at a later time.
+    /// The scheduled repairs and other follow-ups of faults, by their time in milliseconds.
     repairs: BTreeMap<u64, Vec<Later>>,
     /// The digests of the state by log index.
     digests: BTreeMap<u64, u64>,
@@ -140,7 +144,7 @@ pub(super) struct Node {
     /// The node ids in this node's configuration.
     configured: Vec<u64>,
     pub(super) process: Option<Process>,
-    /// The process does not run until then, as if it was stopped.
+    /// The process is paused until this time.
     pub(super) stopped_until_ms: u64,
     pub(super) data_dir: PathBuf,
     /// A directory in the machine's memory.
@@ -151,14 +155,14 @@ pub(super) struct Node {
     pub(super) copy: Option<PathBuf>,
     /// Whether a file of the data directory may be damaged, or the operator has to replace the directory.
     pub(super) is_damaged: bool,
-    /// Since when the node runs on a directory that was wiped, damaged or replaced by the copy. The value is
-    /// `None` when it is rebuilt.
+    /// When the node's data directory was wiped, damaged or replaced by an old copy. It is reset to `None`
+    /// once the node is rebuilt.
     pub(super) forgot_at_ms: Option<u64>,
     /// The newest applied entry that the simulator has seen.
     seen: Option<u64>,
 }
 
-/// What a simulation without a violation has done, in one line. It is the same forevery run of a seed.
+/// A one-line summary of a simulation that found no violation. It is the same for every run of a seed.
 type Summary = String;
 
 impl World {
@@ -299,7 +303,7 @@ impl World {
         ))
     }
 
-    /// Waits until all nodes serve with the same state, and all clients have what they want.
+    /// Waits until all nodes serve with the same state, and no client is waiting for a response or a reclaim.
     fn settle(&mut self, when: &str) -> Result<(), Violation> {
         let deadline_ms = self.now_ms + self.settled_within_ms;
         while let Some(obstacle) = self.obstacle() {
@@ -348,7 +352,7 @@ impl World {
         (!self.clients.are_settled()).then(|| format!("{:?}", self.clients))
     }
 
-    /// Runs everything for one millisecond, and checks all promises.
+    /// Runs everything for one millisecond, and checks all guarantees.
     fn step(&mut self, is_settling: bool) -> Result<(), Violation> {
         let now_ms = self.now_ms;
         while let Some(entry) = self.repairs.first_entry().filter(|entry| *entry.key() <= now_ms) {
@@ -402,7 +406,8 @@ impl World {
             let Some(raft) = process.raft() else { continue };
             let is_recovering = raft.recovery().is_some();
             node.has_lost_power &= is_recovering;
-            // Until a node is rebuilt, it may have entries that all others have lost and replaced.
+            // Do not compare the state of a recovering node after a majority has lost entries. Until it is
+            // rebuilt, the node may have entries that all others have lost and replaced.
             let is_comparable = !(is_recovering && self.majority_has_forgotten);
             let (applied, digest) = raft.read(|state| {
                 self.clients.check(state).map_err(|violation| format!("node {id}: {violation}"))?;
@@ -495,7 +500,7 @@ impl World {
         node.stopped_until_ms = 0;
     }
 
-    /// Takes the power from the machine of a node.
+    /// Simulates a power failure of a node's machine.
     pub(super) fn lose_power(&mut self, id: u64) {
         self.network.set_power(id, false);
         self.kill(id);
@@ -509,7 +514,8 @@ impl World {
         self.majority_may_have_forgotten();
     }
 
-    /// Durable opens need not survive if a quorum had them only in memory, and forgets them.
+    /// Relaxes the checks if a majority of the nodes may have lost entries. Durable opens that those nodes
+    /// had only in memory need not survive.
     fn majority_may_have_forgotten(&mut self) {
         let nodes = || self.nodes.values();
         if nodes().any(|node| node.forgot_at_ms.is_some()) && nodes().any(|node| node.machine.boot > 1) {
@@ -524,7 +530,7 @@ impl World {
         if forgetting.count() as u64 > self.setup.nodes / 2 {
             self.note("a majority may have forgotten entries".to_owned());
             self.clients.lose_unsynced_opens();
-            // Other entries may get the same indexes.
+            // Discard the recorded digests, because new entries may reuse the indexes of the lost entries.
             self.digests.clear();
             self.majority_has_forgotten = true;
         }
@@ -555,7 +561,7 @@ impl World {
         self.majority_may_have_forgotten();
     }
 
-    /// Lets a node that does not run start next with an empty directory, or with the old copy.
+    /// Removes the data directory of a stopped node. If `with_copy` is true, puts the old copy in its place.
     pub(super) fn forget(&mut self, id: u64, with_copy: bool) {
         let node = self.nodes.get_mut(&id).expect("it is one of them");
         node.forgot_at_ms = Some(self.now_ms);

@@ -13,8 +13,8 @@ use crate::raft::logged_membership::LoggedMembership;
 use crate::raft::store::Store;
 use crate::raft::voting::Voting;
 
-/// How long the conditions must hold without interruption before entries are acknowledged early. Each
-/// switch of the mode costs a sync.
+/// How long the conditions for early acknowledgement must hold without interruption before it is switched on.
+/// The delay avoids frequent switches, each of which costs a sync.
 const STABLE_FOR: Duration = Duration::from_secs(2);
 
 /// How often the conditions for early acknowledgement are checked.
@@ -46,7 +46,7 @@ impl EarlyAcknowledgement {
             if let Err(error) = self.voting.write(|store| store.acknowledge_early(true)).await {
                 break warn!(%error, "failed to enable early acknowledgement; entries wait for the disk");
             }
-            // Each membership entry clears the flag on disk.
+            // Also check the flag on disk, because appending a membership entry clears it.
             while self.can_be_early() && self.voting.store().acknowledges_early() {
                 self.store.acknowledgements.set_early(true);
                 tokio::time::sleep(POLL_INTERVAL).await;

@@ -123,7 +123,7 @@ impl Elections {
             });
             if let Err(error) = written.await {
                 warn!(%error, "failed to persist the relaxed election rule");
-                // A retry would fail, too: the store writes nothing after a failure.
+                // Do not retry, because the store refuses all writes after a failure.
                 return std::future::pending().await;
             }
         }

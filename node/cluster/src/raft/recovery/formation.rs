@@ -88,8 +88,8 @@ impl Formation {
             match formed.await {
                 Ok(()) => {
                     info!(nodes = self.identity.nodes().len(), "a new cluster is formed");
-                    // Repeat if no leader appears: a peer that restarts before the election must be told
-                    // again.
+                    // Repeat the formation if no leader appears. A peer that restarts before the first
+                    // election must be told again that all nodes are new.
                     let _ =
                         tokio::time::timeout(FIRST_LEADER_TIMEOUT, self.watched.until_leader(|_| true)).await;
                     continue;
@@ -124,7 +124,8 @@ impl Formation {
     async fn initialize(&self) -> Result<(), String> {
         self.voting.remember().await.map_err(|error| error.to_string())?;
         match self.openraft.initialize(convert::nodes(&self.membership.newest_known())).await {
-            // Already initialized: this node was restarted before the first election.
+            // `NotAllowed` means that Raft is already initialized, because this node restarted before the
+            // first election.
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
             Err(error) => Err(error.to_string()),
         }

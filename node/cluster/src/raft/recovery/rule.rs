@@ -56,7 +56,7 @@ pub(crate) enum Response {
     Barrier(LogId),
     /// The peer could not commit a barrier. It has synced its log, and reports its state.
     Report {
-        /// Changes when the peer restarts.
+        /// The peer's start number, which changes whenever the peer restarts.
         start: u64,
         /// The newest entry of the peer's log.
         last: Option<LogId>,
@@ -78,7 +78,8 @@ pub(crate) enum Decision {
     Confirm,
     /// Install a snapshot of `leader`, if [`check_snapshot`] accepts it, and participate.
     Rebuild { leader: u64, barrier: LogId },
-    /// Exclude these peers, skip all reserved terms, and participate with this [`Own::oldest_log`].
+    /// Resume without a leader: exclude the peers in `exclude`, skip all reserved terms, and from then on
+    /// refuse candidates whose log ends before `oldest_log` (see [`Own::oldest_log`]).
     Resume { exclude: Vec<u64>, oldest_log: Option<LogId> },
 }
 
@@ -101,7 +102,7 @@ struct UnreachablePeers {
 }
 
 impl Recovery {
-    /// Decides what to do after a round. `round` contains either a barrier, or a response forevery peer.
+    /// Decides what to do after a round. `round` contains either a barrier, or a response for every peer.
     /// `applied` is the node's applied index before the round. `now` is measured from any fixed instant.
     pub(crate) fn decide(
         &mut self,
@@ -137,8 +138,8 @@ impl Recovery {
         if own.forgotten != LostState::NewestEntries {
             return Decision::Wait;
         }
-        // An excluded peer needs a leader to rebuild it. So no peer is excluded unless a quorum can elect
-        // one.
+        // An excluded peer needs a leader to rebuild it. So no peer is excluded unless a quorum can elect a
+        // leader without it.
         if !form_quorum(voters, round.len()) {
             self.unreachable = None;
         } else if self.unreachable.as_ref().is_none_or(|known| known.peers != unreachable) {
@@ -163,9 +164,9 @@ fn form_quorum(voters: usize, peers: usize) -> bool {
     voters >= peers.div_ceil(2)
 }
 
-/// Whether `peer` may be excluded. If a third node still reaches the peer, only the node with the lower id
-/// may exclude the other. If not all nodes vote, no peer is excluded: the peer may have been a quorum by
-/// itself, and may have synced its commits.
+/// Whether `peer` may be excluded. If a third node still reaches the peer, this node may exclude it only if
+/// this node has the lower id, so that the two cannot exclude each other. If not all nodes vote, no peer is
+/// excluded: the peer may have been a quorum by itself, and may have synced its commits.
 fn may_exclude(own: &Own, peer: u64, is_unreachable_by_all: bool) -> bool {
     !own.knows_fewer_voters && (is_unreachable_by_all || own.id < peer)
 }
@@ -185,8 +186,8 @@ pub(crate) fn may_elect(own: &Own, last: Option<LogId>) -> bool {
 pub(crate) enum Unusable {
     /// The snapshot ends before the barrier.
     LacksBarrier,
-    /// The data directory is from another history of the cluster. openraft would keep the local entries, or
-    /// stop.
+    /// The data directory is from another history of the cluster. If the snapshot were installed, openraft
+    /// would either keep the conflicting local entries, or stop.
     Diverged,
 }
 
@@ -211,7 +212,7 @@ pub(crate) fn check_snapshot(
 pub(crate) enum Peer {
     Voting,
     Recovering,
-    /// As [`Response::Unreachable`].
+    /// The peer is unreachable. `by_all` has the same meaning as in [`Response::Unreachable`].
     Unreachable {
         by_all: bool,
     },

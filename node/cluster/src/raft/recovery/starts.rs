@@ -104,7 +104,8 @@ impl Starts {
     ) -> Result<pb::RecallResponse, Status> {
         let store = self.voting.store();
         let start = store.start();
-        // The peer will store this start unless it knows a later one, so the start number must not be reused.
+        // The peer will store this node's start number, unless it knows a later one. Record that on disk
+        // before responding, so that the number is never reused.
         if store.is_start_untold() && !start.is_superseded_by(known_start) {
             let told = self.voting.write(ElectionStore::tell_start).await;
             told.map_err(|error| Status::internal(error.to_string()))?;

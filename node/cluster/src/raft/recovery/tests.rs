@@ -1,4 +1,5 @@
-//! Tables for the recovery rule. This node has the id 2, and its peers 1 and 3.
+//! Table-driven tests of the recovery rule. The recovering node has the id 2, and its peers have the ids 1
+//! and 3.
 
 use std::time::Duration;
 
@@ -37,7 +38,8 @@ fn resume(exclude: &[u64], oldest_log: u64) -> Decision {
     Resume { exclude: exclude.to_vec(), oldest_log: entry(oldest_log) }
 }
 
-/// Runs rounds: the time in seconds, the responses of nodes 1 and 3, and the expected decision.
+/// Runs a series of recovery rounds. Each row has the time in seconds, the responses of nodes 1 and 3, and
+/// the expected decision.
 #[track_caller]
 fn check(own: Own, rounds: &[(u64, Response, Response, Decision)]) {
     let mut recovery = Recovery::default();
@@ -102,7 +104,7 @@ fn an_unreachable_peer_is_excluded_after_the_timeout() {
             (LATE, PEER, DEAD, excluded),
         ],
     );
-    // The timeout starts again for another peer.
+    // The timeout restarts when a different peer becomes unreachable.
     check(CRASHED, &[(0, PEER, DEAD, Wait), (LATE, DEAD, PEER, Wait), (2 * LATE, DEAD, PEER, Confirm)]);
 }
 
@@ -115,7 +117,7 @@ fn of_two_partitioned_nodes_only_the_lower_id_excludes() {
     );
 }
 
-/// Node 3 may have gone on as the only voter, so only it has the newest commits.
+/// Node 3 may have continued as the only voter, in which case no other node has the newest commits.
 #[test]
 fn no_peer_is_excluded_after_the_voters_have_changed() {
     check(Own { knows_fewer_voters: true, ..CRASHED }, &[(0, PEER, DEAD, Wait), (LATE, PEER, DEAD, Wait)]);

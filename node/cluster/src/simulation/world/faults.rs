@@ -1,4 +1,4 @@
-//! What can go wrong, and how it ends.
+//! The faults that the simulator injects, and their repairs.
 
 use std::sync::atomic::Ordering;
 
@@ -13,14 +13,14 @@ use crate::simulation::process::Process;
 /// A fault.
 #[derive(Clone, Debug)]
 pub(super) enum Fault {
-    /// Links between nodes get worse, each in one direction.
+    /// Links between nodes are degraded. Each pair in `links` names one direction, from sender to receiver.
     Links { links: Vec<(u64, u64)>, link: Link, for_ms: u64 },
     /// Links are cut and repaired several times.
     Flap { links: Vec<(u64, u64)>, times: u64, every_ms: u64 },
     /// Processes are killed, and start again later.
     Kill { nodes: Vec<u64>, data: Data, for_ms: u64 },
-    /// Processes are stopped cleanly, one after the other, and start again later in any order. Perhaps the
-    /// machine of another node loses power then, which may be the only voter.
+    /// Processes are stopped cleanly, one after the other, and start again later in any order. The node in
+    /// `loses_power`, if any, then loses power, and may be the only voter at that time.
     ShutDown { nodes: Vec<u64>, every_ms: u64, loses_power: Option<u64> },
     /// Machines lose power, and with it what they have not synced.
     LosePower { nodes: Vec<u64>, for_ms: u64 },
@@ -35,7 +35,7 @@ pub(super) enum Fault {
     DamagedDisk { node: u64, loses_power: bool, for_ms: u64 },
     /// The disk of a node gets slow.
     SlowDisk { node: u64, sync_max_ms: u64, for_ms: u64 },
-    /// No sync of a node returns.
+    /// Every sync on a node's disk hangs.
     HungDisk { node: u64, for_ms: u64 },
     /// Disks refuse to write. The processes end, and are started again and again.
     FailingDisks { nodes: Vec<u64>, failure: DiskFailure, for_ms: u64 },
@@ -56,7 +56,7 @@ pub(super) enum Data {
     Old,
 }
 
-/// What happens some time after a fault, mostly its end.
+/// An event that is scheduled after a fault, usually to repair it.
 #[derive(Clone, Debug)]
 pub(super) enum Later {
     Links(Vec<(u64, u64)>, Link),
@@ -64,15 +64,16 @@ pub(super) enum Later {
     ShutDown(u64),
     /// A machine loses power, and starts again at once.
     Reset(u64),
-    /// The operator starts a node with an empty directory, as its last message says.
+    /// The operator starts a node with an empty directory, as the node's error message advises.
     StartEmpty(u64),
-    /// A lost machine is back. Until then, the others must have gone on.
+    /// A lost machine returns. The other nodes must have resumed service without it by then.
     Return(u64),
     Disk(u64),
 }
 
 impl Fault {
-    /// How long a lost machine, or one without a network, stays away: longer than others wait for it.
+    /// How long a lost or partitioned machine stays away. This is longer than the other nodes wait before
+    /// they exclude it.
     const AWAY_FOR_MS: u64 = 80_000;
 
     /// The maximum duration of the other faults. Faults that take long to detect may last twice as long.
@@ -81,7 +82,7 @@ impl Fault {
     /// One in this many faults is [`Self::ShutDown`].
     const SHUT_DOWN_EVERY: u32 = 10;
 
-    /// How long there are no other faults.
+    /// How long the simulator must wait after this fault before it injects another.
     pub(super) fn lasts_alone_ms(&self) -> u64 {
         match self {
             Self::LoseMachine { .. } | Self::CutOff { .. } => Self::AWAY_FOR_MS,
@@ -95,7 +96,8 @@ impl Fault {
         Self::LosePower { nodes: world.nodes.keys().copied().collect(), for_ms }
     }
 
-    /// Draws the next fault. With `is_crash`, processes are killed or machines lose power.
+    /// Chooses the next fault at random. If `is_crash` is true, the choice is limited to faults that end
+    /// processes or cut the power of machines.
     pub(super) fn random(world: &mut World, is_crash: bool) -> Self {
         let nodes: Vec<u64> = world.nodes.keys().copied().collect();
         let random = &mut world.random;
@@ -257,7 +259,7 @@ impl Later {
     pub(super) fn happen(self, world: &mut World) {
         match self {
             Self::Links(links, link) => world.network.set_links(&links, link),
-            // The node was removed, and has ended.
+            // Ignore events for a node that was removed from the cluster and has exited.
             Self::Start(node)
             | Self::ShutDown(node)
             | Self::Reset(node)
@@ -271,7 +273,8 @@ impl Later {
                 world.start(node);
             }
             Self::StartEmpty(node) => {
-                // If several starts have failed, the directory was replaced after the first one.
+                // Replace the directory only once, even if several failed starts have each scheduled this
+                // event.
                 if world.nodes[&node].is_damaged {
                     world.kill(node);
                     world.forget(node, false);

@@ -1,9 +1,10 @@
-//! Lasting faults that heartbeats do not show, and the general test for false greens.
+//! Gray faults: lasting faults that heartbeats do not show. These runs check that the verdict is never
+//! wrongly *green*, that is, that it never promises a failover which would not work.
 //!
-//! After [`NOTICED_WITHIN_MS`] of such faults, the verdict of every node is watched. As soon as one says that
-//! a node may fail, a node dies. No handle may be lost, and the clients must be served again. If no verdict
-//! is green and there is only one fault, the clients must be served, too. In both cases no healthy node may
-//! lose its lease.
+//! Once the faults have lasted for the timeout plus [`NOTICED_WITHIN_MS`], the simulator watches the verdict
+//! of every node. As soon as a verdict is green, it kills a node. No handle may be lost, and the clients must
+//! be served again. If no verdict is green and there is only one fault, the clients must be served too. In
+//! both cases no healthy node may lose its lease.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -23,25 +24,26 @@ use crate::simulation::network::Link;
 /// The seeds that each inject a single kind of gray fault. Higher seeds choose one or two faults at random.
 pub(in crate::simulation) const GRAY_SEEDS: Range<u64> = 1_000_000..1_000_000 + GRAY.len() as u64;
 
-/// The seed of [`World::run_slow_election`]. It has the short timeout.
+/// The seed of [`World::run_slow_election`]. It selects the `fast` timing profile.
 pub(in crate::simulation) const SLOW_ELECTION_SEED: u64 = GRAY_SEEDS.start - 1;
 
-/// The longest sync during that election: four times the `disk_sync_max` of the short timeout.
+/// The longest sync in `run_slow_election`: four times the `disk_sync_max` of the `fast` profile.
 const SLOW_SYNC_MAX_MS: u64 = 400;
 
-/// How long `holdfast status` may be green after a gray fault, besides the timeout: the pause between two
-/// canaries, the rest of `stalled_after`, and some time for messages and for slow clocks.
+/// How long `holdfast status` may take to notice a gray fault, in addition to the cluster's timeout. This
+/// covers the pause between two canaries, the second by which `stalled_after` exceeds the timeout, and a
+/// margin for messages and slow clocks.
 const NOTICED_WITHIN_MS: u64 = 2400;
 
 /// For how long the verdicts are watched, and how often.
 const WATCHED_FOR_MS: u64 = 2000;
 const WATCH_INTERVAL_MS: u64 = 10;
 
-/// For how long clients make new requests after a death.
+/// How long clients keep making new requests after a node has died.
 const BUSY_FOR_MS: u64 = 1000;
 
-/// How long the clients' requests may take, in addition to three timeouts. A node that cannot commit gives up
-/// its clients meanwhile: it notices the stall, a stalled leader steps down, and the node is declared down.
+/// How long the clients may wait for their responses, in addition to three times the cluster's timeout. This
+/// gives a node that cannot commit the time to notice the stall, step down if it leads, and be declared down.
 const SERVED_WITHIN_MS: u64 = 6200;
 
 /// The duration of a gray fault, which is longer than a whole run.
@@ -50,7 +52,7 @@ const FOR_MS: u64 = 100_000;
 /// A kind of gray fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Gray {
-    /// The control, in which the verdict has to be green.
+    /// No fault. This is the control case, in which the verdict must report that a node may fail.
     None,
     LeaderSendsNoLargePackets,
     LeaderGetsNoLargePackets,
@@ -77,7 +79,7 @@ impl World {
         self.setup.profile.timing().node_down_after_ms
     }
 
-    /// Runs the seed with this number among the gray ones.
+    /// Runs a simulation with gray faults. `number` is the seed's offset from the first gray seed.
     pub(super) fn run_gray(&mut self, number: u64) -> Result<Summary, Violation> {
         self.begin()?;
         self.run_for(ACKNOWLEDGED_EARLY_AFTER_MS)?;
@@ -113,8 +115,9 @@ impl World {
         self.end(kinds.len() as u64)
     }
 
-    /// The leader dies while all disks are slow. Its successor may wait for the syncs of its first entry, but
-    /// not for those of votes. That outlasts the service leases, so the others need interim leases.
+    /// Kills the leader while all disks are slow. The election may wait until the new leader's first entry is
+    /// synced, but must not wait until votes are synced. Even so it outlasts the service leases, so the
+    /// surviving nodes need interim leases.
     pub(super) fn run_slow_election(&mut self) -> Result<Summary, Violation> {
         self.begin()?;
         self.run_for(ACKNOWLEDGED_EARLY_AFTER_MS)?;
@@ -139,7 +142,7 @@ impl World {
         self.nodes.values().find(leads).map(|node| node.machine.id)
     }
 
-    /// Starts a fault. Returns the nodes that have it.
+    /// Injects a gray fault, and returns the affected nodes.
     fn let_happen(&mut self, kind: Gray) -> BTreeSet<u64> {
         let leader = self.leader().unwrap_or(1);
         let ids: Vec<u64> = self.nodes.keys().copied().collect();
@@ -212,20 +215,21 @@ impl World {
         }
     }
 
-    /// The SMB services whose leases last.
+    /// The SMB services whose leases are valid, by node.
     fn services(&self) -> BTreeMap<u64, Owner> {
         let serving = |node: &Node| Some(node.process.as_ref()?.serving(self.now_ms)?.owner);
         self.nodes.iter().filter_map(|(id, node)| Some((*id, serving(node)?))).collect()
     }
 
-    /// Reads a running node, by the clocks of its machine.
+    /// Calls `read` with the simulated clocks of the node's machine in effect. Returns `None` if the node is
+    /// not running.
     pub(super) fn read_raft<T>(&self, node: &Node, read: impl FnOnce(&RaftNode) -> T) -> Option<T> {
         let raft = node.process.as_ref()?.raft()?;
         Some(node.machine.run(self.now_ms, || read(raft)))
     }
 
-    /// How many nodes may fail, by the verdict of `asked`. It gets the reports of all nodes that it hears,
-    /// which is the best case for a green verdict.
+    /// How many nodes may fail, according to the verdict of the node `asked`. The verdict is given a report
+    /// from every node that `asked` can reach, which makes it as optimistic as possible.
     fn failure_tolerance(&self, asked: &Node) -> Option<u32> {
         let (peers, has_quorum, timeouts) = self.read_raft(asked, |raft| {
             (raft.liveness().peers(), raft.liveness().has_quorum(), raft.timeouts().now())

@@ -93,7 +93,7 @@ impl World {
         let machine = Machine { id, disk, boot: 1, wrong_s: Arc::default(), ..like };
         let configured = members.regular().into_iter().chain([id]).collect();
         let node = Node::new(machine, configured, self.dir.path());
-        // A fault may copy the directory before the process has made it.
+        // Create the data directory now, because a fault may try to copy it before the process has started.
         std::fs::create_dir(&node.data_dir).expect("a new directory");
         self.nodes.insert(id, node);
         self.start(id);
