@@ -1,4 +1,4 @@
-//! Whether this node can serve, and could take over.
+//! Checks whether this node can serve clients, and whether it could take over from another node.
 
 pub mod probes;
 pub mod rehearsal;

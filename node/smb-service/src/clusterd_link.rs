@@ -99,8 +99,8 @@ impl Clusterd {
         }
     }
 
-    /// Provides the shared page, through which `smbd` is warned that the records may lack a dead node's
-    /// opens.
+    /// Gives this link access to the shared page. The link uses the page to warn `smbd` when a dead node's
+    /// opens may be missing from Samba's records.
     pub(crate) fn show_deaths_in(&self, key_filter: Arc<KeyFilter>) {
         self.key_filter.send_replace(Some(key_filter));
     }
@@ -118,7 +118,8 @@ impl Clusterd {
         key: Vec<u8>,
         stored: Vec<u8>,
     ) -> bool {
-        // The id is random, because `clusterd` may still answer the requests of the previous sidecar.
+        // Use a random id, so that a late answer to the previous sidecar cannot be mistaken for the answer to
+        // this request.
         let record =
             pb::Mirror { id: rand::random(), database: database.file_name().to_owned(), key, stored };
         let (done, is_done) = oneshot::channel();

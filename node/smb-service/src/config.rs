@@ -74,7 +74,7 @@ impl SambaConfig {
         named.map(String::as_str).chain(["IPC$"]).map(ShareName::new).collect()
     }
 
-    /// Where the DFS namespace of node `node` is defined. `None` if there is none.
+    /// Returns the settings from which `node` builds its DFS namespace, or `None` if DFS is not configured.
     pub fn dfs_source(&self, node: u64) -> Option<DfsSource> {
         let testparm = self.testparm.clone();
         let smb_conf = self.smb_conf.clone();
@@ -96,7 +96,8 @@ impl SambaConfig {
             clusterd::Paths { run_dir: self.run_dir.clone(), data_dir: PathBuf::new() }.samba_socket();
         let smb_conf = self.smb_conf.display();
         let clustering = conf.clustering.as_ref();
-        // The systemd unit of `clusterd` replaces ctdbd's default socket with a symbolic link.
+        // Follow a symbolic link, because the systemd unit of `clusterd` puts one in place of ctdbd's default
+        // socket.
         let used = clustering
             .map(|options| options.ctdbd_socket.read_link().unwrap_or_else(|_| options.ctdbd_socket.clone()));
         let uses_clusterd = used.as_ref() == Some(&socket);
@@ -127,7 +128,8 @@ impl SambaConfig {
         for (name, _) in paths.iter().filter(|(_, path)| path.as_os_str().is_empty()) {
             problems.push(format!("[samba] {name}: must not be empty"));
         }
-        // These paths are passed to Samba, which runs in a different working directory.
+        // These paths must be absolute, because they are passed to Samba, which has a different working
+        // directory.
         if self
             .clusterd_paths()
             .is_some_and(|paths| paths.run_dir.is_relative() || paths.data_dir.is_relative())

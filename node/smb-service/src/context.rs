@@ -89,14 +89,14 @@ pub struct Context {
     pub storage_ids: watch::Sender<BTreeMap<(ShareName, String), Option<String>>>,
     /// The mount points that are listed in `[storage] mounts`.
     pub storage_mounts: Arc<[String]>,
-    /// The processes of `smbd` that have ended without leaving their shares.
+    /// Counts the `smbd` processes that have exited while they still had tree connects.
     pub crashes: watch::Sender<Crashes>,
     /// The link to `clusterd`, or `None` if `[samba.clusterd]` is not configured.
     pub clusterd: Option<Arc<Clusterd>>,
 }
 
 impl Context {
-    /// The context of a node without `[storage]` and without `clusterd`.
+    /// Creates the context, with the defaults for a node that has neither `[storage]` nor `clusterd`.
     pub fn new(
         replica: Replica,
         lease: Arc<ServiceLease>,

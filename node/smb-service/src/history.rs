@@ -27,7 +27,7 @@ pub struct History {
     pub failovers: FailoverReports,
     /// Counts of reclaims.
     pub reclaims: Reclaims,
-    /// Records, for each serving node, when another node was last refused one of its shares.
+    /// For each serving node, the last time that another node asked for one of its shares and was refused.
     pub wanted_from: watch::Sender<BTreeMap<NodeId, Instant>>,
 }
 

@@ -28,7 +28,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-/// The total time allowed for the hooks of an event that no disconnected client is waiting for.
+/// The total time allowed for an event's hooks, unless disconnected clients are waiting for them.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The total time allowed for the hooks of an event that disconnected clients are waiting for. Most clients
@@ -220,8 +220,8 @@ impl Hooks {
         !programs(&self.dir).is_empty()
     }
 
-    /// Identifies the drain for which the [`HookEvent::Undrained`] hooks still have to run, by its
-    /// [`drained_at`](statedb::Node::drained_at).
+    /// Returns the drain for which the [`HookEvent::Undrained`] hooks still have to run. A drain is
+    /// identified by its [`drained_at`](statedb::Node::drained_at).
     pub(crate) fn known_drain(&self) -> Option<u64> {
         noted(&self.drained)
     }
@@ -320,8 +320,8 @@ impl Hooks {
             }
             _ => drop(failures.remove(&arguments[0])),
         });
-        // Reports need a quorum, but a partitioned node must still release its storage. After the timeout,
-        // the results are only in this node's log.
+        // Reporting needs a quorum, so limit the wait: a partitioned node must still release its storage. If
+        // the timeout expires, the results appear only in this node's own log.
         let reports = async {
             for (program, result) in results {
                 self.report(&program, &arguments, result).await;
@@ -331,8 +331,8 @@ impl Hooks {
         have_succeeded
     }
 
-    /// Runs an idempotent program with the timeout and the reporting of a hook. Returns false if the program
-    /// has failed.
+    /// Runs an idempotent program that is not a hook, but applies the same timeout and reports the result in
+    /// the same way. Returns false if the program has failed.
     pub(crate) async fn run_like_hook(&self, program: &str, argument: &str) -> bool {
         let program = Path::new(program);
         let arguments = [argument.to_owned()];
@@ -525,7 +525,7 @@ mod tests {
         wait::until!(crate::process::processes::is_ending(started), "the end of its child");
     }
 
-    /// `ctdb disable` hangs like this if another node dies while it runs.
+    /// The first script imitates `ctdb disable`, which hangs if another node dies while it runs.
     #[tokio::test]
     async fn an_idempotent_program_that_hangs_is_retried_a_few_times() {
         let (_dir, path) = hook("test -e $0.ran || { touch $0.ran; sleep 60; }; echo done", 0o755);

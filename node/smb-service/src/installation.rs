@@ -26,7 +26,7 @@ pub const SHIM: &str = "/usr/lib/holdfast/libholdfast_tdb.so";
 /// The advice to the operator if Holdfast does not know the record layout of the installed Samba.
 pub const VERSION_ADVICE: &str = "upgrade Holdfast, or install a Samba that it knows";
 
-/// Why the sidecar cannot serve the `smbd` beside it.
+/// Why the sidecar cannot serve this node's `smbd`.
 #[derive(Debug, thiserror::Error)]
 pub enum SmbServiceError {
     /// The run directory, the shared page or the list of mounts cannot be used.

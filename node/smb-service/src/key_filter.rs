@@ -1,8 +1,8 @@
 //! Keeps the bits in the shared page in sync with the replicated state. The bits tell the shim for which keys
 //! it must ask the sidecar.
 //!
-//! The keys of an open are tracked from before its client gets the response to its CREATE until the open is
-//! closed everywhere. A change of a key that is not tracked would not be replicated.
+//! Changes to a record are replicated only if its key is tracked. Tracking must therefore begin before the
+//! client gets its CREATE response, and continue until the open is closed everywhere.
 
 use std::collections::{BTreeMap, BTreeSet};
 

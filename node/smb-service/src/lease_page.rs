@@ -64,7 +64,7 @@ mod tests {
         *lease.until().borrow()
     }
 
-    /// A lease that lasts a minute, and the page from which this process could read it.
+    /// Creates a lease that lasts a minute, and publishes it in a new shared page.
     fn shown_in_a_page(dir: &std::path::Path) -> (shim_protocol::PageWriter, ServiceLease) {
         shim_protocol::make_private_dir(dir).expect("a private directory");
         let limits = shim_protocol::Limits { fence_tick_ns: 1, opens_max: 0 };
@@ -88,11 +88,11 @@ mod tests {
         let resumed = after.resume(&path, reopen(), OWNER.node);
         assert_eq!(resumed, Some((OWNER, std::process::id())));
         assert_eq!((*after.owner().borrow(), until(&after)), (Some(OWNER), until(&before)));
-        // The service registers again without an interruption.
+        // Registering the same incarnation again must not interrupt its lease.
         after.begin(OWNER);
         assert_eq!(until(&after), until(&before));
 
-        // No process has the id 0.
+        // Simulate an exited main process by binding the lease to pid 0, which no process has.
         before.bind(OWNER, Instance([7; 16]), 0);
         let after = ServiceLease::default();
         assert_eq!(after.resume(&path, reopen(), OWNER.node), None);

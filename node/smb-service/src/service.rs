@@ -51,7 +51,8 @@ const SELF_FENCE_TICK_NS: u64 = 100_000_000;
 /// How long a shutdown waits for pending commits. Without a quorum they would never complete.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a CREATE may take to make its open durable on a busy node. Exceeding it only causes a warning.
+/// How long a CREATE may take to make its open durable on a busy node. If it takes longer, the only
+/// consequence is a false warning about a non-durable open.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Backlog of the listening socket.
@@ -65,10 +66,10 @@ const PENDING_HELLO_MAX: usize = 256;
 #[derive(Debug)]
 pub struct SmbService {
     registrar: Arc<Registrar>,
-    /// See [`Self::emptied_for`].
+    /// The drain that has emptied this node. See [`Self::emptied_for`].
     emptied_for: Arc<AtomicU64>,
     config: SambaConfig,
-    /// See [`Self::strangers`].
+    /// The warnings about other `smbd`s on this machine. See [`Self::strangers`].
     strangers: Arc<HealthWarning>,
     /// The shares that had `relaxed` clients when the previous sidecar ended. The set is cleared once `smbd`
     /// has reconnected.
@@ -126,7 +127,7 @@ impl SmbService {
             Err(_) => smbd.shares.config().shares.iter().map(|section| section.name.clone()).collect(),
         };
         let (registrar, reconciler) = Registrar::new(context, smbd, Arc::clone(&key_filter), mounts);
-        // The reconciler is subscribed already, so it learns of every later change.
+        // Copy the opens only now that the reconciler has subscribed to changes, so that no change is missed.
         let opens = registrar.context.replica.read(State::copy_opens);
         os::run_blocking(move || {
             key_filter
@@ -177,7 +178,8 @@ impl SmbService {
                     });
                 }
                 Err(error) => {
-                    // Most likely the file descriptors are used up. Some may be closed during the pause.
+                    // The sidecar has probably run out of file descriptors, so pause in the hope that some
+                    // are closed.
                     error!(%error, "cannot accept a connection of smbd");
                     tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await;
                 }
@@ -269,14 +271,15 @@ impl SmbService {
                 earlier.clear();
                 running.gate.tree_connects().relaxed_shares()
             }
-            // After a restart of this sidecar, `smbd` may be serving clients before it has reconnected.
+            // After a restart of this sidecar, `smbd` may be serving clients before it has reconnected, so
+            // use the shares that the previous sidecar recorded.
             None if node == Some(NodeState::Up) => earlier.clone(),
             None => BTreeSet::new(),
         })
     }
 
-    /// Identifies the drain that has emptied this node by its [`drained_at`](statedb::Node::drained_at), or
-    /// returns 0. The node is empty when all clients are gone and the hooks have run.
+    /// Returns the [`drained_at`](statedb::Node::drained_at) of the drain that has emptied this node, or 0 if
+    /// there is none. The node is empty when all clients are gone and the hooks have run.
     pub fn emptied_for(&self) -> u64 {
         self.emptied_for.load(Ordering::Relaxed)
     }
@@ -300,7 +303,8 @@ impl SmbService {
         self.registrar.coordination.is_settled(open, applied).await
     }
 
-    /// Answers a peer that asks whether it is safe from delayed writes by these processes.
+    /// Answers a peer that is about to open a file. Returns true if none of these processes is dying with a
+    /// write that may still be in flight.
     pub fn are_writers_settled(&self, writers: &[u32]) -> bool {
         self.registrar.running().is_some_and(|smbd| smbd.are_writers_settled(writers))
     }
@@ -355,8 +359,8 @@ impl SmbService {
         let pid_directory = self.registrar.smbd.shares.config().pid_directory.clone();
         os::run_blocking(move || {
             if may_differ && admission::has_other_smb_conf(main_process, &theirs, &ours) {
-                // Treat the smbd in this node's PID file as our own anyway. As a stranger, it would run
-                // without a self-fence.
+                // If this node's PID file names the smbd, accept it despite the different smb.conf. Otherwise
+                // it would run without a self-fence.
                 if samba::running::pid_in(&pid_directory) == Some(main_process) {
                     if pid == main_process {
                         warn!(main_process, smb_conf = %theirs.display(), "the smb.conf of this node's smbd differs from [samba] smb_conf");

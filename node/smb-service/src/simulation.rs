@@ -15,7 +15,8 @@
 //! - a reclaim is refused only if its open was dirty or deferred, or if another client has taken the file;
 //! - no file is open twice, and no write arrives after another node has its file.
 //!
-//! After the faults of a seed, every client must be served, and then no open and no share may stay in use.
+//! Once the faults of a random run have ended, every client must be served. After the clients have left, no
+//! open or share may remain in use.
 //!
 //! # What is left out
 //!
@@ -60,8 +61,8 @@ struct Fault {
     repaired_within_ms: u64,
 }
 
-/// The faults from which a seed chooses. Some appear twice, so that one variant ends before the service lease
-/// expires.
+/// The faults from which a seed chooses. Some appear with both a short and a long repair time, so that they
+/// can end either before or after the service lease expires.
 const FAULT_KINDS: [Fault; 8] = [
     Fault { event: "kill-process", repair: "", repaired_within_ms: 1 },
     Fault { event: "kill-smbd", repair: "start", repaired_within_ms: 500 },
@@ -212,10 +213,10 @@ fn each_script_has_its_golden_output() {
 
 #[test]
 fn no_fault_on_sambas_path_breaks_a_promise() {
-    // In seed 314, a process is killed between the commit of a disconnect and its store. In 288, a claim
-    // reaches a restarted sidecar before the report of its deferred open. In 540, a process dies at the gate.
-    // In 59, a killed process's dirty mark is committed late. In 1799, a killed process's grant is committed
-    // late.
+    // The individually listed seeds reproduce specific races. In seed 314, a process is killed between the
+    // commit of a disconnect and its store. In 288, a claim reaches a restarted sidecar before the report of
+    // its deferred open. In 540, a process dies at the gate. In 59, a killed process's dirty mark is
+    // committed late. In 1799, a killed process's grant is committed late.
     seeds::assert_all_pass(seeds::named_or(
         (0..20).chain(SEEDS_WITH_BREAKS..SEEDS_WITH_BREAKS + 10).chain([59, 288, 314, 540, 1799]),
     ));

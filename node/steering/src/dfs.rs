@@ -33,10 +33,10 @@ const LINK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The permission bits that let the group and other users write.
 const WRITE_OF_OTHERS: u32 = 0o022;
 
-/// Where the namespace of a node is defined.
+/// The settings from which a node builds its DFS namespace.
 #[derive(Clone, Debug)]
 pub struct DfsSource {
-    /// The section `[dfs]`.
+    /// The `[samba.dfs]` section of the configuration.
     pub config: DfsConfig,
     /// The program that reads `smb.conf`.
     pub testparm: PathBuf,
@@ -49,7 +49,7 @@ pub struct DfsSource {
 /// The DFS namespace of this node.
 #[derive(Clone, Debug)]
 pub struct Namespace {
-    /// The section `[dfs]`.
+    /// The `[samba.dfs]` section of the configuration.
     pub config: DfsConfig,
     /// The site of this node.
     pub site: String,
@@ -59,9 +59,9 @@ pub struct Namespace {
 /// The actual and the desired state of a link.
 #[derive(Debug)]
 pub struct Link<'a> {
-    /// Its entry in the configuration.
+    /// The link's entry in the configuration.
     pub config: &'a DfsLink,
-    /// Its symbolic link in the DFS root.
+    /// The path of the symbolic link in the DFS root.
     pub path: PathBuf,
     /// The text of the link on the disk.
     pub written: anyhow::Result<Option<String>>,
@@ -74,7 +74,7 @@ impl Namespace {
     ///
     /// # Errors
     ///
-    /// All problems, a sentence for each.
+    /// Returns one message for each problem found.
     pub fn read(source: DfsSource) -> Result<Self, Vec<String>> {
         let DfsSource { config, testparm, smb_conf, node } = source;
         let conf =
@@ -124,7 +124,7 @@ impl Link<'_> {
 ///
 /// # Errors
 ///
-/// All problems, a sentence for each.
+/// Returns one message for each problem found.
 pub fn root(dfs: &DfsConfig, conf: &SambaConfig) -> Result<PathBuf, Vec<String>> {
     let share = ShareName::new(&dfs.share);
     let Some(section) = conf.shares.iter().find(|section| section.name == share) else {
@@ -137,7 +137,8 @@ pub fn root(dfs: &DfsConfig, conf: &SambaConfig) -> Result<PathBuf, Vec<String>>
     } else if !path.is_dir() {
         problems.push(format!("the directory of [{share}], {}, does not exist", path.display()));
     } else if path.metadata().is_ok_and(|directory| directory.mode() & WRITE_OF_OTHERS != 0) {
-        // Another user could swap a directory for a symlink, and so redirect this process's writes.
+        // Refuse a directory that other users can write to. They could replace a subdirectory with a symbolic
+        // link, and so redirect this process's writes.
         problems.push(format!(
             "others may write to the directory of [{share}]; run `chmod go-w {}`",
             path.display()
@@ -149,8 +150,8 @@ pub fn root(dfs: &DfsConfig, conf: &SambaConfig) -> Result<PathBuf, Vec<String>>
 impl Services {
     /// The part of the replicated state on which the links depend.
     fn in_state(state: &State, dfs: &DfsConfig) -> Self {
-        // Ignore the cordon of a node that serves a share, because no other node can admit that share's
-        // clients.
+        // A cordoned node normally gets no new clients. Make an exception if it serves a share, because no
+        // other node can admit that share's clients.
         let is_cordoned = |node| {
             state.step_in_force(node).is_some() && state.shares().all(|(_, serving)| serving.node != node)
         };

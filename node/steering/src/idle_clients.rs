@@ -57,8 +57,9 @@ use self::own_clients::OwnClients;
 /// How often the local addresses and connections are polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The socket table is read again after this time, even if the kernel's counters are unchanged: they miss the
-/// case that equally many sockets close and open. A read of 10,000 connections takes tens of milliseconds.
+/// The socket table is read again after this time even if the kernel's counters are unchanged, which can
+/// happen when as many sockets open as close. It is not read at every poll, because 10,000 connections take
+/// tens of milliseconds.
 const READ_AGAIN_AFTER: Duration = Duration::from_secs(10);
 
 /// How often an unchanged list is resent, in case the peer has restarted.
@@ -75,7 +76,7 @@ pub struct IdleClients {
     lists: Mutex<BTreeMap<NodeId, List>>,
     told: Counter,
     has_own_clients: AtomicBool,
-    /// Why this process cannot send tickle ACKs. Empty until a peer has listed clients.
+    /// Warns if this process cannot send tickle ACKs. That is checked only once a peer has listed clients.
     warning: HealthWarning,
     /// Why this process cannot list the channels of its clients.
     channel_warning: HealthWarning,
@@ -115,7 +116,7 @@ impl IdleClients {
         self.has_own_clients.load(Ordering::Relaxed)
     }
 
-    /// Why clients may not be told to reconnect.
+    /// Returns warnings about anything that would keep idle clients from being prompted to reconnect.
     pub fn warnings(&self) -> Vec<String> {
         [self.warning.get(), self.channel_warning.get()].concat()
     }
@@ -195,14 +196,15 @@ struct LastRead {
 }
 
 impl Network {
-    /// Reads what may have changed since the last call.
+    /// Rereads the addresses, and also the sockets if they may have changed since the last call.
     fn update(&mut self, now: Instant) -> io::Result<()> {
         self.addresses = own_addresses()?;
         let counters = TcpCounters::read().ok();
         let is_current =
             |read: &LastRead| Some(&read.counters) == counters.as_ref() && now - read.at < READ_AGAIN_AFTER;
         if !self.last_read.as_ref().is_some_and(is_current) {
-            // The counters were read first, so the next poll notices a concurrent change.
+            // The counters were read before the sockets, so any change during this read triggers another read
+            // at the next poll.
             self.sockets = TcpTable::of(std::process::id())?;
             self.last_read = counters.map(|counters| LastRead { counters, at: now });
         }
@@ -245,7 +247,7 @@ impl Machine {
         }
         let now = Instant::now();
         self.network.update(now)?;
-        // If the process has just ended, it has no sockets.
+        // Ignore errors, because the process may just have exited.
         let sockets = smb_server.and_then(|pid| sockets_of(pid).ok()).unwrap_or_default();
         let is_own = |listener: &TcpSocket| sockets.contains(&listener.inode);
         let accepted =

@@ -55,14 +55,15 @@ use self::interface::Interface;
 pub use self::list::{ClusterAddresses, KnownAddresses, check_is_unused};
 use crate::idle_clients;
 
-/// How often a node checks for its turn to acquire a free address. Short, because clients are waiting.
+/// How often a node checks whether it is its turn to acquire a free address. The interval is short because
+/// clients are waiting.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How often address lifetimes are renewed and the interfaces checked.
 const EXTEND_INTERVAL: Duration = Duration::from_secs(1);
 
-/// An address's lifetime exceeds the longest lease by this many seconds. One second lasts until the next
-/// renewal, one is for `ip` on a busy machine, and one is for the kernel's rounding.
+/// How many seconds an address's lifetime in the kernel exceeds the service lease. This allows one second
+/// each for the renewal interval, for running `ip` on a busy machine, and for rounding.
 const LIFETIME_SPARE_SECONDS: u64 = 3;
 
 /// The lifetime that the kernel treats as infinite.
@@ -71,17 +72,18 @@ const FOREVER: Duration = Duration::from_secs(u32::MAX as u64);
 /// How much longer each node in the ranking waits than the previous one before it acquires a free address.
 const NEXT_TAKES_AFTER: Duration = Duration::from_millis(500);
 
-/// How long an address is reserved for its preferred node after a cluster start. Machines boot at different
-/// times.
+/// How long an address is reserved for its preferred node after the cluster starts, in case that node boots
+/// later than the others.
 const LEFT_TO_PREFERRED_FOR: Duration = Duration::from_secs(60);
 
-/// Timeout after which a node releases an address that it acquired but could never add.
+/// If a node has acquired an address but cannot add it to an interface within this time, it releases the
+/// address.
 const ADD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// If a node could not add an address, it waits this long before it acquires the address again.
 const TRIES_AGAIN_AFTER: Duration = Duration::from_secs(60);
 
-/// The extra delay before the node of last resort acquires a free address.
+/// The extra time that a node waits before acquiring a free address if it should serve only as a last resort.
 const LAST_RESORT_AFTER: Duration = Duration::from_secs(5);
 
 /// How often this node probes for duplicates of its addresses.
@@ -116,16 +118,17 @@ struct Machine {
     is_withdrawn: bool,
     /// The free addresses that this node could acquire, and since when.
     free: BTreeMap<IpAddr, Instant>,
-    /// The addresses that some node has had since this process started.
+    /// The addresses that have had an owner at some point since this sidecar started.
     seen: BTreeSet<IpAddr>,
     /// The addresses that this node acquired but could never add, with the time and the error.
     failed: BTreeMap<IpAddr, Failure>,
     checked_at: Option<Instant>,
     /// The address list at the time of the last check. This node acquires only addresses from this list.
     checked: Arc<[PublicAddressConfig]>,
-    /// Why this machine has no interface for an address.
+    /// The addresses for which this machine has no suitable interface, each with the reason.
     unreachable: BTreeMap<IpAddr, String>,
-    /// The local addresses that Holdfast did not add, and since when.
+    /// The public addresses that are on this machine although this sidecar did not add them, each with the
+    /// time at which it was first seen.
     foreign: BTreeMap<IpAddr, Instant>,
 }
 
@@ -155,7 +158,7 @@ struct Held {
 }
 
 impl OwnAddresses {
-    /// The addresses of the SMB service that has this lease.
+    /// Creates the manager for this node's addresses. It holds addresses only while `lease` is valid.
     #[must_use]
     pub fn new(
         list: Arc<ClusterAddresses>,
@@ -173,7 +176,7 @@ impl OwnAddresses {
         self.is_last_resort.send_replace(is_last_resort);
     }
 
-    /// Why an address cannot be used here.
+    /// Returns the current warnings about public addresses on this machine.
     pub fn warnings(&self) -> Vec<String> {
         self.warning.get()
     }
@@ -190,7 +193,7 @@ impl OwnAddresses {
     /// Keeps the interfaces in line with the replicated state and acquires free addresses. Never returns.
     /// The addresses outlive this task by a few seconds, so they survive a sidecar restart.
     pub async fn run(self: Arc<Self>, able_to_take_over: impl Fn() -> Vec<NodeId>) {
-        // A cluster without public addresses needs none of the timers below.
+        // Stay idle until the cluster has public addresses, to avoid needless polling.
         if self.replica.read(|state| state.public_addresses().next().is_none()) {
             _ = self.list.subscribe().wait_for(|known| !known.entries.is_empty()).await;
         }
@@ -230,8 +233,9 @@ impl OwnAddresses {
     async fn do_what_is_due(&self) -> Duration {
         let mut machine = self.machine.lock().await;
         self.update(&mut machine).await;
-        // While the cluster is arming, check every time. This node must acquire the addresses that it already
-        // has before protection begins, or another node takes them.
+        // While the cluster is leaving observe mode, check the interfaces on every call. This node must
+        // acquire the addresses that are already on them before protection begins, or another node would take
+        // them.
         let is_arming = self.replica.read(State::mode) == Mode::Arming;
         let is_due = machine.checked_at.is_none_or(|checked_at| checked_at.elapsed() >= EXTEND_INTERVAL);
         if is_arming || is_due || machine.checked != self.list.get() {
@@ -246,7 +250,8 @@ impl OwnAddresses {
         oldest.map_or(RETRY_INTERVAL, |oldest| EXTEND_INTERVAL.saturating_sub(oldest.elapsed()))
     }
 
-    /// The addresses that belong to the SMB service of this node, while it may serve.
+    /// Returns the addresses that the cluster has assigned to this node. The set is empty without a valid
+    /// service lease.
     fn own(&self) -> BTreeSet<IpAddr> {
         let Some(own) = self.serving() else { return BTreeSet::new() };
         let list = self.list.get();
@@ -276,7 +281,7 @@ impl OwnAddresses {
         }
     }
 
-    /// The SMB service of this node, while it may serve.
+    /// Returns this node's incarnation if its service lease is valid.
     fn serving(&self) -> Option<Owner> {
         let until = *self.lease.until().borrow();
         let owner = *self.lease.owner().borrow();
@@ -321,7 +326,8 @@ impl OwnAddresses {
             match Interface::extend(entry, &list, lifetime).await {
                 Ok(interface) => {
                     held.failure = None;
-                    // On another interface, the address has to be announced again. It expires on the old one.
+                    // If the address has moved to another interface, treat it as new, so that it is announced
+                    // again. It expires by itself on the old interface.
                     if held.interface.replace(interface.clone()).is_some_and(|old| old.name != interface.name)
                     {
                         held.added_at = None;
@@ -393,7 +399,8 @@ impl OwnAddresses {
 
     /// Hands addresses that have no clients over to better nodes.
     async fn spread(&self, able_to_take_over: impl Fn() -> Vec<NodeId>) -> Infallible {
-        // Offer an address to each incarnation only once, because the incarnation may be unable to use it.
+        // Remember the offers, so that an address is not moved repeatedly to an incarnation that cannot use
+        // it.
         let mut offered = BTreeSet::new();
         let mut owners = BTreeMap::<IpAddr, Option<Owner>>::new();
         let read = |state: &State| {
@@ -461,7 +468,8 @@ impl OwnAddresses {
                     self.machine.lock().await.held.get(&address).and_then(|held| held.interface.clone());
                 let Some(interface) = interface else { continue };
                 let find = move || other_machines::find(ip, &interface);
-                // An error is ignored here. It also makes the announcement fail, which raises a warning.
+                // An error can be ignored here, because its cause also makes announcing the address fail,
+                // which raises a warning.
                 let Ok(found) = os::run_blocking(find).await else { continue };
                 let duplicate = found.map(|other| {
                     let other = other_machines::text(other);
@@ -510,7 +518,8 @@ impl OwnAddresses {
     fn first_warning(&self, machine: &Machine, list: &[PublicAddressConfig]) -> Option<String> {
         let is_clustered = self.replica.read(|state| has_ctdbd(state, self.replica.id()));
         let is_foreign = |(address, since): (&IpAddr, &Instant)| {
-            // An earlier sidecar may have added the address. In that case it expires after one lifetime.
+            // Wait for one address lifetime before warning. An earlier sidecar may have added the address, in
+            // which case it expires by itself.
             let may_be_own = since.elapsed() <= self.lifetime() + EXTEND_INTERVAL;
             (!may_be_own).then(|| {
                 format!("this machine has the public address {address}, which Holdfast has not added: remove it from the configuration of its network, or run `holdfast addresses remove {address}`")
@@ -600,8 +609,8 @@ impl OwnAddresses {
     }
 }
 
-/// Renews the addresses left by an earlier run of the sidecar, while the service has a lease. Loading a large
-/// state takes longer than an address's lifetime.
+/// Keeps renewing the addresses that the previous sidecar left, as long as the service lease is valid. This
+/// runs during startup, because the addresses could otherwise expire while a large state is being loaded.
 pub async fn keep(list: Arc<[PublicAddressConfig]>, lease: Arc<ServiceLease>) -> Infallible {
     loop {
         let left = lease.until().borrow().map(LeaseInstant::left).filter(|left| !left.is_zero());
@@ -626,12 +635,13 @@ fn owner_of(state: &State, address: &IpAddr) -> Option<Owner> {
     state.address_owner(&key(address))
 }
 
-/// Groups the addresses that must stay together. If nodes serve shares concurrently, none are grouped.
+/// Groups the addresses that must stay together. If all nodes can serve a share at once, each address forms
+/// its own group.
 fn groups(state: &State, configured: &[PublicAddressConfig]) -> Vec<AddressGroup> {
     if are_separate(state) { config::groups(configured) } else { config::separate(configured) }
 }
 
-/// Whether a share has one serving node at a time.
+/// Whether the nodes are separate servers, so that only one node at a time serves each share.
 fn are_separate(state: &State) -> bool {
     state.nodes().any(|(_, node)| node.arbiter == Arbiter::SmbServer) && !are_all_active(state)
 }
@@ -671,7 +681,7 @@ fn takers(state: &State, group: &AddressGroup) -> Vec<Owner> {
     takers
 }
 
-/// The SMB services that may have addresses.
+/// Returns the incarnations that are eligible to hold public addresses.
 fn candidates(state: &State) -> Vec<Owner> {
     let up = state
         .nodes()
@@ -684,7 +694,8 @@ fn has_ctdbd(state: &State, node: statedb::NodeId) -> bool {
         && state.databases().cluster().members.iter().all(|member| member.node != node)
 }
 
-/// Whether the nodes that may have addresses form one Samba cluster.
+/// Whether the nodes that are eligible to hold addresses form a Samba cluster, so that each can serve any
+/// client.
 pub fn are_all_active(state: &State) -> bool {
     let arbiters: Vec<_> = candidates(state)
         .iter()
@@ -715,7 +726,7 @@ pub fn next_move(
     moves.min().map(|(_, next)| next)
 }
 
-/// The command for a result of [`next_move`].
+/// Builds the command that carries out a move chosen by [`next_move`].
 pub fn transfer(address: &IpAddr, from: Owner, to: Owner) -> Command {
     Command::MoveAddress { address: key(address), from: Some(from), to: Some(to) }
 }
@@ -726,13 +737,13 @@ mod tests {
 
     use super::*;
 
-    /// The addresses in this list of tables.
+    /// Parses public addresses from a comma-separated list of TOML inline tables.
     pub(crate) fn addresses(list: &str) -> Vec<PublicAddressConfig> {
         let file: toml::Table = format!("list = [{list}]").parse().expect("well formed");
         file["list"].clone().try_into().expect("addresses")
     }
 
-    /// A cluster to which the proposals of its nodes are applied.
+    /// A replicated state to which the tests apply commands directly, without Raft.
     struct Cluster {
         state: State,
         configured: Vec<PublicAddressConfig>,
@@ -753,7 +764,7 @@ mod tests {
             Owner { node, incarnation: self.state.node(node).expect("it was up").incarnation }
         }
 
-        /// The address that a node takes after it has waited.
+        /// Returns the free address, if any, that `node` would acquire after waiting for `waited`.
         fn next(&self, node: u64, waited: Duration, is_first: bool) -> Option<IpAddr> {
             groups(&self.state, &self.configured).into_iter().find_map(|group| {
                 let is_free = |address: &&IpAddr| owner_of(&self.state, address).is_none();

@@ -1,7 +1,8 @@
 //! Probes for the things that a rehearsal cannot try. For example, a real logon would need a password, and a
 //! newly installed `smbd` is not running yet.
 //!
-//! Most other settings are compared between the nodes only to suggest a cause when a rehearsal fails.
+//! The probes also report settings from `smb.conf` as *facts*, which the nodes compare. If a rehearsal
+//! exercises a setting, a difference between nodes is not a fault: it only suggests why a rehearsal failed.
 
 mod domain;
 mod empty_server;
@@ -83,19 +84,20 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// The pause between two runs of the logon probe, which sends a request to a domain controller.
 const LOGON_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The SIDs and the version are read again after this time, even if their files look unchanged.
+/// How long the SIDs and Samba's version are cached. They are then read again, even if the files that they
+/// come from look unchanged.
 const CACHED_FOR: Duration = Duration::from_secs(300);
 
 /// A failover needs this much free space for Samba's databases, plus [`SPACE_PER_OPEN`] for each open.
 const SPACE_MIN: u64 = 256 * 1024;
 const SPACE_PER_OPEN: u64 = 2 * 1024;
 
-/// Whether a kind of facts, as `Facts.what` names it, describes the users' accounts.
+/// Whether the facts with this name (`Facts.what`) describe user accounts.
 pub fn is_about_accounts(kind: &str) -> bool {
     [USER.what, UID.what].contains(&kind)
 }
 
-/// Starts the probe of the installed version. Unlike the others, it needs no `smb.conf`.
+/// Starts the probe that checks the installed Samba version. It is the only probe that needs no `smb.conf`.
 pub(crate) fn start_for_version(samba: &SambaConfig, context: &Context, stop: &CancellationToken) {
     let mut installed = Installed { smbd: samba.smbd.clone(), last_success: None };
     context.survey.start(Topic::InstalledSamba, INTERVAL, stop, move || installed.probe().into());
@@ -114,7 +116,8 @@ pub(crate) fn start(samba: &SambaConfig, shares: &Arc<Shares>, context: &Context
     let replica = context.replica.clone();
     survey.start(Topic::SmbConf, INTERVAL, stop, move || {
         let mut found = options(&of_options, has_dfs, daemon, &at_start, replica.authenticator());
-        // A restarted sidecar begins with saved options, so it can get here even if `smb.conf` is missing.
+        // A restarted sidecar begins with saved options, and so has not noticed whether `smb.conf` is
+        // missing. Check that here until the file has been read.
         if !of_options.is_complete() {
             found.findings.extend(startup::why_missing(&smb_conf, &run_dir));
         }
@@ -153,9 +156,9 @@ pub(crate) fn start(samba: &SambaConfig, shares: &Arc<Shares>, context: &Context
     survey.start(Topic::Winbindd, LOGON_INTERVAL, stop, move || member.probe(&shares.config(), &checks));
 }
 
-/// Replaces the `preexec` commands in lines of `smb.conf` with a keyed hash, because they may contain a
-/// password and voters receive the facts too. During an upgrade from 0.2.0, the commands are left as they
-/// are, so that all nodes report the same text.
+/// Replaces each `preexec` command in these `smb.conf` lines with a keyed hash. A command may contain a
+/// password, and the lines are sent to all nodes, including voters. During an upgrade from 0.2.0, the
+/// commands are left as they are, so that all nodes report the same text.
 fn without_commands(lines: &str, authenticator: &Authenticator) -> String {
     let hide = |line: &str| match line.split_once("preexec = ").filter(|_| authenticator.is_required()) {
         Some((prefix, command)) => {
@@ -234,8 +237,8 @@ fn options(
     }
 }
 
-/// The account rules of PAM, if Samba obeys them. Calling PAM would leave traces, such as cleared failed
-/// logons, so the rules are compared instead.
+/// Returns PAM's account rules for comparison between the nodes, if Samba obeys them. A rehearsal cannot test
+/// the rules, because calling PAM has side effects, such as resetting the count of failed logons.
 fn pam_rules(config: &samba::config::SambaConfig) -> Option<Facts> {
     /// Limits how many files are read, because their includes may form a cycle.
     const FILES_MAX: usize = 16;
@@ -266,7 +269,7 @@ fn pam_rules(config: &samba::config::SambaConfig) -> Option<Facts> {
 
 #[expect(clippy::useless_conversion, reason = "the types differ between platforms")]
 fn lack_of_space(directory: &Path, needed: u64) -> Option<Finding> {
-    // A file system without a size has no limit.
+    // A file system that reports a size of zero has no size limit, so it cannot be full.
     let statistics = statvfs(directory).ok().filter(|statistics| statistics.blocks() != 0)?;
     let free = u64::from(statistics.blocks_available()) * u64::from(statistics.fragment_size());
     (free < needed).then(|| {
@@ -370,7 +373,8 @@ impl Sids {
     }
 
     fn facts(&self, config: &samba::config::SambaConfig) -> Result<Vec<Facts>, CommandError> {
-        // On a domain member, the machine SID is not compared: it matters only as the prefix of local users.
+        // Domain members compare the domain SID instead of the machine SID, which they use only as the prefix
+        // of local users' SIDs.
         let mut facts = vec![match config.domain.is_some() {
             true => DOMAIN_SID.facts([("", self.tools.domain_sid()?)]),
             false => MACHINE_SID.facts([("", self.tools.machine_sid()?)]),

@@ -55,8 +55,8 @@ const NEGOTIATE: Kind = Kind {
     is_complete: false,
 };
 
-/// The pause between two rounds while any node has a fault. A round also starts no further job after this
-/// time.
+/// The pause between two rounds while any node has a fault. This is also the time limit for starting jobs
+/// within one round.
 const INTERVAL: Duration = Duration::from_secs(2);
 
 /// The pause between two rounds on a node with clients, while no node has a fault. A round costs about 30 ms,
@@ -72,7 +72,7 @@ const MACHINE_INTERVAL: Duration = Duration::from_secs(1);
 /// How often to look for urgent jobs between rounds.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A step that takes this long has failed.
+/// A step that takes this long is considered hung, and counts as failed.
 const HANGS_AFTER: Duration = Duration::from_secs(10);
 
 /// No job is started while this many processes hang. The limit is doubled for shares that have clients on
@@ -87,14 +87,14 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// After a node's death, its locks can block the storage or CTDB for this long. OCFS2 takes 68 s.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// What a node's rehearsals need to know of its configuration.
+/// The parts of this node's configuration that the rehearsals need.
 #[derive(Clone, Debug)]
 pub struct Site {
     /// The addresses at which `smbd` must be able to listen.
     pub public_addresses: Arc<ClusterAddresses>,
     /// Whether clients are steered by DFS, in which case the servers may have different names.
     pub has_dfs: bool,
-    /// Whether `[storage]` says that all nodes have the storage at once.
+    /// Whether `[storage]` says that the storage is mounted on all nodes at once.
     pub shares_storage: bool,
     /// The file in which the last known root of each share is saved.
     pub roots: PathBuf,
@@ -116,8 +116,8 @@ pub(crate) async fn run(registrar: Arc<Registrar>, site: Site) {
     loop {
         if !context.replica.read(State::protects) {
             context.replica.until(State::protects).await;
-            // After observe mode ends, existing clients have to pass the gate, where a client at the wrong
-            // node is held. Let those requests finish first.
+            // When observe mode ends, the clients that are already connected have to pass the gate, which may
+            // hold them for a while. Let their requests finish before the first rehearsal.
             sleep(INTERVAL / 2).await;
             while context.requests.age() > POLL_INTERVAL {
                 sleep(POLL_INTERVAL).await;
@@ -162,13 +162,13 @@ struct Rehearser<'a> {
     reach: Reach,
     plan: Plan<'a>,
     hanging: Hanging,
-    /// How many processes in a row have not asked for a job.
+    /// The number of consecutive rounds in which the `smbd` process did not ask for a job.
     unanswered: u32,
     /// When the next routine job of each kind may begin.
     shares_due_at: Instant,
     handles_due_at: Instant,
-    /// Whether the share jobs used up the last round, in which case the next round skips routine share jobs
-    /// in favour of handles. Some VFS modules take seconds to leave a share.
+    /// Whether the last round ran out of time on share jobs, as happens if a VFS module takes seconds to
+    /// leave a share. The next round then skips routine share jobs, so that the handles get their turn.
     was_cut_short: bool,
     /// When each node was first found to be unreachable.
     silent: BTreeMap<statedb::NodeId, Instant>,
@@ -270,8 +270,8 @@ impl Rehearser<'_> {
                 Err(why) => {
                     self.reach.has_failed();
                     let hangs = matches!(why, Unreached::Silent);
-                    // A quick failure counts only the second time, when another source address has been
-                    // tried.
+                    // Unless `smbd` hangs, report only the second failure in a row. The second attempt uses a
+                    // different source address, which `smbd` may accept.
                     let is_confirmed = has_failed || hangs;
                     has_failed = true;
                     if is_confirmed && Instant::now() >= counts_at {
@@ -299,8 +299,8 @@ impl Rehearser<'_> {
             Unreached::Silent | Unreached::Closed(_) => (Works, Overloaded),
             // Another node can connect, so a firewall may be blocking only local connections.
             Unreached::Blocked(..) if rehearsals.of_cluster.borrow().is_reached => (Works, Unspecified),
-            // If all of `smbd` was stopped, the self-fence has killed the clients' processes, and nobody is
-            // served.
+            // The main process is stopped and no client is left, so this node serves nobody. This happens
+            // when all of `smbd` is stopped, and the self-fence kills the clients' processes.
             Unreached::Stopped if !self.plan.has_clients() => (Works, Fails),
             Unreached::Stopped | Unreached::Blocked(..) | Unreached::Other(_) => (Works, RefusesNewcomers),
         };
@@ -308,8 +308,8 @@ impl Rehearser<'_> {
         checks.note(Probe::Link, began_at, link, if link == Works { "" } else { &reason });
         checks.note(Probe::Negotiate, began_at, negotiate, &reason);
         if matches!(why, Unreached::LinkDown(_)) {
-            // A link without a carrier is a real fault, not a setup mistake, even if it has been down since
-            // this sidecar started.
+            // Mark the link as having worked before, so that a missing carrier counts as a real fault rather
+            // than a setup mistake, even if the link has been down since this sidecar started.
             checks.note_has_worked(&Probe::Link, 0);
         }
         if !matches!(why, Unreached::Blocked(..)) {
@@ -397,11 +397,12 @@ impl Rehearser<'_> {
         rehearsals.admit(source);
         rehearsals.own.send_modify(|own| own.smb_address = Some(to).filter(|to| !to.ip().is_loopback()));
         lines.extend(self.reach.port());
-        // With DFS, the servers may have different ServerGuids, so the first line is left out.
+        // With DFS, the servers may have different ServerGuids, so omit the first line, which contains the
+        // GUID.
         Ok((Process { stream, requests }, lines[usize::from(self.site.has_dfs)..].join("\n")))
     }
 
-    /// Does the jobs that are due, and publishes all results. Returns whether `smbd` takes jobs now.
+    /// Runs the jobs that are due, and publishes all results. Returns whether `smbd` currently accepts jobs.
     async fn round(&mut self, process: Process) -> bool {
         let Context { replica, hooks, .. } = self.context;
         let opens = &self.smbd.opens;
@@ -447,8 +448,9 @@ impl Rehearser<'_> {
     /// Checks what a reclaim needs apart from `smbd`, such as a route to the client, and describes the first
     /// problem.
     fn other_failure(&mut self) -> Option<String> {
-        // Also use the client of an arbitrary open. The serving node has no handles to rehearse, but it still
-        // has to learn which link leads to the clients.
+        // Check the route to the client of an arbitrary open, as well as to the clients of rehearsed handles.
+        // The serving node has no handles to rehearse, but still has to learn which link leads to the
+        // clients.
         let first = |state: &State| state.opens().next().map(|open| open.description.client_address.clone());
         let any = self.context.replica.read(first);
         let sampled =
@@ -486,8 +488,8 @@ impl Rehearser<'_> {
                 Key::Share(share) => Some(Probe::Share(share.clone())),
                 Key::Handle(_) => None,
             };
-            // Remediation is waiting for a fresh result for a suspected share, so that share must not wait
-            // for its turn.
+            // Treat a share that is suspected of a fault as urgent, because remediation is waiting for a
+            // fresh result.
             let is_awaited = probe.as_ref().is_some_and(|probe| {
                 suspects.new.contains(probe)
                     || (suspects.all.contains(probe) && job.tried_at.elapsed() > PAUSE_MAX)

@@ -23,10 +23,12 @@ use crate::config::SambaConfig;
 use crate::context::Context;
 use crate::installation::SmbServiceError;
 
-/// How often to check whether a missing `smb.conf` has appeared. In a failover, clients wait meanwhile.
+/// How often to check whether a missing `smb.conf` has appeared. The interval is short because clients may be
+/// waiting for a failover.
 const MISSING_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The pause before a retry after any other failure. Each attempt runs `testparm`.
+/// The pause before a retry if the failure was not a missing `smb.conf`. It is longer because each attempt
+/// runs `testparm`.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How long a running `smbd` keeps its lease while a restarted sidecar cannot serve it.
@@ -77,8 +79,8 @@ pub(crate) async fn retry<T, F: Future<Output = Result<T, SmbServiceError>>>(
     }
 }
 
-/// Whether an error may be transient. Errors about Samba's installation are, because Samba may be in the
-/// middle of being installed or updated.
+/// Whether an error may be transient. This includes errors about Samba's installation, because Samba may be
+/// in the middle of being installed or updated.
 fn may_pass(error: &SmbServiceError) -> bool {
     let causes = iter::successors(Some(error as &(dyn Error + 'static)), |&cause| cause.source());
     match error {
@@ -99,8 +101,8 @@ fn is_of_smb_conf(error: &SmbServiceError) -> bool {
     }
 }
 
-/// Returns a finding if `smb.conf` does not exist. It is only a note unless an `smbd` is waiting for this
-/// sidecar.
+/// Returns a finding if `smb.conf` does not exist. The finding is purely informational unless an `smbd` is
+/// waiting for this sidecar.
 pub(super) fn why_missing(smb_conf: &Path, run_dir: &Path) -> Option<Finding> {
     if smb_conf.try_exists().unwrap_or(true) {
         return None;

@@ -166,8 +166,8 @@ impl Clusterd {
         }
         sent.revision = Some(cluster.revision);
         sent.addresses.clone_from(&addresses);
-        // The new view lets `smbd` take over a dead node's records, so `smbd` must first learn that orphans
-        // may be missing from them.
+        // Update the shared page before sending the new membership view. The view lets `smbd` take over a
+        // dead node's records, so `smbd` must already know that orphans may be missing from them.
         self.show_deaths(state);
         let public_addresses = public.iter().map(|entry| entry.address.to_string()).collect();
         sent.public_addresses = public;
@@ -178,7 +178,8 @@ impl Clusterd {
             if known.checked_add(1) == Some(newest.sequence) && !newest.rows.is_empty() {
                 update.transactions.push(newest.into());
             } else if known != newest.sequence {
-                // The state keeps only the newest transaction, so `clusterd` needs the whole database.
+                // `clusterd` cannot catch up from the newest transaction alone, and the state keeps no older
+                // ones, so send the whole database.
                 let snapshot = Transaction { rows: databases.rows_of(name), ..newest.clone() };
                 update.snapshots.push(snapshot.into());
             }

@@ -85,8 +85,8 @@ impl Clusterd {
     fn grace_for(&self, state: &State, status: &pb::Status, node: NodeId) -> Option<Grace> {
         let here = self.replica.id();
         if state.databases().cluster().member(here).is_none() {
-            // This node has not joined, so it leaves the decision to the member's own sidecar while that
-            // sidecar is alive.
+            // This node is not a member yet, so it may expel a member only if that member's node is dead.
+            // Otherwise the member's own sidecar decides.
             let is_dead = !state.is_service_up(node) && !self.replica.is_reachable(node);
             return is_dead.then_some(Grace { silent: SILENT_GRACE, behind: BEHIND_GRACE });
         }
@@ -96,8 +96,8 @@ impl Clusterd {
         // If several members are silent at once, the fault may be on this node. Waiting longer lets the other
         // members expel this node first.
         let silent_peers = status.peers.iter().filter(|peer| peer.silent_ms >= REPORTED_AFTER_MS).count();
-        // If two members cannot reach each other, the member that serves clients should stay. The other
-        // member therefore waits longer.
+        // If two members cannot reach each other, the member that serves clients should stay. A node
+        // therefore waits longer before it expels a member that ranks higher.
         let rank = |node| (!state.is_drained(node), state.shares().any(|(_, serving)| serving.node == node));
         let factor = silent_peers.max(1) as u32 + u32::from(rank(here) < rank(node));
         Some(Grace { silent: SILENT_GRACE * factor, behind: BEHIND_GRACE })

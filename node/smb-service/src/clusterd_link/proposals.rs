@@ -59,8 +59,8 @@ async fn apply(replica: &Replica, change: DatabaseChange) -> Result<(), String> 
 /// Commits a transaction that is too large for one log entry. Also returns `Ok` if the transaction can no
 /// longer be committed, so the caller has to look up the result in the replicated state.
 async fn commit_in_parts(replica: &Replica, member: Instance, own: &Transaction) -> Result<(), String> {
-    /// How many times the first part is proposed. Only one transaction can be staged at a time, and losing
-    /// the race against another transaction looks the same as a permanent refusal.
+    /// The maximum number of attempts to stage the first part. An attempt can lose the race against another
+    /// transaction, so it is retried. A permanent refusal looks the same, so the retries are limited.
     const BEGINNINGS_MAX: usize = 8;
     let stage = |rows: &[SealedRow], missing: usize, sequence| {
         let part = Transaction { database: own.database.clone(), sequence, id: own.id, rows: rows.to_vec() };

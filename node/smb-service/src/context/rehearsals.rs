@@ -13,7 +13,8 @@ use tokio::sync::{mpsc, oneshot, watch};
 /// If the channel is dropped, the process gets `Proceed`.
 pub(crate) type RehearsalRequest = (Option<Rehearsed>, oneshot::Sender<Reply>);
 
-/// Forwards requests to the rehearsal from the `smbd` processes that serve the sidecar's own SMB connections.
+/// Routes `Rehearse` requests to the rehearsal task. They come from the `smbd` processes that serve the
+/// sidecar's own SMB connections.
 #[derive(Debug, Default)]
 pub struct Rehearsals {
     /// The expected processes, keyed by the source address of their connection. The port alone is not enough,
@@ -47,9 +48,9 @@ pub struct OwnResults {
 /// Describes the shares and users that have not been rehearsed yet.
 #[derive(Clone, Debug)]
 pub struct Untried {
-    /// A description of one such share or user.
+    /// Names one of the shares or users that are waiting for a rehearsal.
     pub what: String,
-    /// The start of the period during which something has been waiting for a rehearsal.
+    /// The time since which at least one share or user has always been waiting.
     pub since: Instant,
 }
 
@@ -62,9 +63,9 @@ pub struct ClusterResults {
     pub differing_shares: BTreeSet<ShareName>,
     /// The shares that are on a local disk of each node.
     pub local_shares: BTreeSet<ShareName>,
-    /// The `failed_handles` of the other nodes.
+    /// The handles whose rehearsal has failed on other nodes.
     pub failed_handles: BTreeSet<DurableFileId>,
-    /// The `own_handles` of the other nodes.
+    /// Maps the id of a handle to whether its rehearsal succeeded on the node that holds it.
     pub own_handles: BTreeMap<u64, bool>,
 }
 

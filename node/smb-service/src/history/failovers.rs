@@ -22,7 +22,7 @@ use tracing::{info, warn};
 /// The number of failovers for which this node remembers its own steps.
 const FAILOVERS_MAX: usize = 128;
 
-/// Reports on failovers.
+/// Keeps the failover metrics, and reports this node's steps in each failover to the cluster.
 #[derive(Debug, Default)]
 pub struct FailoverReports {
     kept: Mutex<Kept>,
@@ -126,7 +126,7 @@ impl FailoverReports {
         }
     }
 
-    /// Proposes this node's observations. Never returns.
+    /// Commits this node's failover steps to the log as they happen. Never returns.
     pub async fn report(&self, replica: &Replica) {
         loop {
             self.has_observed.notified().await;

@@ -21,7 +21,7 @@ const KEPT_MAX: usize = 16_384;
 /// The maximum total length of the paths in the retained closed opens, in bytes.
 const PATH_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// The state of an open at a reclaim attempt.
+/// Classifies the state in which a reclaim attempt found its open.
 pub(crate) fn found(open: Option<&Open>) -> Found {
     match open {
         None => Found::Nothing,
@@ -114,7 +114,7 @@ impl OpenHistory {
         kept.asked.push_back(Asked { open, attempt });
     }
 
-    /// The latest close of an open. `None` if it is not retained.
+    /// Returns the most recent close of an open, or `None` if the history no longer has it.
     #[must_use]
     pub fn close_of(&self, open: DurableFileId) -> Option<Closed> {
         self.0.lock().closed.iter().rev().find(|closed| closed.open == open).cloned()

@@ -59,8 +59,8 @@ impl SavedOptions {
         fits.then_some(options)
     }
 
-    /// Saves the options, unless they move Samba's databases. Such options would not describe the running
-    /// `smbd`, which keeps using the databases that it has already opened.
+    /// Saves the options, unless they change the location of Samba's databases. Such options would not
+    /// describe the running `smbd`, which keeps using the databases that it has already opened.
     pub(super) fn save(&self, options: &SambaConfig) {
         if options.clustering != self.clustering || options.lock_directory != self.lock_directory {
             return;

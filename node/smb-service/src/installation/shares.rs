@@ -27,7 +27,8 @@ const READ_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause after each run of `testparm`, as a multiple of its run time. A run usually takes 30 ms.
 const PAUSE_FACTOR: u32 = 10;
 
-/// The value of [`Shares::write_back_timeout`]. It leaves clients most of their 60 s for reclaiming handles.
+/// The value of [`Shares::write_back_timeout`] if a share uses libcephfs. Clients have 60 s to reclaim their
+/// handles, and most of that time must remain afterwards.
 const WRITE_BACK_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long a share counts as requested after a tree connect, even if the tree connect failed.
@@ -66,7 +67,8 @@ struct Known {
     used: BTreeSet<ShareName>,
     /// When a client last tried to enter each share.
     requested_at: BTreeMap<ShareName, Instant>,
-    /// Maps each `smb.conf` section that has had problems to one of the `used` shares that it defines.
+    /// The `smb.conf` sections that have had problems. Each maps to the name of a share through which clients
+    /// have used the section.
     troubled: BTreeMap<ShareName, ShareName>,
 }
 
@@ -139,7 +141,7 @@ impl Shares {
         &self.unprotected
     }
 
-    /// Whether the administrator has excluded a share from protection by its own name.
+    /// Whether this exact name is listed as unprotected. The share's `smb.conf` section is not considered.
     pub(crate) fn is_named_unprotected(&self, share: &ShareName) -> bool {
         self.unprotected.contains(share)
     }
@@ -155,9 +157,9 @@ impl Shares {
         if buffers { WRITE_BACK_TIMEOUT } else { Duration::ZERO }
     }
 
-    /// Whether the administrator has excluded a share from protection, by its name or that of its section.
-    /// `is_home` must come from `smbd`: the share may have its own section, which the sidecar has not read
-    /// yet.
+    /// Whether the administrator has excluded a share from protection, by listing either the share or its
+    /// section. `is_home` must come from `smbd`, because what looks like a home directory to the sidecar may
+    /// have a new section that the sidecar has not read yet.
     pub(crate) fn is_unprotected(&self, share: &ShareName, is_home: bool) -> bool {
         let is_named = |section: &ShareSection| {
             section.name.as_str() != HOMES && self.is_named_unprotected(&section.name)
@@ -207,9 +209,9 @@ impl Shares {
         share.is_available && !self.is_named_unprotected(&share.name)
     }
 
-    /// Whether every share with this path is protected, so that the cluster should know all durable opens
-    /// there. An unprotected `[homes]` without a fixed path could be anywhere, but it is assumed not to be at
-    /// the path of a protected share.
+    /// Whether all shares at this path are protected, in which case the cluster should know every durable
+    /// open there. An unprotected `[homes]` without a fixed path is assumed not to use the path of a
+    /// protected share.
     pub(crate) fn protect_path(&self, service_path: &str) -> bool {
         let config = self.config();
         let mut unprotected = self.unprotected.iter().filter(|name| name.as_str() != IPC);
@@ -288,7 +290,7 @@ impl Shares {
                 // unreadable.
                 known.error.take_if(|error| !matches!(**error, ConfigError::Testparm(_)));
             }
-            // The next complete reading reports this error.
+            // Ignore a `testparm` failure here, because the next complete reading reports it.
             Err(ConfigError::Testparm(_)) => {}
             Err(error) => known.error = Some(Arc::new(error)),
         }
@@ -385,7 +387,7 @@ mod tests {
             read_soon: Notify::new(),
         };
         assert!(shares.protect_path("/srv/data") && !shares.protect_path("/srv/scratch"));
-        // The directory of a usershare is not in smb.conf.
+        // The directory of a usershare is not in smb.conf, so an unprotected usershare could be at any path.
         let unprotected = [ShareName::new("usershare")].into();
         let shares = Shares { unprotected, ..shares };
         assert!(!shares.protect_path("/srv/data"));

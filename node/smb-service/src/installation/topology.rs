@@ -39,8 +39,8 @@ pub(crate) trait Topology: Debug + Send + Sync {
     /// Reads the clustering options again if the last reading is too old to admit or refuse a new `smbd`.
     fn refresh_options<'a>(&'a self, shares: &'a Arc<Shares>) -> BoxFuture<'a, ()>;
 
-    /// Whether the last reading of `smb.conf` describes a different topology. If `testparm` has failed, the
-    /// previous reading counts, because such a failure must not stop the service.
+    /// Whether the last reading of `smb.conf` describes a topology other than `self`. If `testparm` has
+    /// failed, the previous reading counts, because such a failure must not stop the service.
     fn is_contradicted_by(&self, shares: &Shares) -> bool;
 
     /// Whether a file is a database that only an `smbd` with a different topology would open.
@@ -52,10 +52,11 @@ pub(crate) trait Topology: Debug + Send + Sync {
     /// Whether a process id from one of Samba's records certainly names a live process on this machine.
     fn is_live_local_process(&self, host: &dyn Host, process: u32) -> bool;
 
-    /// Whether a store on the node `here` can affect an open that this node does not hold.
+    /// Whether a record that `smbd` stores on the node `here` can affect `open`, which that node does not
+    /// hold.
     fn can_affect(&self, state: &State, open: &Open, here: Owner) -> bool;
 
-    /// Whether the report of a change may wait for a later change, so that both share a commit.
+    /// Whether replicating a change may be deferred, so that it shares a commit with a later change.
     fn may_defer(&self, change: MinorChange) -> bool;
 
     /// Whether a client's first reclaim may also claim the client's other orphans.
@@ -64,10 +65,11 @@ pub(crate) trait Topology: Debug + Send + Sync {
     /// What the cluster must check before it accepts this node's update of one of its own opens.
     fn update_condition(&self) -> UpdateCondition;
 
-    /// Explains why an entry is missing from share modes that were not stored by the open's own process.
+    /// Says what it means if another process stores a file's share modes without the entry of an open.
     fn explain_missing_entry(&self) -> MissingEntry;
 
-    /// The reply to a process that has waited in vain for the previous holder to give up an open.
+    /// The reply to a reclaiming process that has timed out waiting for the open's previous holder to release
+    /// it.
     fn reply_to_timed_out_lookup(&self) -> Reply;
 
     /// Decides whether the node `here` places the orphans of a share.
@@ -134,9 +136,10 @@ pub(crate) enum MissingEntry {
 /// What the reconciler does with records that this node may no longer need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Leftovers {
-    /// It removes them once they are obsolete. They are private copies, which no other node can remove.
+    /// The reconciler removes obsolete records. They are this node's private copies, so no other node can
+    /// remove them.
     CleanUp,
-    /// It leaves them alone, because another node may be using the same records.
+    /// The reconciler keeps the records, because another node may be using them.
     Leave,
 }
 

@@ -36,8 +36,8 @@ const ABSENT_MAX: Duration = Duration::from_secs(5);
 /// How often the addresses are read.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The poll interval while a client of another node may be waiting. That node may acquire the address a
-/// moment before this node loses it.
+/// The shorter poll interval that applies while another node wants one of this node's shares. The address may
+/// be about to leave this machine, and a client is already waiting.
 const WANTED_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Polls the machine's addresses, and disconnects the clients of any address that has gone. Never returns.
@@ -75,11 +75,11 @@ pub(crate) async fn run(registrar: Arc<Registrar>) {
 #[derive(Debug, Default)]
 struct Addresses {
     present: BTreeSet<IpAddr>,
-    /// When the connections were last searched for addresses that no poll has seen.
+    /// When the TCP connections were last searched for lost addresses that polling has missed.
     searched_at: Option<Instant>,
     /// The addresses that have left but may still have clients, each with the time at which it left.
     absent: BTreeMap<IpAddr, Instant>,
-    /// The addresses that have left, and whose remaining clients have other channels.
+    /// The lost addresses whose clients were left connected because they still have another channel.
     spared: BTreeSet<IpAddr>,
 }
 
@@ -117,7 +117,7 @@ impl Addresses {
         let has_lost_any = address_of.values().any(|address| gone.contains(address));
         self.spared.clear();
         for process in clients().into_iter().filter(|_| has_lost_any) {
-            // A process that has just exited has no sockets.
+            // Ignore errors, because the process may just have exited.
             let sockets = sockets_of(process).unwrap_or_default();
             let used = sockets.iter().filter_map(|inode| address_of.get(inode).copied());
             let (lost, working): (Vec<IpAddr>, Vec<IpAddr>) =

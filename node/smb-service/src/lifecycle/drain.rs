@@ -58,8 +58,8 @@ const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// stuck in the kernel may still write to a file.
 const KILLED_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// An empty node stays in the `clusterd` membership until no open has been reclaimed for this long. After it
-/// has left, another node has to place the remaining opens.
+/// While opens are waiting to be reclaimed, a drained node stays in the `clusterd` membership. It leaves
+/// anyway if no open is reclaimed for this long, and another node then has to place the remaining opens.
 const RECLAIM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The task that empties this node. A drain is identified by its [`drained_at`](statedb::Node::drained_at).
@@ -68,8 +68,8 @@ pub(crate) struct Drainer {
     replica: Replica,
     hooks: Arc<Hooks>,
     addresses: Arc<OwnAddresses>,
-    /// The drain that has emptied this node, or 0. The node is empty when all clients are gone and the hooks
-    /// have run.
+    /// The id of the drain that has emptied this node, or 0 if the node is not empty. The node is empty when
+    /// all clients are gone and the hooks have run.
     emptied_for: Arc<AtomicU64>,
     progress: Progress,
     /// The drain for which the [`HookEvent::Undrained`] hooks have yet to run.
@@ -145,8 +145,8 @@ impl Drainer {
             let incarnation = self.registrar.running();
             self.step(drain, incarnation.as_deref()).await;
             let is_idle = drain.is_none() && self.known_to_hooks.is_none();
-            // A drain can be so short that this task never sees it. The shares that clients left during such
-            // a drain still have to be released.
+            // Also wake up when clients have left a share during a drain. The drain may have been too short
+            // for this task to see, but the share still has to be released.
             let shares_left = async {
                 let Some(incarnation) = &incarnation else { return std::future::pending().await };
                 incarnation.gate.until_shares_left().await;
@@ -205,7 +205,8 @@ impl Drainer {
             self.progress = Progress::default();
             self.retry_at = Instant::now();
         }
-        // Release the shares that clients left during the drain, because they may need them on another node.
+        // Release the shares that clients left during the drain, because those clients may be waiting for
+        // them on another node.
         if let Some(incarnation) = incarnation
             && incarnation.gate.release_left().await.is_err()
         {
@@ -224,7 +225,7 @@ impl Drainer {
             // CTDB is enabled even if a hook has failed.
             done.ctdb = done.ctdb || self.registrar.coordination.enable(&self.hooks).await;
         }
-        // A new drain does not wait for these steps to succeed, because it runs the same programs again.
+        // If a new drain has begun, do not retry the failed steps. They run again when the new drain ends.
         if (done.hooks && done.ctdb) || is_drained_again {
             self.hooks.note_drain(None);
             self.known_to_hooks = None;
@@ -362,7 +363,7 @@ impl Drainer {
 
     /// Cancels the current drain, so that this node goes on serving its shares.
     async fn abort(&self, why: &str) {
-        // An operator may have ended this drain meanwhile, and begun another one.
+        // Check that this drain is still the current one. An operator may have ended it and begun another.
         self.replica.caught_up().await;
         if self.drain() != self.progress.drain {
             warn!(reason = why, "a drain has failed, but an operator has already ended it");
@@ -383,7 +384,7 @@ impl Drainer {
         self.replica.read(|state| state.shares().any(|(_, serving)| serving.node == self.replica.id()))
     }
 
-    /// Whether another node could serve the clients of this one.
+    /// Whether another node could take over this node's clients.
     fn has_target(&self) -> bool {
         self.replica.read(|state| {
             let mut others = state.nodes().filter(|(node, _)| *node != self.replica.id());

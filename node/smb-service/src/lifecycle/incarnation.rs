@@ -53,8 +53,8 @@ pub(crate) struct Incarnation {
     pub(crate) reconciled: Reconciled,
     pub(crate) coordination: Arc<dyn Coordination>,
     pub(crate) context: Context,
-    /// Whether the process of every open is known. After a restart of this sidecar, the processes must first
-    /// be read from Samba's records.
+    /// Whether the sidecar knows which process holds each open. After a restart, it first has to read that
+    /// from Samba's records.
     pub(crate) is_known: watch::Sender<bool>,
 }
 
@@ -111,7 +111,7 @@ impl Incarnation {
             }
             Request::LeaveShare { tree_id } => self.gate.leave(&connect(tree_id)).await?,
             Request::Look { database: Database::OpenGlobal, ref key } => {
-                // The scavenger reads the record of an open only to delete it, so it does not wait.
+                // Do not hold Samba's scavenger, which reads an open's record only to delete it.
                 if let Some(open) = open_of_key(key).filter(|_| !connection.is_scavenger()) {
                     return Ok(self.look_up(open, connection).await);
                 }
@@ -200,9 +200,8 @@ impl Incarnation {
     pub(crate) async fn process_has_ended(&self, pid: u32) {
         self.opens.index().extend_announced(pid);
         if self.opens.smbd.host.is_ending_or_killed(self.processes.main_process) {
-            // If the whole service is dying, all its opens become orphans and there is nothing to do here.
-            // The wait tells the two cases apart: if only this process has died, the main process is still
-            // alive afterwards.
+            // If the whole service is dying, all its opens become orphans and this process needs no cleanup.
+            // Wait briefly, and then check whether the main process is really exiting.
             tokio::select! {
                 () = tokio::time::sleep(SERVICE_EXIT_TIMEOUT) => {}
                 () = self.ended().cancelled() => {}

@@ -41,7 +41,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The pause before a failed change of [`shim_protocol::OBSERVE_LINK`] is retried.
 const LINK_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// After this time every process has read the page: the shim checks at least once a second.
+/// The time within which every `smbd` process notices a change to the shared page. The shim reads the page at
+/// least once a second.
 const SEEN_WITHIN: Duration = Duration::from_millis(1200);
 
 /// How long a sidecar that has just started may take to prepare its SMB service. A standby node that cannot
@@ -167,7 +168,8 @@ impl Switch {
         let is_resumed =
             shown == Some(shim_protocol::Mode::Arming) && matches!(*self.route.borrow(), Route::Nowhere);
         if unarmed().is_some() && !is_resumed {
-            // This node may have missed a short period in observe mode, so it starts from that mode.
+            // The cluster may have been in observe mode so briefly that this node missed it. Switch to that
+            // mode first, so that arming always starts from the same state.
             self.stop_protecting(registrar).await;
             self.end_observer(armed_at).await;
             self.route_to(registrar, armed_at);

@@ -45,8 +45,8 @@ use crate::process::connection::Hello;
 use crate::process::processes::Processes;
 use crate::process::unconnected_processes::UnconnectedProcesses;
 
-/// How many ended instances are remembered, one for each restart of `smbd`. A process that outlives its
-/// instance must not register it again.
+/// The maximum number of ended instances to remember; each restart of `smbd` adds one. They are remembered so
+/// that a leftover process cannot register its instance again.
 const ENDED_INSTANCES_MAX: usize = 1024;
 
 /// After the main process has exited, its children exit one after the other and close the files of their
@@ -213,7 +213,8 @@ impl Registrar {
         if let Phase::Registered(current) = self.phase.send_replace(Phase::Unregistered) {
             current.processes.spare();
         }
-        // The lease may also belong to an incarnation from before a restart, or to a cancelled registration.
+        // End whichever incarnation owns the lease. It need not be the registered one: it may date from
+        // before a restart of the sidecar, or from a cancelled registration.
         let owner = *self.context.lease.owner().borrow();
         owner.into_iter().for_each(|owner| self.end_incarnation(owner));
     }
@@ -236,7 +237,8 @@ impl Registrar {
         let not_descended = || match self.smbd.host.is_ending(pid) {
             // This was a short-lived helper process, which has already exited.
             true => Ok(None),
-            // Accepting the claim would let this process make the sidecar kill any other process.
+            // Refuse the process. Otherwise it could make the sidecar kill any process by naming it as the
+            // main process.
             false => Err(format!(
                 "process {pid} claims that {} is the main process of smbd, but does not descend from it",
                 hello.main_process
@@ -368,8 +370,8 @@ impl Registrar {
         }
     }
 
-    /// Registers an instance in place of the current one. `None` if the new instance must exit. The current
-    /// instance is not affected if the new one has already ended.
+    /// Registers the instance in `hello` in place of the current instance. Returns `None` if the new instance
+    /// must exit. If the new instance is already known to have ended, the current instance keeps running.
     async fn replace_current(self: &Arc<Self>, hello: &Hello) -> Option<Arc<Incarnation>> {
         let instance = Instance(hello.instance);
         if self.has_ended(instance) {
@@ -418,8 +420,8 @@ impl Registrar {
                 self.mark_ended(&before);
                 before.end_processes(lease_timeout).await;
             }
-            // Processes that an earlier run of this sidecar accepted may still be running. They exit when
-            // their lease is over.
+            // Processes that an earlier run of this sidecar accepted may still be running. Wait for their
+            // lease to expire, which kills them.
             _ if is_other_up => {
                 self.context.lease.unbind();
                 tokio::time::sleep(lease_timeout).await;
@@ -486,9 +488,8 @@ impl Registrar {
 
     /// Returns the reason to refuse an `smbd` that has just registered, if there is one.
     ///
-    /// These checks would be subject to races before the registration. Afterwards, this node's `clusterd`
-    /// member cannot be removed until the incarnation is down, and the log shows which of two nodes
-    /// registered first.
+    /// The checks run after the registration to avoid races. By then, this node's `clusterd` member cannot be
+    /// removed until the incarnation is down, and the log shows which of two nodes registered first.
     fn why_refused(&self, owner: Owner) -> Option<String> {
         if self.context.clusterd.as_ref().is_some_and(|clusterd| !clusterd.is_member()) {
             return Some("the clusterd of this node has not joined the others; see `holdfast status`".into());
@@ -553,8 +554,8 @@ impl Registrar {
         }
     }
 
-    /// Reads from Samba's records which process has which open. This finds something only after a restart of
-    /// this sidecar.
+    /// Reads from Samba's records which process has which open. This matters only after a restart of the
+    /// sidecar, because a new `smbd` has no opens.
     async fn learn_processes(self: Arc<Self>, incarnation: Arc<Incarnation>) {
         let mut found = self.found.clone();
         let of_this = |found: &Option<FoundOpens>| {
@@ -640,7 +641,8 @@ impl Registrar {
     fn why_ended(&self) -> String {
         let until = *self.context.lease.until().borrow();
         match until.filter(|until| until.left().is_zero()) {
-            // The lease counts from the moment at which a quorum was last reachable.
+            // The lease began when a quorum was last reachable, so the time without a quorum is the lease's
+            // duration plus the time since it expired.
             Some(until) => {
                 let silence = self.context.replica.timeouts().now().self_fence_after() + until.elapsed();
                 format!("smbd was ended by its self-fence: no quorum for {} ms", silence.as_millis())
@@ -651,7 +653,8 @@ impl Registrar {
 
     fn mark_ended(&self, incarnation: &Incarnation) {
         incarnation.ended().cancel();
-        // From now on, the installed version decides whether this node could take over handles.
+        // Clear the finding about the running Samba version. With no `smbd` running, only the installed
+        // version decides whether this node could take over handles.
         if matches!(&*self.phase.borrow(), Phase::Registered(current) if current.owner() == incarnation.owner())
         {
             self.context.survey.set(Topic::RunningSamba, None.into());

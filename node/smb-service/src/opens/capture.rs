@@ -69,8 +69,8 @@ const NO_TREE_CONNECT: u32 = 0;
 /// How many opens of a crashed process are disconnected at the same time.
 const DISCONNECT_CONCURRENCY: usize = 64;
 
-/// How long a node that has deleted a file may take to report that its opens are closed: one commit, or the
-/// failure detection if the node dies.
+/// How long to wait for another node to report that it has closed the opens of a file that it deleted. This
+/// allows for one commit, or for failure detection if that node dies.
 const DELETED_FILE_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The pause before a grant that conflicts with a deleted file is retried. It limits the rate of cluster
@@ -99,9 +99,9 @@ pub(crate) struct Capture {
     has_all_hooks: bool,
     /// Index of the newest log entry that disconnected an open of a crashed process.
     dead_process_index: AtomicU64,
-    /// Maps each process that is disconnecting its opens to the last open that it disconnected, as long as
-    /// the process may not have stored that open's record yet. The entry is removed after the process has
-    /// exited.
+    /// Has an entry for each process that is disconnecting its opens, until the process has exited. The value
+    /// is the last open that the process disconnected, or `None` once that open's record is known to be
+    /// stored.
     last_disconnected: Mutex<BTreeMap<u32, Option<DurableFileId>>>,
 }
 
@@ -127,22 +127,24 @@ impl Capture {
         }
     }
 
-    /// Disconnects the opens of a process that has exited while the rest of `smbd` lives, as after a clean
-    /// loss of the connection. The reconciler rewrites their records. This is idempotent.
+    /// Disconnects the opens of a process that has exited while the rest of `smbd` keeps running, just as if
+    /// its client had lost the connection. The reconciler then rewrites their records. This is idempotent.
     pub(crate) async fn process_ended(&self, process: u32) -> Result<(), RequestError> {
         let mut served = self.opens.index().of_process(process);
         let last_disconnected = self.last_disconnected.lock().get(&process).copied().flatten();
-        // A process that exits normally ends its tree connects first, so this process has crashed.
+        // A process that exits normally ends its tree connects first, so any remaining tree connect means
+        // that the process has crashed.
         if !self.gate.entered(process).is_empty() {
             self.crashed_processes.report_stale_locks();
-            // The process may have been killed before it stored its last disconnect.
+            // Include the last open that the process disconnected. The process may have been killed before it
+            // could store that open's record.
             served.extend(last_disconnected);
         }
         let _disconnecting = (!served.is_empty()).then(|| self.crashed_processes.begin());
         let disconnect = |id| self.disconnect_for_dead_process(id, process);
         let served = stream::iter(served).map(Ok);
         served.try_for_each_concurrent(DISCONNECT_CONCURRENCY, disconnect).await?;
-        // Until this entry is removed, a client that wants to reclaim the open waits.
+        // Removing the entry releases any client that is waiting to reclaim the last disconnected open.
         self.last_disconnected.lock().remove(&process);
         Ok(())
     }
@@ -170,7 +172,7 @@ impl Capture {
         let is_left = |local: &&LocalOpen| local.process.is_none_or(|served_by| served_by == process);
         let file = self.opens.index().get(id).filter(is_left).map(|local| local.description.file);
         let Some(file) = file else { return Ok(()) };
-        // The last request of the process may still be in progress.
+        // Lock the file, in order to wait for any request from the dead process that is still in progress.
         let _in_order = self.opens.lock_file(file).await;
         let is_done = |local: &LocalOpen| local.process.is_none() && self.crashed_processes.contains(id);
         if self.opens.index().get(id).filter(is_left).is_none_or(is_done) {
@@ -189,7 +191,7 @@ impl Capture {
         Ok(())
     }
 
-    /// Replicates a step that changes the opens in `scope`.
+    /// Replicates the change that `request` makes to the opens in `scope`.
     pub(crate) async fn replicate(
         &self,
         request: &shim_protocol::Request,
@@ -276,8 +278,9 @@ impl Capture {
         };
         let is_connected = process_of(record.holder()).is_some();
         if intent == Intent::Claim && is_connected && create.tree_id == NO_TREE_CONNECT {
-            // The VFS module has not seen this request. Without the module, a new open looks like a claim,
-            // and a real reclaim would skip the check that its file is unchanged.
+            // The shim's VFS module has not seen this request, so it cannot be treated as a claim. Without
+            // the module, a new open looks like a claim, and a real reclaim would skip the check that its
+            // file is unchanged.
             return Err(if cookie.allow_reconnect { Refused::not_found(id) } else { Refused::NoTreeConnect });
         }
         let share = self.gate.share_of(&TreeConnect { process, tree_id: create.tree_id });
@@ -293,8 +296,8 @@ impl Capture {
                 drop(in_order);
                 let reply = self.protect_new(share, value, create, connection).await;
                 if !matches!(reply, Ok(Reply::Proceed) | Err(Refused::Connection(_))) {
-                    // If the request was deferred, the client already has the open, and believes that it is
-                    // durable.
+                    // If the shim deferred the request, the client already has a handle that it believes is
+                    // durable. Count that open as unprotected.
                     if self.opens.stored_open(id, connection).await?.is_some_and(|stored| stored.durable) {
                         self.opens.degraded.found(vec![id]);
                     }
@@ -326,8 +329,8 @@ impl Capture {
     ) -> Result<(Standing, Option<LocalOpen>), Refused> {
         let id = record.open_persistent_id;
         let process = connection.pid();
-        // Another node may have closed the open since it was claimed. The local replica is recent enough to
-        // tell, because it would have learnt of the close when the process stored its share modes.
+        // Forget the open if another node has closed it since the claim. The local replica is recent enough
+        // to tell, because it would have learnt of the close when the process stored its share modes.
         if intent == Intent::Grant && self.opens.replica.read(|state| state.open(id).is_none()) {
             self.opens.index().remove(id);
         }
@@ -386,10 +389,11 @@ impl Capture {
         create: Create<'_>,
         connection: &mut SmbdConnection,
     ) -> Result<Reply, Refused> {
-        // A process cannot read a record that another process has locked, and that process may be waiting for
-        // this file. So the records are fetched before the file is locked.
+        // Fetch the records before locking the file, to avoid a deadlock. Another process may have locked one
+        // of the records, and be waiting for this file's lock.
         let mut image = self.image_of_new(value, connection).await?;
-        // An older release cannot decode an image with groups, and does not know relaxed opens.
+        // Include the groups and the `relaxed` flag only after all nodes are upgraded, because older releases
+        // understand neither.
         let is_upgraded = self.opens.replica.timeouts().version() >= ClusterVersion::REMEDIATION;
         let is_relaxed = is_upgraded && self.gate.tree_connects().is_relaxed(connection.pid(), &share);
         if let Some(groups) = create.groups.filter(|_| is_upgraded) {
@@ -418,7 +422,8 @@ impl Capture {
         if !self.has_all_hooks {
             return Err(Refused::UnboundHook);
         }
-        // The cluster checks the budget too. This check keeps an over-budget client from filling the log.
+        // The state machine enforces the budget for opens, but checking it here first keeps an over-budget
+        // client from filling the log with rejected requests.
         let room = self.opens.replica.read(|state| state.check_room_for(&description));
         room.map_err(|rejection| Refused::Rejected(Outcome::Rejected(rejection)))?;
         let _in_order = self.opens.lock_file(description.file).await;
@@ -431,8 +436,8 @@ impl Capture {
         }
         // Track the open again: the reconciler may have dropped it from the filter before it was granted.
         self.opens.key_filter.track(&description);
-        // A restarted sidecar may have counted a deferred open as unprotected, if it found the record before
-        // this request arrived.
+        // Remove the open from the unprotected opens. A restarted sidecar may have listed it there, if it
+        // found the record before the deferred request arrived.
         self.opens.degraded.ended(&[description.durable_file_id]);
         self.opens.index().insert(LocalOpen::committed(description, Some(process)));
         Ok(())
@@ -441,9 +446,9 @@ impl Capture {
     /// Proposes the grant of a new open.
     ///
     /// `smbd` deletes a file before it reports that the last open is closed. Until then, another node may
-    /// create a file that gets the same inode, in another share of the same file system. So a grant that
-    /// conflicts with an open of a file to be deleted is retried. Any other conflict is retried once, because
-    /// the other open's CLOSE may not be committed yet.
+    /// create a file that gets the same inode, in another share of the same file system. A grant is therefore
+    /// retried for a while if the conflicting open's file is being deleted. Any other conflict is retried
+    /// once, because the other open's CLOSE may not be committed yet.
     async fn grant(&self, description: &OpenDescription) -> Result<Outcome, Refused> {
         let deadline = Instant::now() + DELETED_FILE_CLOSE_TIMEOUT;
         let mut is_first = true;
@@ -524,8 +529,8 @@ impl Capture {
         let report = self.opens.report(local, |image| image.update_open_global(value));
         let (reported, disconnected) = tokio::join!(report, disconnect);
         let local = match reported {
-            // The open is closed or on another node. smbd would crash on a refusal (4.17: smbXsrv_open_close
-            // uses the record after it is freed).
+            // The open is closed or on another node, so tell smbd to skip the store. A refusal would crash
+            // smbd (4.17: smbXsrv_open_close uses the record after it is freed).
             Err(Refused::Rejected(outcome)) => {
                 debug!(durable_file_id = %id, %outcome, "skipping the disconnect of an open that this node no longer holds");
                 self.opens.index().remove(id);

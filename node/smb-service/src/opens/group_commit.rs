@@ -22,8 +22,8 @@ const DELAY: Duration = Duration::from_millis(2);
 /// idle during the delay.
 const CONCURRENT_MIN: usize = 5;
 
-/// How long requests still count as concurrent after [`CONCURRENT_MIN`] was reached. The requests of a group
-/// end together, and the next ones take some milliseconds to arrive.
+/// How long grouping stays enabled after [`CONCURRENT_MIN`] was reached. This bridges the few milliseconds
+/// between the end of one group and the arrival of the next requests.
 const CONCURRENT_FOR: Duration = Duration::from_millis(50);
 
 /// A machine is overloaded if it has more runnable threads than this for each processor.
@@ -63,7 +63,8 @@ impl GroupCommit {
         match self.group.try_write() {
             Ok(_first) if is_concurrent && (self.is_overloaded)() => sleep(DELAY).await,
             Ok(_) => {}
-            // A group has just been released. This request must not overtake it.
+            // A group has just been released. Wait for the write lock, so that this request cannot overtake
+            // the group.
             Err(_) if self.group.try_read().is_ok() => drop(self.group.write().await),
             Err(_) => drop(self.group.read().await),
         }

@@ -42,8 +42,8 @@ use crate::process::connection::SmbdConnection;
 use crate::process::refused::Refused;
 use crate::reporting::degraded::{Degraded, Unprotected};
 
-/// The size limit of one update, which only a single open may exceed. Updates can be large: a new name or
-/// write time changes all opens of a file, and each open's description includes all its locks.
+/// The maximum size of an update, unless it contains only one open. Updates can be large: a new name or write
+/// time changes all opens of a file, and each open's description includes all its locks.
 const UPDATE_BYTES_MAX: u64 = COMMAND_LEN_MAX as u64 / 4;
 
 /// How many opens of a refused update are retried concurrently, each in its own request.
@@ -53,7 +53,8 @@ const RETRIED_AT_ONCE: usize = 64;
 /// a millisecond.
 const CLOSE_DELAY_MAX: Duration = Duration::from_millis(1);
 
-/// How long the grants of reclaims are collected if no other request waits for them.
+/// How long granted reclaims are collected before they are committed together. They are committed earlier if
+/// another request has to wait for them.
 const FLUSH_DELAY_MAX: Duration = Duration::from_millis(20);
 
 /// The placeholder for a process that is not known yet. No process has this id.
@@ -194,8 +195,8 @@ impl LocalOpens {
         }
     }
 
-    /// Forgets disconnected opens that the cluster has closed, until the incarnation is over. `smbd` does not
-    /// report the end of an open that has expired.
+    /// Removes disconnected opens from the index when the cluster closes them. This is needed because `smbd`
+    /// does not report that an open has expired. Runs until the incarnation ends.
     pub(crate) async fn forget_closed(self: Arc<Self>) {
         let mut changes = self.replica.state_changes();
         let ended = self.proposer.ended().clone();
@@ -449,8 +450,8 @@ impl LocalOpens {
         Ok(LockingRecord::decode(self.smbd.layout()?, &value)?)
     }
 
-    /// Locks a file, so that its changes reach the log in their order. If an open of the file is claimed
-    /// ahead, this disconnects the open first.
+    /// Locks a file, so that its changes reach the log in order. If one of the file's opens was claimed
+    /// ahead, the unused claim is first given back.
     pub(crate) async fn lock_file(&self, file: FileKey) -> OwnedMutexGuard<()> {
         let in_order = self.wait_for_file(file).await;
         self.return_claim(file, in_order).await
@@ -538,8 +539,8 @@ pub(crate) fn described(image: &OpenImage, before: &OpenDescription) -> OpenDesc
     OpenDescription {
         create_options: before.create_options,
         client_address: Arc::clone(&before.client_address),
-        // The image alone is not enough, because another open may have set the delete-on-close mark in the
-        // share modes. See `capture::handle_state`.
+        // Keep the flag only if it was already set for this open. The image shows the mark from the share
+        // modes, which another open may have set. See `capture::handle_state`.
         delete_on_close: before.delete_on_close && now.delete_on_close,
         ..now
     }

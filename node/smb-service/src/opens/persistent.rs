@@ -28,8 +28,8 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// CLOSE of a persistent handle.
 const POLLED_MAX: usize = 256;
 
-/// How long the list waits for the previous node to give up a handle that was reclaimed here. This allows
-/// time to fence that node.
+/// How long to keep trying to list a handle that was reclaimed here, while it is still listed for its
+/// previous node. This allows time to fence that node.
 const GIVEN_UP_WITHIN: Duration = Duration::from_secs(60);
 
 /// The persistent handles of one incarnation.

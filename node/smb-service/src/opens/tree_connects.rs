@@ -123,7 +123,7 @@ impl TreeConnects {
     }
 
     /// Records that a tree connect is `relaxed`. If this cannot be recorded, the tree connect has to stay
-    /// `strict`, because the verdict assumes that all unrecorded tree connects are.
+    /// `strict`, because the verdict assumes that every unrecorded tree connect is `strict`.
     pub(crate) fn note_relaxed(&mut self, connect: TreeConnect, smbd: &SmbdSetup) -> AllowedDurability {
         let Some(share) = self.share_of(&connect) else { return AllowedDurability::Strict };
         let key = (connect.process, share.clone());
@@ -140,7 +140,7 @@ impl TreeConnects {
         AllowedDurability::Relaxed
     }
 
-    /// Whether a process uses a share without write-through.
+    /// Whether a process uses a share in `relaxed` mode.
     pub(crate) fn is_relaxed(&self, process: u32, share: &ShareName) -> bool {
         self.relaxed.contains_key(&(process, share.clone()))
     }
@@ -156,12 +156,12 @@ impl TreeConnects {
         }
     }
 
-    /// The shares that have tree connects without write-through.
+    /// The shares that have `relaxed` tree connects.
     pub(crate) fn relaxed_shares(&self) -> BTreeSet<ShareName> {
         self.relaxed.keys().map(|(_, share)| share.clone()).collect()
     }
 
-    /// The processes that have tree connects without write-through.
+    /// The processes that have `relaxed` tree connects.
     pub(crate) fn relaxed_processes(&self) -> BTreeSet<u32> {
         self.relaxed.keys().map(|(process, _)| *process).collect()
     }

@@ -21,11 +21,11 @@ pub(crate) fn is_trusted(uid: u32) -> bool {
     uid == 0 || uid == nix::unistd::geteuid().as_raw()
 }
 
-/// Whether the `smb.conf` of the `smbd` with this main process is a different file from `ours`. May block on
-/// the storage.
+/// Whether `theirs`, the `smb.conf` that `main_process` uses, is a different file from `ours`. This may block
+/// on the storage.
 pub(crate) fn has_other_smb_conf(main_process: u32, theirs: &Path, ours: &Path) -> bool {
     let id = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
-    // That smbd may run in another container, so the path is first resolved under its root.
+    // Resolve the path under the process's root directory first, because smbd may run in another container.
     let theirs = id(Path::new(&format!("/proc/{main_process}/root{}", theirs.display()))).or(id(theirs));
     theirs.is_some() && theirs != id(ours)
 }

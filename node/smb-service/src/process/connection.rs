@@ -83,15 +83,17 @@ pub(crate) struct Hello {
 }
 
 impl Hello {
-    /// Derives a new instance id from `armed_at`, because the cluster refuses the old id after a period in
-    /// observe mode. The first 8 bytes are unchanged, because the shared page uses them.
+    /// Derives a new instance id by mixing in `armed_at`, the log index at which observe mode last ended. The
+    /// cluster would refuse the id under which this `smbd` was registered before. The first 8 bytes are
+    /// unchanged, because the shared page uses them.
     pub(crate) fn since(mut self, armed_at: u64) -> Self {
         self.instance[8..].iter_mut().zip(armed_at.to_le_bytes()).for_each(|(byte, other)| *byte ^= other);
         self
     }
 }
 
-/// The address of a client in text form. A dual-stack socket reports IPv4 addresses as `::ffff:10.1.2.3`.
+/// Formats a client's address. An IPv4-mapped address from a dual-stack socket, such as `::ffff:10.1.2.3`, is
+/// shown as plain IPv4.
 fn text_of_address(bytes: &[u8]) -> String {
     let v4 = <[u8; 4]>::try_from(bytes).map(|bytes| Ipv4Addr::from(bytes).to_string());
     let v6 = <[u8; 16]>::try_from(bytes).map(|bytes| Ipv6Addr::from(bytes).to_canonical().to_string());
@@ -121,7 +123,7 @@ pub(crate) struct SmbdConnection {
     pub(crate) claim: Option<Claim>,
 }
 
-/// A claim that Samba has not decided yet.
+/// A claim for a reclaim that Samba has not yet granted or refused.
 #[derive(Debug)]
 pub(crate) struct Claim {
     pub open: DurableFileId,
@@ -219,7 +221,7 @@ impl SmbdConnection {
                     ahead = Some((request_id, records));
                     continue;
                 }
-                // The shim has already cancelled its request.
+                // Ignore a late `Abandon`: the request that it cancels is no longer being handled.
                 Request::Abandon { .. } => continue,
                 // This report needs no reply. It is not counted, so the next request is still treated as a
                 // possible retry.
@@ -298,7 +300,8 @@ impl SmbdConnection {
             match self.socket.read().await {
                 Ok([]) => return Ok(None),
                 Ok(bytes) => self.received.push(bytes).map_err(|source| self.frame_error(source))?,
-                // The connection is reset if a process is killed with unread data in its socket.
+                // Treat a reset as a normal close. It occurs if a process is killed with unread data in its
+                // socket.
                 Err(error) if error.kind() == io::ErrorKind::ConnectionReset => return Ok(None),
                 Err(error) => return Err(error.into()),
             }
@@ -359,7 +362,8 @@ impl Socket {
             written => written?,
         };
         if written < bytes.len() {
-            // The socket buffer is full, so a second descriptor waits until it is writable.
+            // The socket buffer is full. `self.stream` is registered only for reading, so write the rest
+            // through a duplicate descriptor.
             let mut watched = UnixStream::from_std(self.stream.get_ref().try_clone()?)?;
             watched.write_all(&bytes[written..]).await?;
         }

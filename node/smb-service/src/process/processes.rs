@@ -37,7 +37,7 @@ pub struct Processes {
     host: &'static dyn Host,
     /// The live processes. Waiting on this channel cannot fail, because `self` owns the sender.
     living: watch::Sender<BTreeMap<u32, Watched>>,
-    /// See [`Self::spare`].
+    /// Whether [`Self::spare`] has been called, after which no signals are sent.
     is_spared: AtomicBool,
 }
 
@@ -45,7 +45,7 @@ pub struct Processes {
 struct Watched(Arc<dyn Process>);
 
 impl Processes {
-    /// Starts without processes, for an `smbd` with this main process.
+    /// Creates an empty set of watched processes for the `smbd` with this main process.
     pub fn new(main_process: u32) -> Self {
         Self::on(&Linux, main_process)
     }

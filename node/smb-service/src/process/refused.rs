@@ -59,12 +59,13 @@ pub(crate) enum Refused {
 }
 
 impl Refused {
-    /// There is no such open to reclaim or to change.
+    /// Creates the error for an open that does not exist.
     pub(crate) fn not_found(open: DurableFileId) -> Self {
         Self::Rejected(Outcome::Rejected(Rejection::OpenNotFound(open)))
     }
 
-    /// Why the opens of the step cannot be protected. `None` if the step has to be refused or retried.
+    /// If this error only costs the affected opens their protection, returns the reason to record. Returns
+    /// `None` if the request has to be refused or retried.
     pub(crate) fn cannot_protect(&self) -> Option<CloseReason> {
         Some(match self {
             Self::Rejected(Outcome::Rejected(rejection)) => match rejection {
@@ -122,7 +123,8 @@ impl Refused {
     /// has abandoned the change, or this sidecar is shutting down.
     pub(crate) fn into_reply(self, pid: u32, request: &Request) -> Result<Option<Reply>, ConnectionError> {
         match self {
-            // After a shutdown, the process retries the request with the next sidecar.
+            // Send no reply. If the sidecar is shutting down, the process retries the request with the next
+            // sidecar.
             Self::Connection(ConnectionError::Abandoned) | Self::Request(RequestError::ShuttingDown) => {
                 return Ok(None);
             }

@@ -94,7 +94,8 @@ impl Watch {
         let config = self.shares.config();
         let mut strangers = self.search.find();
         let own = running::pid_in(&config.pid_directory);
-        // The smbd in the PID file is left to `unprotected`, unless it runs under an unusual name.
+        // Skip the smbd in this node's PID file, which the `unprotected` module handles. Keep it if it runs
+        // under an unusual name, because that module would not recognise it.
         strangers.retain(|stranger| {
             Some(stranger.pid) != own || matches!(running::RunningSmbd::of(stranger.pid), Ok(None))
         });
@@ -113,7 +114,8 @@ impl Watch {
         let mut own_smbd = 0;
         let sentence = |stranger: &Stranger| {
             let configured = self.configured_directories(stranger);
-            // The directories in use also reveal shares that are not in its smb.conf, such as usershares.
+            // Also check the working directories of the stranger's processes. They reveal shares that are not
+            // in its smb.conf, such as usershares.
             let used: Vec<_> =
                 stranger.processes.iter().filter_map(|pid| Lineage::of_process(*pid)).collect();
             let (share, _) = protected.iter().find(|(_, own)| {

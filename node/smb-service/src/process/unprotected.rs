@@ -46,7 +46,8 @@ pub enum Flaw {
 }
 
 impl Flaw {
-    /// The error in how an `smbd` was started, if any. `run_dir` is the run directory of the sidecar.
+    /// Checks how an `smbd` was started, and returns any flaw that leaves it unprotected. `run_dir` is the
+    /// sidecar's run directory.
     pub fn of(smbd: &RunningSmbd, run_dir: &Path) -> Option<Self> {
         match &smbd.run_dir {
             _ if !smbd.has_shim && smbd.preloads_shim => Some(Self::NotLoaded),
@@ -89,7 +90,7 @@ pub(crate) struct Watch<F> {
     pub(crate) run_dir: PathBuf,
     /// Whether the administrator allows the sidecar to end an unprotected `smbd`.
     pub(crate) may_end: bool,
-    /// Whether the main process with this id is registered or being registered.
+    /// A function that says whether the `smbd` with a given main process is registered or being registered.
     pub(crate) is_registered: F,
 }
 

@@ -1,8 +1,8 @@
 //! Counts and reports the opens that Holdfast does not protect.
 //!
-//! A request of `smbd` does not fail because of a limit, a budget, a full disk or an unreadable record. A new
-//! open is granted without durability. An existing open loses its protection: the cluster closes it, so that
-//! nobody reclaims an outdated image, and its client goes on using it. This module records both cases.
+//! A limit, a budget, a full disk or an unreadable record never makes a request from `smbd` fail. Instead, a
+//! new open is granted without durability. An existing open loses its protection: the cluster closes it, so
+//! that nobody reclaims an outdated image, and its client goes on using it. This module records both cases.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -67,7 +67,8 @@ impl Degraded {
     /// Notes a new open that is granted without durability.
     pub(crate) fn not_durable(&self, unprotected: Unprotected, cause: &str) {
         self.count(&unprotected, cause, "granting an open without durability");
-        // The cluster never learns of this open, so `holdfast handles explain` depends on the local history.
+        // Add the open to the local history for `holdfast handles explain`, because the cluster never learns
+        // of it.
         let Unprotected { open, reason, subject } = unprotected;
         let closed = |subject| Closed { open, reason: Some(reason), subject, unix_ms: unix_ms() };
         self.history.opens.closed(subject.map(closed).into_iter());

@@ -31,7 +31,7 @@ const COVERED_MAX_MS: u64 = 6000;
 /// The recommended lease, as a multiple of the longest pause.
 const MARGIN: u64 = 2;
 
-/// The counts of this node since the observation began.
+/// This node's statistics about lease renewals since observe mode began.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default)]
 struct Counts {
@@ -77,7 +77,7 @@ impl Counts {
     }
 }
 
-/// The counts of this node in observe mode.
+/// Collects and saves this node's statistics about lease renewals in observe mode.
 #[derive(Debug)]
 pub struct Observed {
     file: PathBuf,

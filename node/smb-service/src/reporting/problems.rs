@@ -121,7 +121,7 @@ impl Problems {
         ))
     }
 
-    /// The problems that are still shown.
+    /// Discards the expired problems, and returns the locked list of the remaining ones.
     fn seen(&self) -> MutexGuard<'_, Vec<Seen>> {
         let mut seen = self.seen.lock();
         seen.retain(|seen| seen.at.elapsed() < SHOWN_FOR);

@@ -5,8 +5,9 @@ use statedb::ShareName;
 use super::smbd::{self, NOT_FOUND, READER, share_of};
 use super::world::{NODES, Task, World, below, pause, world};
 
-/// What a client does with its handle. A *rival* is another client, which opens the same file for a moment.
-/// `reclaim-again` uses a second connection while the first one lasts.
+/// The requests from which a client with a handle chooses at random. With `rival`, another client briefly
+/// opens the same file. With `reclaim-again`, the client reclaims its handle on a second connection while the
+/// first is still open.
 const REQUESTS: [&str; 10] =
     ["write", "write", "write", "lock", "lock", "flush", "close", "disconnect", "rival", "reclaim-again"];
 
@@ -71,7 +72,8 @@ fn hang_up(world: &mut World, connection: u32) {
     world.processes.entry(connection).and_modify(|process| process.has_client = false);
 }
 
-/// Sends a request, on a new connection if there is a `node`. Returns whether it has succeeded.
+/// Sends a request, and returns whether it succeeded. If `node` is given, the request goes over a new
+/// connection to that node.
 pub(super) async fn request(client: u64, name: &str, node: Option<u64>) -> bool {
     let old = world(|world| world.file(client).connection);
     let pid = node.map_or(old, |node| smbd::accept(node, client).unwrap_or_default());

@@ -228,7 +228,8 @@ impl Consensus for Log {
         self.changes.subscribe()
     }
 
-    /// During faults, proposals overtake each other, and some responses are lost.
+    /// Sends a command to the simulated leader. While faults are enabled, proposals can overtake each other,
+    /// and some responses are lost.
     fn propose(&self, command: Command) -> BoxFuture<'_, Answer> {
         let (sender, answer) = oneshot::channel();
         if self.has_quorum() {

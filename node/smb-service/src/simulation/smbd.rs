@@ -146,7 +146,8 @@ impl Smbd {
                 self.is_deferred = false;
                 self.is_changing = false;
                 self.lock(Locking).await;
-                // The shim reports only the last step of a CLOSE.
+                // Delete these records without telling the sidecar. In a CLOSE, the shim reports only the
+                // deletion of the open's own record.
                 [Brlock, Locking, Leases].into_iter().for_each(|database| self.put(database, None));
                 self.file(|file| file.holder = None);
                 self.unlock();
@@ -265,7 +266,7 @@ impl Smbd {
         );
     }
 
-    /// Changes the process of the open's share-mode entry and lock, and unlocks the share modes.
+    /// Assigns the open's share-mode entry and byte-range lock to `server_id`, and then unlocks the records.
     async fn give_entry_to(&mut self, server_id: ServerId) {
         let mut locking = self.locking().expect("the file has an open");
         let entries = &mut share_modes(&mut locking).entries;
@@ -440,7 +441,8 @@ impl Smbd {
         true
     }
 
-    /// Sends a request until a sidecar replies. Does not return if this process has to end.
+    /// Sends a request and waits for the reply, resending it after a reconnect. Never returns if the sidecar
+    /// tells this process to exit.
     async fn ask(&mut self, request: Request) -> Reply {
         let mut is_sent = false;
         loop {

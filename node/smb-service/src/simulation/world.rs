@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 pub(super) const NODES: RangeInclusive<u64> = 1..=3;
 
-/// Each message takes at least one tick.
+/// The length of one simulation step. Every message takes at least one step to arrive.
 pub(super) const TICK_MS: u64 = 10;
 
 /// The first simulated process id. It is higher than any id that Linux gives to a real process.
@@ -158,7 +158,8 @@ pub(super) struct File {
     pub created: u32,
     /// Whether the client's open has a byte-range lock. This is `None` while a LOCK request is unanswered.
     pub is_locked: Option<bool>,
-    /// Whether the open is dirty or deferred, or another client is about to take the file.
+    /// Whether a reclaim may legitimately be refused, because the open is dirty or deferred, or because
+    /// another client is about to take the file.
     pub may_be_lost: bool,
     /// Whether another client has opened the file since this client got its handle.
     pub is_stale: bool,
@@ -204,7 +205,7 @@ impl World {
             busy_clients: 0,
             lines: Vec::new(),
         };
-        // Use a small budget, to keep the shared page small.
+        // Limit the size of the replicated state, because the size of the shared page is derived from it.
         let limits = Limits { state_bytes_max: 1 << 20, user_bytes_max: 1 << 20, ..Limits::DEFAULT };
         let set = SettingsChange::Set {
             timing: statedb::Timing::from(Profile::Fast.timing()),

@@ -8,11 +8,13 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use support::config::is_host;
 
-/// The links of a DFS namespace. Each node that serves the namespace maintains its own.
+/// The configuration of a DFS namespace. Each node that serves the namespace maintains its own copy of the
+/// links.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct DfsConfig {
-    /// A share of this node with `msdfs root = yes`. The links are in its directory. It is not protected.
+    /// The share whose directory contains the links. It needs `msdfs root = yes`, and Holdfast does not
+    /// protect it.
     pub share: String,
     /// The target nodes.
     pub servers: Vec<DfsServer>,
@@ -25,10 +27,11 @@ pub struct DfsConfig {
     /// Whether a link fails back to a preferred node when no client uses the share.
     #[serde(default = "yes")]
     pub failback: bool,
-    /// The sites of servers and clients. Without any, all servers are equally near.
+    /// The sites in which servers and clients are located. If there are none, all servers count as equally
+    /// near.
     #[serde(default)]
     pub sites: Vec<Site>,
-    /// The costs between sites.
+    /// The connections between sites, with their costs.
     #[serde(default)]
     pub site_links: Vec<SiteLink>,
     /// Whether targets are limited to servers in this node's site, and those with priority `first` or `last`.
@@ -40,14 +43,14 @@ pub struct DfsConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct DfsServer {
-    /// Its id in the cluster.
+    /// The node's id in the cluster.
     pub node: u64,
-    /// The name or IPv4 address by which clients reach its Samba.
+    /// The host name or IPv4 address at which clients reach the node's Samba.
     pub host: String,
-    /// Its site. Empty if there are no sites.
+    /// The node's site, or an empty string if no sites are configured.
     #[serde(default)]
     pub site: String,
-    /// Its priority, which overrides the site cost.
+    /// The node's priority among the targets, which overrides the site cost.
     #[serde(default)]
     pub priority: Priority,
 }
@@ -69,7 +72,7 @@ pub enum Priority {
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct DfsLink {
-    /// Its path below the directory of the namespace.
+    /// The link's path, relative to the DFS root directory.
     pub name: String,
     /// The target share. Defaults to the last component of the name.
     pub share: Option<String>,
@@ -82,9 +85,9 @@ pub struct DfsLink {
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct Site {
-    /// Its name.
+    /// The name of the site.
     pub name: String,
-    /// The networks of its clients.
+    /// The subnets that contain the site's clients.
     #[serde(default)]
     pub subnets: Vec<IpNet>,
 }
@@ -95,7 +98,7 @@ pub struct Site {
 pub struct SiteLink {
     /// The names of two or more sites that reach each other at this cost.
     pub sites: BTreeSet<String>,
-    /// The cost.
+    /// The cost of using this connection. Targets with a lower total cost are preferred.
     #[serde(default = "default_cost")]
     pub cost: u32,
 }
@@ -104,7 +107,7 @@ fn yes() -> bool {
     true
 }
 
-/// The default of Active Directory.
+/// Returns the cost that Active Directory gives a site link by default.
 fn default_cost() -> u32 {
     100
 }
@@ -142,7 +145,7 @@ impl DfsConfig {
         networks.filter(|(_, subnet)| subnet.contains(&address)).max_by_key(|(_, subnet)| subnet.prefix_len())
     }
 
-    /// The possible targets of a link on a node in `site`.
+    /// Returns the servers to which a link may point, when a node in `site` serves the link.
     pub fn servers_of<'a>(&'a self, link: &'a DfsLink, site: &'a str) -> impl Iterator<Item = &'a DfsServer> {
         let has_share = move |server: &DfsServer| link.nodes.is_empty() || link.nodes.contains(&server.node);
         let is_excluded = move |server: &DfsServer| {

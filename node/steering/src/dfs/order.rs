@@ -19,14 +19,14 @@ use super::config::{DfsConfig, DfsLink, DfsServer, Priority, SiteLink};
 pub struct Services {
     /// The nodes whose SMB services may get new clients.
     pub up: BTreeSet<u64>,
-    /// The serving nodes of shares. Without CTDB, no other node admits clients.
+    /// The node that serves each share. With separate servers, no other node admits clients to that share.
     pub serving: BTreeMap<ShareName, u64>,
 }
 
 /// The rank of a target, best first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Rank {
-    /// Its node serves the share.
+    /// The server is currently serving the share.
     Serving,
     /// The target is first in the link now, and stays first because failover or failback is off.
     Kept,
@@ -34,7 +34,7 @@ pub(crate) enum Rank {
     First,
     /// The server is ranked by the cost of reaching its site.
     Cost(u64),
-    /// Its site is not reachable by site links.
+    /// No chain of site links leads to the server's site.
     NotLinked,
     /// The server is configured with priority `last`.
     Last,
@@ -44,13 +44,13 @@ pub(crate) enum Rank {
 #[derive(Clone, Debug, PartialEq, Eq, Display)]
 #[display("{}", server.target(share))]
 pub struct Target<'a> {
-    /// Its node.
+    /// The server to which the target points.
     pub server: &'a DfsServer,
-    /// The name of the share there.
+    /// The name of the share on that server.
     pub(crate) share: &'a str,
-    /// Its rank among the live targets, or among those that are down.
+    /// The target's rank. Targets that are up and targets that are down are sorted separately.
     pub(crate) rank: Rank,
-    /// Whether its node may get new clients.
+    /// Whether the server can accept new clients.
     pub is_up: bool,
 }
 
@@ -88,7 +88,8 @@ pub fn targets<'a>(
         let is_up = services.up.contains(&server.node);
         let rank = match server.priority {
             _ if serving == Some(&server.node) => Rank::Serving,
-            // Without failover, clients wait for their previous node.
+            // If failover is disabled, keep the current target even while it is down. Clients then wait for
+            // it to return.
             _ if kept == Some(&*server.target(share)) && (is_up || !dfs.failover) => Rank::Kept,
             Priority::First => Rank::First,
             Priority::Normal => costs.get(&*server.site).map_or(Rank::NotLinked, |cost| Rank::Cost(*cost)),
@@ -150,8 +151,8 @@ mod tests {
 
     use super::*;
 
-    /// A namespace with one link to a share on each of these servers, given by their sites and priorities.
-    /// The first one is node 1. Site links have two sites and a cost.
+    /// Builds a namespace with one link that targets all `servers`. Each server is given as a site and a
+    /// priority, and they are numbered from 1. Each site link is given as two sites and a cost.
     fn dfs(servers: &[(&str, Priority)], site_links: &[(&str, &str, u32)]) -> DfsConfig {
         let server = |(node, (site, priority)): (u64, &(&str, Priority))| DfsServer {
             node,
@@ -301,7 +302,7 @@ mod tests {
             let again = of(&targets(&dfs, &link, "a", &services, written.first().map(String::as_str)));
             prop_assert_eq!(&written, &again);
 
-            // The order does not depend on that of the configuration.
+            // The order of the targets must not depend on the order of the entries in the configuration.
             dfs.servers.reverse();
             dfs.site_links.reverse();
             prop_assert_eq!(written, of(&targets(&dfs, &link, "a", &services, Some(&first))));
@@ -314,7 +315,8 @@ mod tests {
             for from in sites {
                 for to in sites {
                     prop_assert_eq!(cost(from, to), cost(to, from));
-                    // All simple paths through other sites.
+                    // Compute the expected cost by brute force, trying every path through up to two other
+                    // sites.
                     let direct = |one: &str, other: &str| {
                         let has = |link: &&SiteLink| link.sites.contains(one) && link.sites.contains(other);
                         dfs.site_links.iter().filter(has).map(|link| u64::from(link.cost)).min()

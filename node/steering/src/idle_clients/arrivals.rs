@@ -1,4 +1,5 @@
-//! Addresses that have moved to this machine, and their lost connections.
+//! Tracks the addresses that have moved to this machine, and finds the client connections that the move has
+//! broken.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -7,8 +8,8 @@ use std::time::{Duration, Instant};
 use super::Network;
 use super::connection::Connection;
 
-/// How long clients are tickled, once per poll, after their address arrives. The first packets may be lost
-/// until ARP caches are updated, and the peer's last list may arrive after the address.
+/// How long tickle ACKs are repeated after a server address has moved here. Repetition is needed because the
+/// first packets may be lost until ARP caches are updated, and the peer's last client list may arrive late.
 const TOLD_FOR: Duration = Duration::from_secs(10);
 
 /// The server addresses in the peers' lists at which a local SMB server now listens.
@@ -43,7 +44,8 @@ impl Arrivals {
         if self.0.values().all(|arrival| now - arrival.since >= TOLD_FOR) {
             return Default::default();
         }
-        // Skip connections that exist in the local kernel: another sidecar on this machine may list them.
+        // Skip connections that the local kernel knows, because they are still alive. They can appear in the
+        // lists if another sidecar runs on this machine.
         let known: BTreeSet<_> = network.sockets.iter().map(Connection::from).collect();
         let mut lost = BTreeSet::new();
         let mut new = 0;

@@ -47,7 +47,8 @@ impl Channel {
     }
 }
 
-/// The other channels of each client that has a connection in `lost`. All `channels` are of one node.
+/// Returns the remaining channels of each client that has a connection in `lost`. All `channels` must come
+/// from the same node, because clients are identified by process id.
 pub(super) fn remaining(channels: &[Channel], lost: &BTreeSet<Connection>) -> Vec<Channel> {
     let (lost, others): (Vec<&Channel>, _) =
         channels.iter().partition(|channel| lost.contains(&channel.connection));
@@ -117,7 +118,7 @@ fn has_several_addresses<'a>(connections: impl Iterator<Item = &'a Connection>) 
     addresses.next().is_some_and(|first| addresses.any(|other| other != first))
 }
 
-/// The process and the descriptor of each connection whose process uses several addresses.
+/// Finds the client sockets of every `smbd` process whose client is connected to several server addresses.
 fn search(main_process: u32, connections: &BTreeMap<u64, Connection>) -> io::Result<Vec<ChannelSocket>> {
     let processes =
         fs::read_dir("/proc")?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
@@ -126,7 +127,7 @@ fn search(main_process: u32, connections: &BTreeMap<u64, Connection>) -> io::Res
     };
     let mut found = Vec::new();
     for process in processes.filter(is_child) {
-        // A process that has just exited has no sockets.
+        // Ignore errors, because the process may just have exited.
         let sockets = socket_descriptors(process).unwrap_or_default().into_iter();
         let own: Vec<_> = sockets
             .filter_map(|(inode, descriptor)| {

@@ -19,8 +19,8 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// Whether the address of the server can move to another machine. Each machine has its own loopback and
-    /// link-local addresses.
+    /// Whether the address of the server can move to another machine. Loopback and link-local addresses never
+    /// move.
     pub(super) fn can_move(&self) -> bool {
         match self.server.ip() {
             _ if self.client.ip().is_loopback() => false,
@@ -31,7 +31,7 @@ impl Connection {
 }
 
 impl From<&TcpSocket> for Connection {
-    /// `socket` is the server's end.
+    /// Converts the socket at the server's end of a connection.
     fn from(socket: &TcpSocket) -> Self {
         Self { server: socket.local, client: socket.remote }
     }

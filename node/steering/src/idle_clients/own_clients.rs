@@ -11,17 +11,18 @@ use super::channels::Channel;
 use super::connection::{self, Connection, LISTED_MAX};
 use super::{Network, REMEMBERED_FOR};
 
-/// If an address leaves this machine within this time after a connection has ended, the client may still
-/// consider the connection open. CTDB's `releaseip` resets only the server's end, and removes the address
-/// afterwards. The value is CTDB's `EventScriptTimeout`.
+/// How long a closed connection is remembered in case its server address then leaves this machine. CTDB's
+/// `releaseip` resets only the server's end before it removes the address, so the client may still consider
+/// the connection open. The value is CTDB's `EventScriptTimeout`.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The clients of this node's SMB service.
 #[derive(Debug, Default)]
 pub(super) struct OwnClients {
     established: BTreeSet<Connection>,
-    /// Connections that have ended, and when that was noticed. They are listed while their address is not on
-    /// this machine, because their clients may have seen no FIN or RST.
+    /// The connections that have ended, each with the time at which that was noticed. If their server address
+    /// has left this machine, they are still sent to the peers, because the clients may have seen no FIN or
+    /// RST.
     ended: BTreeMap<Connection, Instant>,
     listed: BTreeSet<Connection>,
     channels: Vec<Channel>,

@@ -31,10 +31,11 @@ const HOPS: u8 = 64;
 ///
 /// # Errors
 ///
-/// If this process cannot open raw sockets, even if there are no connections.
+/// If this process cannot open raw sockets. This is checked even if there is nothing to send.
 pub(super) fn send(connections: &BTreeSet<Connection>, channels: &[Channel]) -> io::Result<()> {
     let mut sockets = Sockets::open()?;
-    // The RSTs come first, so that the client has no channel left on which it would repeat its requests.
+    // Send the RSTs before the tickle ACKs. Otherwise the client would retry its requests on another dead
+    // channel instead of reconnecting.
     let resets = channels.iter().map(|channel| (&channel.connection, Some(channel.next_sequence)));
     let tickles = connections.iter().map(|connection| (connection, None));
     for (number, (connection, reset_at)) in (1..).zip(resets.chain(tickles)) {
@@ -65,7 +66,7 @@ impl Sockets {
         Ok(Self { ipv4: raw(Domain::IPV4)?, ipv6: raw(Domain::IPV6).ok() })
     }
 
-    /// Sends a RST with the sequence number `reset_at`, or else a tickle ACK.
+    /// Sends a RST with the sequence number `reset_at`, or a tickle ACK if `reset_at` is `None`.
     fn send(&self, connection: &Connection, reset_at: Option<u32>) -> io::Result<()> {
         let Connection { server, client } = connection;
         let (socket, packet) = match (server.ip(), client.ip()) {
@@ -80,8 +81,8 @@ impl Sockets {
         let socket = socket.ok_or(io::ErrorKind::Unsupported)?;
         let packet = match reset_at {
             Some(sequence) => packet.tcp(server.port(), client.port(), sequence, 0).rst(),
-            // The number is random for each retry, because the client ignores one that is inside its receive
-            // window.
+            // Choose a new random sequence number for each retry, because the client does not respond if the
+            // number happens to be inside its receive window.
             None => packet.tcp(server.port(), client.port(), rand::random(), 0).ack(0),
         };
         let mut bytes = Vec::with_capacity(packet.size(0));

@@ -33,7 +33,7 @@ pub(super) fn announce(address: IpAddr, interface: &Interface) -> io::Result<()>
 
 /// Sends a packet with its Ethernet header through an interface.
 pub(super) fn send(packet: &[u8], link: &LinkAddr) -> io::Result<()> {
-    // Without a protocol, the socket receives nothing (packet(7)).
+    // The socket is only for sending, so it gets no protocol and receives nothing (packet(7)).
     let socket = Socket::new(Domain::PACKET, Type::RAW, None)?;
     // Only the interface index in `link` matters here.
     sendto(socket.as_raw_fd(), packet, link, MsgFlags::empty())?;
@@ -59,7 +59,8 @@ fn packet(address: IpAddr, own: HardwareAddress) -> io::Result<Vec<u8>> {
     match address {
         IpAddr::V4(ip) => arp_request(own, ip, ip),
         IpAddr::V6(ip) => {
-            /// The option with the hardware address, and its length in units of 8 bytes.
+            /// The header of the Target Link-Layer Address option: its type, and its length in units of 8
+            /// bytes.
             const TARGET_LINK_LAYER_ADDRESS: [u8; 2] = [2, 1];
             let header = NeighborAdvertisementHeader { router: false, solicited: false, r#override: true };
             let payload = [&ip.octets()[..], &TARGET_LINK_LAYER_ADDRESS, &own].concat();
@@ -84,8 +85,8 @@ mod tests {
 
     use super::*;
 
-    /// A veth pair. The far end has a stale neighbour entry for a dead machine. The IPv4 address has a label,
-    /// as some tools add.
+    /// A script that creates a veth pair, whose far end has stale neighbour entries that point to a dead
+    /// machine. The IPv4 address gets a label, because some tools label their addresses.
     const NETWORK: &str =
         "ip link add here type veth peer name there; ip link set here up; ip link set there up
         ip address add 192.0.2.1/24 dev here label here:1; ip address add 2001:db8::1/64 dev here nodad
@@ -117,7 +118,7 @@ mod tests {
     #[test]
     #[ignore = "privileged: `make test-long` runs it, as root"]
     fn as_root_other_machines_learn_where_an_address_is_now() {
-        // Only this thread enters the new network namespace.
+        // Use a separate thread, so that the other tests do not enter the new network namespace.
         spawn(announce_in_new_network).join().expect("other machines have learnt it");
     }
 }

@@ -18,15 +18,18 @@ use super::interface_name::InterfaceName;
 pub struct PublicAddressConfig {
     /// The address.
     pub address: IpAddr,
-    /// The shares that clients reach through it. Defaults to all shares that no other address lists.
+    /// The shares that clients reach through this address. Defaults to all shares that no other address
+    /// lists.
     #[serde(default)]
     pub shares: BTreeSet<String>,
     /// The node that has priority when the address is free.
     pub preferred_node: Option<u64>,
-    /// The length of its subnet's prefix, in bits. A node without a fixed address in that subnet needs it.
+    /// The prefix length of the address's subnet, in bits. It is required if a node has no fixed address in
+    /// that subnet.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub prefix: Option<u8>,
-    /// Its network interface. Defaults to the one with a fixed address in the same subnet.
+    /// The network interface for the address. Defaults to the interface with a fixed address in the same
+    /// subnet.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub interface: Option<InterfaceName>,
 }
@@ -37,7 +40,7 @@ impl PublicAddressConfig {
         IpNet::new(self.address, self.prefix.filter(|prefix| *prefix > 0)?).ok()
     }
 
-    /// The inline table for `[cluster] public_addresses`.
+    /// Formats this entry as a TOML inline table for `[cluster] public_addresses`.
     pub fn to_toml(&self) -> String {
         let shares = serde_json::Value::from_iter(self.shares.iter().cloned());
         let mut keys = vec![format!("address = \"{}\"", self.address)];
@@ -55,13 +58,14 @@ impl PublicAddressConfig {
         let Some(subnet) = self.subnet() else {
             return Some(format!("the prefix of {address} must be between 1 and {bits}, not {prefix}"));
         };
-        // A subnet of one or two addresses reserves none (RFC 3021, RFC 6164).
+        // Reject the subnet's network and broadcast addresses, except in subnets of one or two addresses,
+        // where all are usable (RFC 3021, RFC 6164).
         let is_reserved = address == subnet.network() || (address.is_ipv4() && address == subnet.broadcast());
         (is_reserved && prefix < bits - 1)
             .then(|| format!("{subnet} stands for the whole subnet: choose a free address in it"))
     }
 
-    /// One message for each value that does not fit the nodes of the cluster.
+    /// Checks this entry against the cluster's members, and returns one message for each conflict.
     pub(super) fn problems_with(&self, members: &[Peer]) -> Vec<String> {
         let address = self.address;
         let mut problems = Vec::new();
@@ -303,7 +307,7 @@ mod tests {
         assert_eq!(PublicAddressConfig::try_from(pb::PublicAddress::from(&entry)), Ok(entry));
     }
 
-    /// During an upgrade, nodes of both releases compare this text.
+    /// The text must not change, because old and new nodes compare it during an upgrade.
     #[test]
     fn a_list_without_prefixes_and_interfaces_has_the_text_of_release_0_2_0() {
         let list = addresses(r#"{ address = "192.0.2.10" }"#);

@@ -26,11 +26,11 @@ static ONE_AT_A_TIME: Semaphore = Semaphore::const_new(1);
 /// The network interface of this machine for one public address.
 #[derive(Clone, Debug)]
 pub struct Interface {
-    /// Its name in the kernel.
+    /// The interface's name, such as `eth0`.
     pub name: String,
-    /// Its fixed address in the subnet of the public address, if it has one.
+    /// The interface's fixed address in the subnet of the public address, if it has one.
     pub fixed_address: Option<IpAddr>,
-    /// Its hardware address. `None` if it has none.
+    /// The interface's hardware address, if it has one.
     pub(super) link: Option<LinkAddr>,
     /// The public address with the prefix length that it gets on the interface. If the interface has a fixed
     /// address, this is /32 or /128, which leaves routes and source addresses unaffected. Otherwise it is the
@@ -39,8 +39,9 @@ pub struct Interface {
 }
 
 impl Interface {
-    /// Finds the interface that `entry` names. Without a name, or if this machine has no such interface,
-    /// finds the one with a fixed address in the same subnet. The addresses of `list` are not fixed.
+    /// Finds the interface for a public address. This is the interface that `entry` names, if it exists, and
+    /// otherwise the interface with a fixed address in the same subnet. The public addresses in `list` do not
+    /// count as fixed.
     ///
     /// # Errors
     ///
@@ -78,7 +79,8 @@ impl Interface {
         {
             return Err(io::Error::other("it is the broadcast address of its network"));
         }
-        // On the loopback interface, all addresses of the subnet become local.
+        // Refuse `lo` if another interface is in the same subnet. Adding a subnet to `lo` makes all of its
+        // addresses local, so other machines in it would become unreachable.
         let mut of_others = all.iter().filter(|own| name_of(own) != name).filter_map(network_of);
         if name == "lo" && of_others.any(|network| public.contains(&network.addr())) {
             return Err(io::Error::other("on lo, it would cut this machine off from its network"));
@@ -145,11 +147,11 @@ impl Interface {
         ip.args(&arguments).kill_on_drop(true);
         let running = async {
             let permit = ONE_AT_A_TIME.acquire().await;
-            // Spawning a process can block if the disk hangs.
+            // Use a blocking thread, because spawning a process can block if the disk hangs.
             let run = move || {
                 let _permit = permit;
-                // `ip` gets its own runtime. At shutdown, the node's runtime is blocked while it joins this
-                // thread.
+                // Run `ip` in a runtime of its own. Using the node's runtime could deadlock at shutdown, when
+                // that runtime is waiting for this thread.
                 let runtime = Builder::new_current_thread().enable_all().build()?;
                 runtime.block_on(async { timeout(IP_TIMEOUT, ip.output()).await })?
             };
@@ -165,7 +167,8 @@ impl Interface {
     }
 }
 
-/// An IPv4 address with a label, such as eth0:1, is listed under the label.
+/// Returns the interface's name without any label. The kernel lists a labelled IPv4 address under a name such
+/// as `eth0:1`.
 fn name_of(own: &InterfaceAddress) -> &str {
     own.interface_name.split(':').next().unwrap_or_default()
 }
@@ -192,7 +195,7 @@ impl From<Interface> for Link {
 }
 
 impl Link {
-    /// Its fixed address, if it has one.
+    /// Returns the link's fixed address, if it has one.
     pub fn address(&self) -> Option<IpAddr> {
         match self {
             Self::WithAddress(address) => Some(*address),
@@ -204,7 +207,7 @@ impl Link {
     ///
     /// # Errors
     ///
-    /// Names the address or the interface.
+    /// If the link is missing or down. The message names the address or the interface.
     pub fn check(&self) -> anyhow::Result<()> {
         let is_wanted = |own: &InterfaceAddress| match self {
             Self::WithAddress(address) => own.address.as_ref().and_then(ip_of) == Some(*address),

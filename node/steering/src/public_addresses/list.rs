@@ -39,14 +39,14 @@ const PURPOSE: &str = "a list of public addresses";
 /// A checked list of public addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KnownAddresses {
-    /// The addresses. Empty if Holdfast moves none.
+    /// The public addresses. The list is empty if Holdfast does not manage any.
     pub entries: Arc<[PublicAddressConfig]>,
     /// Whether the list has come from the cluster, and not from this node's configuration.
     pub is_of_cluster: bool,
 }
 
 impl KnownAddresses {
-    /// The list that is saved in a data directory, or else `initial`. Blocks.
+    /// Loads the list that is saved in the data directory, and falls back to `initial`. This call blocks.
     pub fn load(data_dir: &Path, initial: &[PublicAddressConfig]) -> Self {
         let path = data_dir.join(FILE);
         let initial = Self { entries: initial.into(), is_of_cluster: false };
@@ -100,7 +100,7 @@ impl ClusterAddresses {
         Arc::clone(&self.known.borrow().entries)
     }
 
-    /// The current list and its changes.
+    /// Subscribes to changes of the list.
     pub fn subscribe(&self) -> watch::Receiver<KnownAddresses> {
         self.known.subscribe()
     }
@@ -133,8 +133,9 @@ impl ClusterAddresses {
         true
     }
 
-    /// Builds the list for [`Command::SetAddressList`]. Read `revision` from the state before the list on
-    /// which `entries` are based. Then the command has no effect if another change has come first.
+    /// Builds the list for [`Command::SetAddressList`]. The caller must read `revision` first, and only then
+    /// the list from which it derives `entries`. This ensures that the command cannot overwrite a concurrent
+    /// change.
     ///
     /// # Errors
     ///
@@ -156,7 +157,7 @@ impl ClusterAddresses {
     ///
     /// # Errors
     ///
-    /// If it has no Samba, or the cluster version is too old.
+    /// If this node has no Samba, or the cluster version is too old.
     pub fn check_may_change(&self) -> anyhow::Result<()> {
         ensure!(
             self.has_samba,
@@ -169,8 +170,9 @@ impl ClusterAddresses {
         Ok(())
     }
 
-    /// Returns the current addresses with `entry`, which replaces one with the same address. A mistake would
-    /// reach all nodes at once, so this also examines the network, which takes half a second.
+    /// Returns a copy of the current list with `entry` added, or replacing the entry for the same address.
+    /// Because a mistake would reach all nodes at once, this also probes the network for a duplicate, which
+    /// takes half a second.
     ///
     /// # Errors
     ///
@@ -193,22 +195,24 @@ impl ClusterAddresses {
         }
         let mut problems = config::problems_in_any_cluster(&entries);
         problems.extend(entry.problems_with(&Vec::from_iter(self.replica.members().entries())));
-        // `clusterd` does not imply that all nodes are active: separate servers may use it to share their
-        // users.
+        // Check the preferred nodes whenever the servers are separate. That is possible even with `clusterd`,
+        // which they may use just to share their users.
         if !has_clusterd || self.replica.read(are_separate) {
             problems.extend(config::conflicting_preferences(&entries));
         }
         ensure!(problems.is_empty(), "{}", problems.join("; "));
         let interface = Interface::of(entry, &entries)
             .with_context(|| format!("clients could not connect to {address} at this node"))?;
-        // In observe mode, a file server may have the address already. It keeps it when protection begins.
+        // Check that a new address is unused, except in observe mode. There, a file server may already have
+        // the address, and keeps it when protection begins.
         if position.is_none() && self.replica.read(State::protects) {
             check_is_unused(address, interface).await?;
         }
         Ok(entries)
     }
 
-    /// Follows the replicated list, saves it, and proposes the first one. Never returns.
+    /// Follows and saves the replicated list, and proposes an initial list if the cluster has none. Never
+    /// returns.
     pub async fn run(self: Arc<Self>, data_dir: PathBuf) {
         tokio::join!(self.follow(), self.keep_saved(&data_dir), self.propose_first(), self.add_missing_tag());
     }
@@ -294,7 +298,8 @@ pub async fn check_is_unused(address: IpAddr, interface: Interface) -> anyhow::R
     const ADVICE: &str = "choose a free address, or remove this one there first";
 
     ensure!(!own_addresses()?.contains(&address), "{address} is in use on this machine: {ADVICE}");
-    // A probe that cannot be sent proves nothing. The status reports its cause when the address is announced.
+    // If the probe cannot be sent, assume that the address is free. Announcing the address will fail for the
+    // same reason, and the status reports that failure.
     if let IpAddr::V4(address) = address
         && let Ok(Some(other)) = os::run_blocking(move || other_machines::find(address, &interface)).await
     {

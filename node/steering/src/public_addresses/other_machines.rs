@@ -1,7 +1,7 @@
 //! Detects a duplicate of a local IPv4 address by an ARP probe (RFC 5227, 2.1.1).
 //!
-//! IPv6 has no probe without side effects: the response to an unspecified source is multicast, and would
-//! redirect all neighbours to the other machine (RFC 4861, 7.2.4).
+//! IPv6 addresses are not checked, because a probe would have side effects: the response to an unspecified
+//! source is multicast, and would redirect all neighbours to the other machine (RFC 4861, 7.2.4).
 
 use std::io::{self, ErrorKind, Read};
 use std::net::Ipv4Addr;
@@ -27,7 +27,7 @@ pub(super) fn find(address: Ipv4Addr, interface: &Interface) -> io::Result<Optio
     let Some((link, own)) = interface.link.as_ref().and_then(|link| Some((link, link.addr()?))) else {
         return Ok(None);
     };
-    // Another local interface in the same network may also reply.
+    // Collect this machine's hardware addresses, in order to ignore replies from its other interfaces.
     let all_own = getifaddrs()?.filter_map(|entry| entry.address?.as_link_addr()?.addr());
     let all_own: Vec<HardwareAddress> = all_own.collect();
     let mut answers = arp_answers(link)?;
@@ -59,7 +59,7 @@ pub(super) fn text(address: HardwareAddress) -> String {
     address.map(|byte| format!("{byte:02x}")).join(":")
 }
 
-/// Receives all ARP packets of an interface.
+/// Opens a socket that receives all ARP packets on an interface.
 fn arp_answers(link: &LinkAddr) -> io::Result<Socket> {
     let arp = u16::try_from(libc::ETH_P_ARP).map_err(io::Error::other)?;
     let socket = Socket::new(Domain::PACKET, Type::RAW, Some(Protocol::from(i32::from(arp.to_be()))))?;
@@ -83,7 +83,7 @@ mod tests {
 
     use super::*;
 
-    /// Connects this machine to another one, whose process has the id `$0`.
+    /// A script that connects this network namespace to the namespace of the process with the id `$0`.
     const NETWORK: &str = "ip link add eth0 type veth peer name eth0 netns $0; ip link set eth0 up
         ip address add 192.0.2.1/24 dev eth0
         ip address add 192.0.2.10/32 dev eth0
@@ -125,7 +125,7 @@ mod tests {
     #[test]
     #[ignore = "privileged: `make test-long` runs it, as root"]
     fn as_root_another_machine_that_has_an_address_is_found() {
-        // Only this thread enters the new network namespace.
+        // Use a separate thread, so that the other tests do not enter the new network namespace.
         spawn(look_in_new_network).join().expect("the machine is found");
     }
 }

@@ -42,12 +42,12 @@ pub(super) struct Member {
     /// The cached SID of the domain. It is read again after winbindd has failed, because the machine may have
     /// joined another domain.
     domain_sid: Option<String>,
-    /// The ids that winbindd last returned. They are kept so that a lookup which times out cannot hide a
-    /// wrong id.
+    /// The ids that winbindd last returned. They are reused if a lookup times out, so that a mismatch between
+    /// nodes stays visible.
     ids: Ids,
 }
 
-/// The ids of [`ADMINISTRATOR`] and [`DOMAIN_USERS`], if they have any.
+/// The Unix ids to which [`ADMINISTRATOR`] and [`DOMAIN_USERS`] are mapped, if they are mapped.
 #[derive(Clone, Copy, Default)]
 struct Ids {
     uid: Option<u32>,
@@ -84,10 +84,11 @@ impl Member {
             }
             Some(doubt) => checks.note(Probe::Logon, began_at, CheckResult::Unspecified, &doubt.text),
         }
-        // Equal options can still give different ids: `autorid` allocates ranges, and old ids stay cached.
+        // Compare an actual gid as well as the idmap options. Equal options can still give different ids,
+        // because `autorid` allocates its ranges on demand, and old ids stay cached.
         let gid = gid.map(|gid| ("of the group Domain Users", gid.to_string()));
         found.facts.push(ID_MAPPING.facts([("in smb.conf", domain.idmap.clone())].into_iter().chain(gid)));
-        // Under CTDB, all nodes share the machine password and the allocated ids.
+        // Under CTDB, all nodes share the machine password and the allocated ids, so neither needs a check.
         if config.clustering.is_none() {
             self.own_databases(config, domain, &mut found);
         }
@@ -141,8 +142,8 @@ fn logon(tools: &Tools) -> Option<Finding> {
             Cost::Service,
             "winbindd does not answer, so no user of the domain can log on: start winbindd".to_owned(),
         ),
-        // This does not take the node out of service: all nodes may be affected, and clients that have
-        // already logged on are still served.
+        // An unreachable domain controller does not take the node out of service: all nodes may be affected,
+        // and clients that have already logged on are still served.
         Logon::NoDomainController => (
             Cost::Protection,
             "winbindd reaches no domain controller, so logons fail, and the node takes a public address only if no other node does: see `wbinfo --ping-dc`".to_owned(),
@@ -188,7 +189,7 @@ fn nss_problem(uid: Option<u32>, gid: Option<u32>) -> Option<(u32, String)> {
 
 /// Whether an nsswitch.conf(5) takes groups from winbindd, but users only from this machine.
 fn has_only_groups_of_winbind(nsswitch: &str) -> bool {
-    // The prefix also matches `passwd_compat`.
+    // Match database names by prefix, so that `passwd` also covers `passwd_compat`.
     let sources = |prefix: &'static str| {
         let lines = nsswitch.lines().filter_map(|line| line.split('#').next()?.split_once(':'));
         lines

@@ -24,7 +24,8 @@ use crate::installation::shares::Shares;
 /// The pause between two runs of the probe.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Once a user is found, the database is not read again for this long. It may have thousands of users.
+/// After a user has been found, the user database is not read again for this long, because reading thousands
+/// of users is expensive.
 const USER_COUNTS_FOR: Duration = Duration::from_secs(60);
 
 /// Where CTDB keeps its persistent databases by default.
@@ -71,8 +72,8 @@ pub(super) fn start(samba: &SambaConfig, shares: &Arc<Shares>, context: &Context
         if matches!(users, Users::Missing) {
             findings.push(lack(Topic::Users, "no user can log on: add one with `smbpasswd -a`"));
         }
-        // An `include` may define shares that only certain clients see. Existing opens are the only sign of
-        // such shares.
+        // An `include` may define shares that only certain clients see. The sidecar cannot list such shares,
+        // so it reports nothing while the cluster has any opens.
         if protected.is_empty() && replica.read(State::opens_len) == 0 {
             let text = "it has no protected share: add one, or remove one from [samba] unprotected_shares";
             findings.push(lack(Topic::ShareOptions, text));
@@ -81,8 +82,9 @@ pub(super) fn start(samba: &SambaConfig, shares: &Arc<Shares>, context: &Context
     });
 }
 
-/// Whether only the users in this node's `passdb.tdb` can enter a protected share. False for a standby whose
-/// databases are on the storage of another node. The logons of a domain member have their own probe.
+/// Whether clients need an account in this node's `passdb.tdb` to enter a protected share. Returns false on a
+/// domain member, which has a separate logon probe, and on a standby whose databases are on storage that
+/// another node has mounted.
 fn needs_local_users(config: &samba::config::SambaConfig, protected: &[&ShareSection]) -> bool {
     config.has_own_passdb
         && config.domain.is_none()

@@ -18,15 +18,15 @@ use support::health_warning::finding;
 
 use crate::context::Context;
 
-/// If the main process exits after its thread has stalled for this long, the timer is assumed to have killed
-/// it. The margin allows for the interval between two probes.
+/// Once the self-fence thread of the main process has stalled for this long, an exit of that process is
+/// attributed to the kill timer. Three seconds are subtracted to allow for the interval between probes.
 const FATAL_STALL: Duration = shim_protocol::LISTENER_TIMER_DELAY.saturating_sub(Duration::from_secs(3));
 
 /// The state of the probe.
 #[derive(Default)]
 pub(super) struct Starvation {
-    /// The progress of the main process, from which its kill is inferred. The shim reports only the kills of
-    /// child processes.
+    /// Tracks the main process, in order to detect when its timer has killed it. The shim reports such kills
+    /// only for child processes.
     listener: Option<Progress>,
 }
 
@@ -42,9 +42,9 @@ struct Progress {
 /// The scheduling priority that a self-fence thread has managed to get.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Priority {
-    /// No quota applies to the thread.
+    /// The thread has real-time priority, which exempts it from the CPU quota.
     RealTime,
-    /// The thread is preferred within the quota.
+    /// The CPU quota applies, but the thread runs in preference to the rest of `smbd`.
     Raised,
     Ordinary,
 }

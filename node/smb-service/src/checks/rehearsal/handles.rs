@@ -1,4 +1,4 @@
-//! Which handles are rehearsed, and what their results say.
+//! Chooses the handles to rehearse, and interprets the results.
 //!
 //! Each user of a share is tried as soon as they appear, and again after each change to `smb.conf` or the
 //! local accounts. After that, the handles take turns, starting with those that have never been tried.
@@ -37,14 +37,14 @@ const FAILED_OF_USER_MAX: usize = 2;
 /// How long a successful rehearsal is remembered for a user who no longer has any handles.
 const PROOF_KEPT_FOR: Duration = Duration::from_secs(60);
 
-/// How long to wait for the node that holds a failed handle to rehearse it too. A node with an older release
-/// never does.
+/// How long to wait for the node that holds a failed handle to rehearse it too. The timeout is needed because
+/// older releases never rehearse their own handles.
 const OWNER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// FILE_WRITE_DATA and FILE_APPEND_DATA (MS-SMB2 2.2.13.1.1).
 const WRITES: u32 = 0x2 | 0x4;
 
-/// A user of a share, as a reader or as a writer.
+/// Identifies a user of a share. Read access and write access are rehearsed separately.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct User {
     share: ShareName,
@@ -94,8 +94,8 @@ impl HandleJob {
         let path = open.map_or("", |open| &open.path).as_bytes();
         let state = open.map_or(rehearsal.state, expected_state);
         let is_renamed_or_closed = rehearsal.path != path;
-        // A single failure does not count if the client has changed, renamed or closed the file in the
-        // meantime.
+        // Discard a first failure if the client has since changed, renamed or closed the file, because that
+        // may have caused the failure.
         let is_explained =
             *urgency == Urgency::FailedOnce && (is_renamed_or_closed || rehearsal.state != state);
         if is_explained || (is_renamed_or_closed && last.is_some()) {
@@ -106,7 +106,7 @@ impl HandleJob {
     }
 }
 
-/// Whose fault it is that a handle fails here.
+/// Whether a failed rehearsal is caused by the handle itself or by this node.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Cause {
     Unknown,
@@ -167,8 +167,8 @@ impl HandleJobs {
         self.jobs.values_mut().for_each(|handle| handle.job.try_again());
     }
 
-    /// Makes the jobs follow the replicated state. `asked` are the handles that have failed on other nodes.
-    /// `is_usable` says whether handles can be tried in a share.
+    /// Adds and removes jobs to match the replicated state. `asked` lists the handles whose rehearsal has
+    /// failed on other nodes. `is_usable` says whether handles can be rehearsed in a share.
     pub(super) fn plan(
         &mut self,
         replica: &Replica,
@@ -251,7 +251,8 @@ impl HandleJobs {
     /// Records the successes of a round and removes their jobs. Failed jobs stay, so that they are retried.
     pub(super) fn settle(&mut self) {
         self.jobs.retain(|id, handle| {
-            // The shim of release 0.2.0 cannot try a user without a file.
+            // The shim of release 0.2.0 does not support jobs that have a user but no file, so ignore its
+            // failures for such jobs.
             let is_unsupported = handle.job.rehearsal.path.is_empty()
                 && handle.job.answer().is_some_and(|result| result.details.0.is_none());
             if handle.job.failure().is_some() && !is_unsupported {
@@ -274,12 +275,12 @@ impl HandleJobs {
         self.jobs.iter().filter(|(_, handle)| !handle.is_own && handle.job.failure().is_some())
     }
 
-    /// See `NodeReport.failed_handles`.
+    /// Returns the ids of the handles whose rehearsal has failed here, for `NodeReport.failed_handles`.
     pub(super) fn failed_ids(&self) -> Vec<u64> {
         self.failed().filter(|(_, handle)| !handle.job.hangs()).map(|(id, _)| id.0).collect()
     }
 
-    /// See `NodeReport.own_handles`.
+    /// Returns the rehearsal results for handles that this node holds, for `NodeReport.own_handles`.
     pub(super) fn own_results(&self) -> BTreeMap<u64, bool> {
         let tried = self.jobs.iter().filter(|(_, handle)| handle.is_own && handle.job.last.is_some());
         tried.map(|(id, handle)| (id.0, handle.job.failure().is_none())).collect()
@@ -345,7 +346,8 @@ fn node_of(open: &Open) -> Option<NodeId> {
     open.connected_through().filter(|_| !open.description.delete_on_close).map(|owner| owner.node)
 }
 
-/// The dry run of a reclaim. Returns `None` if this node does not know the share.
+/// Builds the rehearsal that simulates a reclaim of this open. Returns `None` if this node does not know the
+/// share.
 fn reclaim_of(open: &OpenDescription, config: &SambaConfig) -> Option<Rehearsal> {
     let image = OpenImage::decode(&open.image).ok()?;
     Some(Rehearsal {

@@ -15,7 +15,7 @@ pub(super) enum Attempt {
 }
 
 impl Attempt {
-    /// What has failed, and what to check. Returns `None` after a success.
+    /// Returns a message that tells the operator what failed and what to check, or `None` after a success.
     pub(super) fn failure(&self) -> Option<String> {
         match self {
             Self::Answered(result) if result.failure.is_empty() => None,
@@ -40,8 +40,8 @@ pub(super) enum Urgency {
 pub(super) struct Job {
     pub(super) rehearsal: Rehearsal,
     pub(super) urgency: Urgency,
-    /// The last attempt that counts. It is kept while a retry is pending, so that a known failure stays
-    /// visible.
+    /// The last conclusive attempt, which excludes an unconfirmed first failure. It is kept while a retry is
+    /// pending, so that a known failure stays visible.
     pub(super) last: Option<Attempt>,
     /// When the last attempt began, or was last seen to hang. Initially, it is the time at which the job was
     /// created.

@@ -27,15 +27,16 @@ use super::{INTERVAL, POLL_INTERVAL, Site};
 use crate::context::{Context, Untried};
 use crate::lifecycle::incarnation::Incarnation;
 
-/// After a scan of the opens, wait this long for each open. That limits scans to 0.25 % of a core.
+/// The pause between two scans is this duration times the number of opens, which limits scanning to 0.25 % of
+/// a core.
 const SCAN_PAUSE_PER_OPEN: Duration = Duration::from_micros(400);
 
 /// The shorter pause that applies when the number of opens has changed, because there may be a new user. It
 /// limits scans to 2 % of a core.
 const SHORT_SCAN_PAUSE_PER_OPEN: Duration = Duration::from_micros(50);
 
-/// Identifies a job. Shares sort before handles, because rehearsing a handle leaves the process with the
-/// configuration for that handle's client.
+/// Identifies a job. Shares sort before handles so that they run first: to rehearse a handle, the process
+/// loads the configuration for that handle's client, and keeps it afterwards.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Key {
     Share(ShareName),
@@ -53,18 +54,18 @@ pub(super) struct Plan<'a> {
     /// When the sidecar began to read `config`.
     read_at: Option<Instant>,
     machine: Machine,
-    /// The sections of the shares that have clients here.
+    /// The names of the `smb.conf` sections whose shares have clients on this node.
     entered: BTreeSet<ShareName>,
     /// Caches the `smb.conf` section of each share that clients have used. A lookup is slow, and may read a
     /// directory.
     section_names: BTreeMap<ShareName, Option<ShareName>>,
     scanned_at: Option<Instant>,
     scanned_len: usize,
-    /// Whether each share has had a result since `smbd` started.
+    /// Whether every share has been rehearsed at least once since `smbd` started.
     pub(super) has_tried_all_shares: bool,
 }
 
-/// What `smbd` sees of its machine.
+/// The machine's mounts, local accounts and boot id, as `smbd` sees them.
 #[derive(Default)]
 struct Machine {
     mounts: Mounts,
@@ -234,7 +235,8 @@ impl<'a> Plan<'a> {
         self.scanned_len = len;
     }
 
-    /// The sections of these shares. For example, a user's home directory has the section `[homes]`.
+    /// Maps share names to the names of their `smb.conf` sections. For example, a user's home directory has
+    /// the section `[homes]`.
     fn sections(&mut self, shares: Vec<ShareName>) -> BTreeSet<ShareName> {
         let look_up = |share: &ShareName| self.config.section_of(share).map(|section| section.name.clone());
         shares
@@ -243,7 +245,7 @@ impl<'a> Plan<'a> {
             .collect()
     }
 
-    /// Whether a handle is in a home directory on a local disk.
+    /// Whether any rehearsed handle is in a home directory on a local disk.
     fn has_local_home(&self) -> bool {
         let home = self.machine.mounts.lasting_of(HOME.as_ref()).filter(|mount| mount.is_local_disk());
         self.handles.iter().any(|(_, Job { rehearsal, .. })| {
@@ -255,13 +257,13 @@ impl<'a> Plan<'a> {
         })
     }
 
-    /// Whether clients of this node depend on a job.
+    /// Whether a job rehearses a share that this node's clients are using.
     pub(super) fn is_in_use(&self, key: &Key) -> bool {
         matches!(key, Key::Share(name) if self.entered.contains(name))
     }
 
-    /// Makes the shares that this node's clients use urgent. This is called when another job has failed,
-    /// because they may be affected too.
+    /// Schedules an urgent rehearsal of the shares that this node's clients use. This is called when another
+    /// job has failed, because the same fault may affect these shares.
     pub(super) fn retry_shares_in_use(&mut self) {
         let in_use = self.shares.all.iter_mut().filter(|(name, _)| self.entered.contains(*name));
         in_use
@@ -273,7 +275,7 @@ impl<'a> Plan<'a> {
         let mut all = BTreeMap::new();
         for (names, demand) in [(requested, Demand::Requested), (&self.entered, Demand::InUse)] {
             for name in names {
-                // A share without a job has no fixed directory, so its files may be anywhere.
+                // A share without a job has no fixed directory, so assume that it uses every mount.
                 let has_files =
                     |point: &&String| self.shares.all.get(name).is_none_or(|share| share.has_files_in(point));
                 let mounts = self.context.storage_mounts.iter().filter(has_files).cloned().map(Probe::Mount);
@@ -324,7 +326,8 @@ impl<'a> Plan<'a> {
         if self.shares.roots != roots_before {
             let file = self.site.roots.clone();
             let text = serde_json::to_vec(&self.shares.roots).unwrap_or_default();
-            // If the write fails, a standby merely has no roots to compare after its next start.
+            // Errors are ignored. At worst, this node has no saved roots to compare if it restarts as a
+            // standby.
             let _ = timeout(POLL_INTERVAL, os::run_blocking(move || fs::write(file, text))).await;
         }
     }

@@ -70,7 +70,7 @@ pub(super) struct Reach {
     towards_clients: Option<IpAddr>,
     /// The links that were up at the last attempt.
     links: Vec<Link>,
-    /// The public addresses of the last attempt.
+    /// The public addresses that were configured at the last attempt to connect.
     public: Arc<[PublicAddressConfig]>,
 }
 
@@ -87,8 +87,8 @@ impl Reach {
         }
         let mut to =
             *self.listeners.first().ok_or(Unreached::Other("smbd does not listen: see its log".into()))?;
-        // Do this before looking up the interfaces. If the sidecar is out of file descriptors, it then fails
-        // here instead of reporting a missing interface.
+        // Read the addresses before looking up the interfaces. If the sidecar is out of file descriptors, it
+        // then fails here instead of reporting a missing interface.
         let own = own_addresses()?;
         let links = self.links_to_clients(to, &own)?;
         links.iter().try_for_each(Link::check).map_err(|error| Unreached::LinkDown(error.to_string()))?;
@@ -170,7 +170,8 @@ impl Reach {
         self.is_from_own_address ^= true;
     }
 
-    /// Looks up the route to a client, which shows the link that clients use. Sends nothing.
+    /// Checks that there is a route to a client, and remembers its local address in order to identify the
+    /// link that clients use. No packet is sent.
     pub(super) fn route_to(&mut self, client: IpAddr) -> std::io::Result<()> {
         let any =
             if client.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
@@ -195,7 +196,7 @@ async fn listeners_of(smbd: u32) -> io::Result<Vec<SocketAddr>> {
     Ok(addresses)
 }
 
-/// Whether a peer's kernel acknowledges a NEGOTIATE with packets of the full size.
+/// Whether a peer's kernel acknowledges a NEGOTIATE that is sent in full-sized packets.
 ///
 /// The response of the peer's `smbd` is ignored. It may be configured to admit only clients, and the peer's
 /// own rehearsal already checks it.

@@ -1,4 +1,4 @@
-//! Which shares are rehearsed, and what their results say.
+//! Chooses the shares to rehearse, and interprets the results.
 //!
 //! A share is tried when it is first configured and when its mount changes. After that, it is tried only
 //! while it has clients or is suspected of a fault. This lets unused disks spin down, and automounts expire.
@@ -36,22 +36,23 @@ pub(super) const HOME: &str = "/home";
 /// root.
 const ADOPTED_AFTER: Duration = Duration::from_secs(15);
 
-/// How many shares a finding names.
+/// The maximum number of shares that a finding lists by name.
 const NAMED_MAX: usize = 4;
 
-/// The upper limit for the reported number of failed shares. Release 0.2.0 has the same limit, and compares
-/// the numbers during an upgrade.
+/// The upper limit for the reported number of failed shares. It must match the limit in release 0.2.0,
+/// because old and new nodes compare their numbers during an upgrade.
 const FAULTS_MAX: usize = 8;
 
 /// A share that gets its first client is tried at once, unless it was already tried within this time.
 const NEW_FOR: Duration = Duration::from_secs(5);
 
-/// How long the report of a failure is delayed until `smb.conf` has been read again. The wait is limited
-/// because `smb.conf` may itself be on the failed storage.
+/// A share's failure is reported only after `smb.conf` has been read again, or after this timeout. The
+/// timeout is needed because `smb.conf` may itself be on the failed storage.
 const READING_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The root of each share as it was last seen with files in it. Storage that moves is never mounted on two
-/// nodes at once, so the nodes compare these remembered roots instead.
+/// Remembers the identity of each share's root directory from the last time that it contained files. Storage
+/// that moves between nodes is never mounted on two of them at once, so a standby reports the remembered root
+/// for comparison.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Roots(BTreeMap<String, KnownRoot>);
 
@@ -124,7 +125,8 @@ pub(super) struct ShareJob {
     pub(super) section: ShareSection,
     /// The share's root directory. Symbolic links are resolved once `smbd` has entered the share.
     directory: PathBuf,
-    /// The mount that contains the root, as `smbd` sees it. It is `None` if a VFS module reaches the storage.
+    /// The mount that contains the root, as `smbd` sees it. It is `None` if `smbd` accesses the storage
+    /// through a VFS module such as `ceph`.
     mount: Option<Mount>,
     /// Whether the share has clients, or is suspected of a fault, on any node.
     is_wanted: bool,
@@ -139,12 +141,12 @@ pub(super) struct ShareJob {
 
 #[derive(Clone, Copy)]
 struct Root {
-    /// See `Check.identity`.
+    /// A checksum that identifies the root directory. It is reported as `Check.identity`.
     identity: u32,
     is_on_local_disk: Option<bool>,
 }
 
-/// What a share's last attempt means.
+/// The condition of a share, as derived from its last rehearsal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Standing {
     Untried,
@@ -169,7 +171,7 @@ impl ShareJobs {
     ) {
         let mut known = std::mem::take(&mut self.all);
         for section in offered {
-            // If the path has variables, the part before them is entered.
+            // If the share's path contains variables, rehearse the fixed directory that precedes them.
             let homes =
                 (self.has_local_homes && section.name.as_str() == HOMES).then(|| Directory::new(HOME));
             let Some(directory) = section.fixed_directory().or(homes) else { continue };
@@ -380,8 +382,8 @@ impl ShareJob {
     /// Whether the share's root seems to have been replaced by a bare mount point. An empty directory is a
     /// fault only if the share had a different root before.
     fn is_displaced(&self, result: &Rehearsed) -> bool {
-        // An error proves nothing here, because users may be able to work in a directory that root cannot
-        // read.
+        // If the rehearsal got an error, do not treat the share as displaced. Users may be able to work in a
+        // directory that the superuser cannot read.
         errno_of(result).is_none()
             && self.worked_as.is_some_and(|before| {
                 let has_lost_mount = before.is_on_local_disk == Some(false) && self.is_on_local_disk();
@@ -415,7 +417,7 @@ impl ShareJob {
                 }
                 Some(_) => CheckResult::Fails,
                 // A VFS module fails to load or connect. Connected clients are not affected, because their
-                // processes have already done so.
+                // processes have already set up their modules.
                 None => CheckResult::RefusesNewcomers,
             },
             (Standing::Fails, Some(Attempt::Died) | None) => CheckResult::RefusesNewcomers,

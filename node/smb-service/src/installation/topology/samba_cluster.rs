@@ -36,8 +36,8 @@ impl Topology for SambaCluster {
         Arbiter::SmbCluster
     }
 
-    /// Always reads the options. Only the shared databases prevent conflicting opens, so even an edit made in
-    /// the last few seconds matters.
+    /// Always rereads the options. An `smbd` that no longer shares its databases could grant conflicting
+    /// opens, so even an edit made in the last few seconds must be noticed.
     fn refresh_options<'a>(&'a self, shares: &'a Arc<Shares>) -> BoxFuture<'a, ()> {
         Box::pin(shares.refresh_clustering())
     }
@@ -58,7 +58,7 @@ impl Topology for SambaCluster {
     /// Does nothing, because all nodes allocate their ids in the same database.
     fn keep_ids_unique(&self, _: &KeyFilter, _: NodeSlot, _: Layout) {}
 
-    /// The id alone proves nothing, because the record may come from another node.
+    /// Always returns false, because the id may belong to a process on another node.
     fn is_live_local_process(&self, _: &dyn Host, _: u32) -> bool {
         false
     }
@@ -70,10 +70,11 @@ impl Topology for SambaCluster {
     fn may_defer(&self, change: MinorChange) -> bool {
         match change {
             MinorChange::LeaseLostCaching | MinorChange::Disconnected => true,
-            // The later report would come from the node that broke the oplock, which may not know the open
-            // yet.
+            // If this change were deferred, the node that broke the oplock would have to report it, and that
+            // node may not know the open yet.
             MinorChange::OplockLostCaching => false,
-            // Other nodes use the process in the replicated image to find the open's share-mode entry.
+            // Other nodes need the new process id at once, because they use it to find the open's share-mode
+            // entry.
             MinorChange::NewProcess => false,
             // Another node may open the file at any moment, and needs the CLOSE to be committed first.
             MinorChange::Closed => false,
@@ -81,7 +82,8 @@ impl Topology for SambaCluster {
     }
 
     fn may_claim_ahead(&self) -> bool {
-        // Another node could use an open's file without asking this sidecar.
+        // An unused claim must be returned before anyone else uses the file, but another node could use the
+        // file without asking this sidecar.
         false
     }
 
@@ -113,7 +115,8 @@ impl Topology for SambaCluster {
         Leftovers::Leave
     }
 
-    /// Returns all of them. A record is lost with the node that used it last, whichever node has its opens.
+    /// Returns every running incarnation and `clusterd` member. A record is lost when the node that used it
+    /// last dies, even if its opens belong to other nodes.
     fn record_holders(&self, state: &State) -> BTreeSet<Instance> {
         let up = state.nodes().filter(|(_, node)| node.state == NodeState::Up).map(|(_, node)| node.instance);
         let members = state.databases().cluster().members.iter().map(|member| member.instance);
@@ -125,8 +128,8 @@ impl Topology for SambaCluster {
     }
 
     /// Moves clients in batches, because the other nodes are busy with their own clients. A process is killed
-    /// only if it hangs. The client's new `smbd` waits for the old session to end and is not notified of a
-    /// kill, so the client would wait until it gives up.
+    /// only if it hangs, because a kill stalls its client: the client's new `smbd` is not notified, and keeps
+    /// waiting for the old session to end.
     fn drain_rules(&self) -> DrainRules {
         DrainRules { batch_max: 50, exit_timeout: Duration::from_secs(20), kills_disconnecting: false }
     }

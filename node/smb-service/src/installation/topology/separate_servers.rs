@@ -36,7 +36,8 @@ impl Topology for SeparateServers {
         Arbiter::SmbServer
     }
 
-    /// Reads the options only to confirm a refusal, because `smb.conf` may have been corrected by now.
+    /// Rereads the options only if the cached ones would make the sidecar refuse `smbd`, because `smb.conf`
+    /// may have been corrected since.
     fn refresh_options<'a>(&'a self, shares: &'a Arc<Shares>) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             if self.is_contradicted_by(shares) {
@@ -54,7 +55,7 @@ impl Topology for SeparateServers {
         }
     }
 
-    /// The name of a clustered database ends with a dot and the node's number, as in `brlock.tdb.2`.
+    /// Recognises a clustered database by its name, which ends with the node's number, as in `brlock.tdb.2`.
     fn is_foreign_database(&self, file: &Path) -> bool {
         file.file_stem().is_some_and(is_database_of_opens)
     }

@@ -141,7 +141,7 @@ impl Incarnation {
     }
 
     /// Returns false if any of `writers` is a dying process on this node that may still have a write in
-    /// flight. Such a process stays listed in the gate until its writes have ended.
+    /// flight. The gate keeps the tree connects of such a process until its writes have ended.
     pub(crate) fn are_writers_settled(&self, writers: &[u32]) -> bool {
         let is_ending = |process| self.opens.smbd.host.is_ending_or_killed(process);
         self.context.replica.read(|state| is_attached(state, self.owner().node))

@@ -41,7 +41,7 @@ impl Incarnation {
         let reply = if shares.is_unprotected(share, is_home) {
             Reply::from(UnprotectedShare)
         } else if is_smb1 {
-            // The requests of SMB1 bypass the functions that the shim intercepts.
+            // SMB1 is refused because its requests bypass the functions that the shim intercepts.
             warn!(%share, pid = process, "refusing an SMB1 client, which could see outdated files; to admit it, add the share to unprotected_shares");
             Reply::Refuse { tdb_error: TdbError::Io }
         } else {

@@ -32,8 +32,8 @@ pub(crate) async fn before_break(
     connection: &mut SmbdConnection,
 ) -> Result<Reply, Refused> {
     let request = OplockBreak::decode(message).ok_or(Refused::Message)?;
-    // `smbd` waits for this break. Its result is reported when the receiver stores it, or when `smbd`
-    // continues without an acknowledgement.
+    // `smbd` waits for a break that leaves read caching, so nothing has to be replicated yet. The result is
+    // reported when the receiver stores it, or when `smbd` continues without an acknowledgement.
     if request.break_to.has_read_caching() {
         return Ok(Reply::Proceed);
     }
@@ -114,7 +114,8 @@ async fn close_outdated(
     Ok(())
 }
 
-/// Applies a break to an image. If `smbd` awaits an acknowledgement, the holder's process reports the result.
+/// Applies a lease break to an image, unless `smbd` will wait for the client's acknowledgement. In that case
+/// the lease holder's process reports the result later.
 fn break_lease(image: &mut OpenImage, request: OplockBreak) -> Result<ImageChange, ImageError> {
     let is_waited_for = image.lease().is_none_or(|lease| lease.current_state.has_write_caching());
     if is_waited_for { Ok(ImageChange::Same) } else { image.break_lease(request.break_to) }

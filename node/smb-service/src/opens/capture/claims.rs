@@ -111,7 +111,7 @@ impl Capture {
     /// died. Samba would then refuse the reclaim, or grant it without the open's locks. The process must
     /// therefore exit, so that the records can be restored.
     pub(crate) fn may_have_lost_records(&self, connection: &SmbdConnection) -> bool {
-        // An open may be closed during its reclaim.
+        // Ignore the claim if the open has been closed during its reclaim.
         let claim = connection.claim.as_ref().filter(|claim| self.opens.index().get(claim.open).is_some());
         claim.is_some_and(|claim| !claim.record_holders.is_subset(&self.record_holders()))
     }
@@ -130,8 +130,9 @@ impl Capture {
         in_order: OwnedMutexGuard<()>,
     ) -> Result<(), Refused> {
         let open = local.description.durable_file_id;
-        // The client will probably reclaim another open next, so delay the grant to save Raft messages. It is
-        // sent with the next claim or, if the opens were claimed ahead, with the next grants.
+        // The client will probably reclaim another open next, so delay reporting the grant to save Raft
+        // messages. The report is sent with the next claim or, if the opens were claimed ahead, with the next
+        // grants.
         let opens = Arc::clone(&self.opens);
         let delay = match &claim {
             Some(claim) if claim.is_ahead => opens.until_next_flush().left_future(),
@@ -183,7 +184,7 @@ impl Capture {
             opens.group_commit.run(async || ()).await;
             let (process, granted) = (local.process, opens.proposer.propose_all(Vec::from_iter(grant)));
             if let (_, Err(refused)) = tokio::join!(granted, opens.report_record(local, &value)) {
-                // If `degrade` cannot handle the error, this node no longer owns the open.
+                // `degrade` fails only if this node no longer owns the open, so its error can be ignored.
                 let _ = degrade(&opens, Scope::Open(id), refused, process.unwrap_or_default()).await;
             }
             drop(in_order);
@@ -211,7 +212,7 @@ impl Capture {
             return Ok(());
         };
         let in_order = opens.lock_file(file).await;
-        // Another process may have claimed the open meanwhile.
+        // Keep the open if another process has claimed it in the meantime.
         if opens.index().get(open).is_none_or(|local| local.process.is_some()) {
             return Ok(());
         }

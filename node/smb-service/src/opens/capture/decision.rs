@@ -2,7 +2,7 @@
 
 use shim_protocol::Intent;
 
-/// Who has the open before the store.
+/// Who holds the open at the moment when `smbd` stores its record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Standing {
     /// The cluster does not know the open: it is new, unprotected or closed.
@@ -23,17 +23,17 @@ pub(super) enum Standing {
 /// What the sidecar does in response to a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Action {
-    /// Commit a new open, or withhold its durability.
+    /// Commit a new open. If that fails, the client gets a handle that is not durable.
     Protect,
-    /// Withhold durability: another open has the same id.
+    /// Give the client a handle that is not durable, because another open already has the same id.
     NotDurable,
-    /// Ask the cluster for the open.
+    /// Ask the cluster to assign the open to this node.
     Claim,
     /// Fail the reclaim.
     Refuse,
     /// Reset the connection, so that the client retries. A refusal would make the client give up its handle.
     Reset,
-    /// Report the end of a reclaim.
+    /// Report to the cluster that Samba has granted the reclaim.
     Grant,
     /// Commit the changed record.
     Update,
@@ -51,8 +51,8 @@ pub(super) enum Action {
 pub(super) fn decide(intent: Intent, standing: Standing, is_protected: bool, is_connected: bool) -> Action {
     use Standing::*;
     match (intent, standing) {
-        // After a failed claim, Samba stores the open as disconnected. A refusal would crash it (4.17:
-        // smbXsrv_open_close uses the record after it is freed).
+        // After a failed claim, Samba stores the open as disconnected. This store must not be refused, or
+        // Samba would crash (4.17: smbXsrv_open_close uses the record after it is freed).
         (Intent::Claim, Unknown) if !is_connected => Action::Proceed,
         (Intent::Claim, _) if !is_connected => Action::Skip,
         (Intent::New, Unknown) if is_protected => Action::Protect,
@@ -63,15 +63,15 @@ pub(super) fn decide(intent: Intent, standing: Standing, is_protected: bool, is_
         (Intent::Grant, Unknown) if is_protected => Action::Reset,
         (_, Unknown) => Action::Proceed,
 
-        // A process repeats its request after the sidecar has restarted. Each of these arms therefore also
-        // accepts the standing that results from its own action.
+        // A process repeats its request after the sidecar has restarted, so each of these arms must also
+        // match if its action has already been done. For example, a repeated claim finds the standing `Own`.
         (Intent::New | Intent::Change, Own) => Action::Update,
         (Intent::Claim, Kept | Elsewhere | Own) => Action::Claim,
         (Intent::Grant, Own) => Action::Grant,
         (Intent::Disconnect, Own | Kept) => Action::Disconnect,
 
-        // The lookup did not wait for the previous process, because that process's last request was not yet
-        // committed.
+        // The previous process is about to release the open, so make the client retry. Normally the lookup
+        // waits for that process, but not if the process's last request was still uncommitted.
         (Intent::Claim, Leaving) => Action::Reset,
         (Intent::New, _) => Action::NotDurable,
         (Intent::Claim | Intent::Grant, _) => Action::Refuse,

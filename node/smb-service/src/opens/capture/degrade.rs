@@ -18,7 +18,7 @@ use crate::process::processes::is_ending_or_killed;
 use crate::process::refused::Refused;
 use crate::reporting::degraded::Unprotected;
 
-/// How often the records of opens that have lost their protection are looked up.
+/// How often to check whether unprotected opens have been closed.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The pause before a failed search for unprotected opens is repeated. Each search reads every open's record.
@@ -27,7 +27,7 @@ const SEARCH_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// How many records are looked up in one batch. The reconciler is blocked during a batch.
 const LOOKED_UP_MAX: usize = 256;
 
-/// The opens whose images become outdated if a step is not replicated.
+/// The opens that a request affects. Their images become outdated if the request cannot be replicated.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Scope {
     /// One open.
@@ -60,8 +60,9 @@ impl Scope {
     }
 }
 
-/// Handles a step of `process` that has failed with `refused`: closes the opens in `scope` in the
-/// cluster, then lets the step proceed. Returns the error if the step must be refused or retried.
+/// Handles a request from `process` that could not be replicated. The opens in `scope` are removed from the
+/// replicated state, and `smbd` is allowed to proceed. Returns `refused` if the request must be refused or
+/// retried instead.
 pub(crate) async fn degrade(
     opens: &LocalOpens,
     scope: Scope,
@@ -103,7 +104,7 @@ enum SearchError {
 async fn find_unprotected(opens: &LocalOpens, main_process: u32) -> Result<(), SearchError> {
     if !opens.replica.read(State::protects) {
         opens.replica.until(State::protects).await;
-        // If this search fails, the second search finds the same opens.
+        // An error can be ignored, because the search is repeated below.
         let _ = note_unknown_opens(opens, main_process).await;
         // Give every process time to see the new mode before the second search.
         sleep(2 * POLL_INTERVAL).await;
@@ -113,7 +114,8 @@ async fn find_unprotected(opens: &LocalOpens, main_process: u32) -> Result<(), S
 
 /// Records every durable open that `smbd` has in a protected share, but that the cluster does not know.
 async fn note_unknown_opens(opens: &LocalOpens, main_process: u32) -> Result<(), SearchError> {
-    // The records of an unknown Samba can never be read. The status reports that problem separately.
+    // Skip the search if the Samba version is unknown, because its records can never be read. The status
+    // reports that problem separately.
     if opens.smbd.layout().is_err() {
         return Ok(());
     }

@@ -1,5 +1,5 @@
-//! Replicates the state that a client sets on its handle. While the client is connected, no Samba record
-//! contains it.
+//! Replicates the state that a client sets on its handle. Samba keeps this state in memory while the client
+//! is connected, so it cannot be taken from a record.
 //!
 //! When a client is disconnected, Samba closes those of its opens that have marked their files for deletion
 //! (FileDispositionInformation), and deletes the files unless they have other opens. If a different open has
@@ -39,7 +39,8 @@ pub(super) async fn deletes_its_file(opens: &LocalOpens, id: DurableFileId) -> R
     Ok(local.description.deletes_its_file())
 }
 
-/// Reports that an open has marked its file for deletion. Retries after an update by another node.
+/// Reports that an open has marked its file for deletion. Retries if another node has changed the open in the
+/// meantime.
 async fn report_mark(opens: &LocalOpens, id: DurableFileId) -> Result<(), Refused> {
     loop {
         let Some(local) = opens.index().get(id).cloned() else { return Ok(()) };

@@ -38,8 +38,8 @@ impl Capture {
             leaving = Some(process);
             sleep(CLIENT_POLL_INTERVAL).await;
         }
-        // The process may still be killed before it stores that the open is disconnected. Its record is then
-        // rewritten after `process_ended`.
+        // Also wait until the process has stored the open's record as disconnected. If it is killed first,
+        // `process_ended` has the reconciler rewrite the record.
         while self.last_disconnected.lock().values().any(|last| *last == Some(id)) {
             sleep(CLIENT_POLL_INTERVAL).await;
         }

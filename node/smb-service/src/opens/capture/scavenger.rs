@@ -2,8 +2,9 @@
 //!
 //! When a process disconnects an open, it asks the *scavenger*, another process of `smbd`, to close the open
 //! at its timeout. The scavenger does so even if the client has reclaimed the open since, here or at another
-//! node, and has just lost its connection again. The cluster knows the real deadline. Until then, the steps
-//! of the scavenger are skipped. After the deadline, the sidecar removes the records itself.
+//! node, and has just lost its connection again. The cluster knows the real deadline. Until that deadline,
+//! the shim is told to skip the scavenger's writes. After the deadline, the sidecar removes the records
+//! itself.
 
 use samba::records::{BrlockEntry, SharedRecord};
 use samba::{ImageChange, OpenImage};
@@ -14,7 +15,7 @@ use super::degrade::Scope;
 use crate::opens::local_opens::{LocalOpens, opens_sharing};
 use crate::process::refused::Refused;
 
-/// Whether this store or delete of the scavenger would end an open that is connected or can still be
+/// Whether a store or delete by the scavenger would remove an open that is connected or can still be
 /// reclaimed.
 pub(crate) fn ends_open_too_early(opens: &LocalOpens, request: &Request) -> Result<bool, Refused> {
     let has_time_left = |state: &State, open: &Open| open.deadline().is_none_or(|end| end > state.now());

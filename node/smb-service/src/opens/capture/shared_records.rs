@@ -61,7 +61,8 @@ pub(crate) async fn shared_record_changed(
                 opens.learn_processes(records);
             }
             if let Some(value) = value {
-                // The lock disconnects an open that is claimed ahead, so the reply covers its lease too.
+                // Lock the file before building the reply. Locking disconnects any open that was claimed
+                // ahead, so that its lease is included in the reply.
                 let _in_order = opens.lock_sharing(record, process).await;
                 reply = super::stale_leases::reply_to_store(opens, file, value)?;
             }
@@ -137,7 +138,8 @@ async fn report_effects(
         match report_changed(opens, changed).await {
             Ok(()) => return Ok(()),
             Err(Refused::Rejected(Outcome::Rejected(Rejection::OpenChanged(id)))) => opens.refresh(id),
-            // One of the opens has expired or moved with its share. The others are still reported.
+            // One of the opens has expired or moved with its share. Forget it, and retry with the remaining
+            // opens.
             Err(Refused::Rejected(Outcome::Rejected(
                 Rejection::OpenNotFound(id) | Rejection::NotOwner { open: id, .. },
             ))) => drop(opens.index().remove(id)),
@@ -194,9 +196,9 @@ fn effects_of_share_modes(
         let Some(change) = effects.unless_failed(&local.description, updated) else { continue };
         match change {
             ImageChange::Same => {}
-            // The open has only lost caching rights, and a later store will report the result. Either smbd is
-            // starting a CLOSE, and deletes the open's record next. Or another client has broken the oplock,
-            // and that client's process stores its own entry before it responds.
+            // The open has only lost caching rights, so leave the report to a store that is about to follow.
+            // If smbd is starting a CLOSE, it deletes the open's record next. If another client has broken
+            // the oplock, that client's process stores its own entry before it responds.
             ImageChange::Changed
                 if topology.may_defer(loss_of_caching(&before))
                     && local.process == Some(process)
@@ -212,16 +214,17 @@ fn effects_of_share_modes(
             ImageChange::Changed => {
                 effects.changed.push((local.committed, described(&image, &local.description)));
             }
-            // To purge an open that is disconnected or has a dead process, smbd removes its share-mode entry
-            // but not its own record. If the open survived in the cluster, its client would reclaim a stale
-            // cache. The entry of a connected open is only ever removed by the open's own process.
+            // smbd is purging an open that is disconnected or whose process is dead. It removes only the
+            // share-mode entry, not the open's own record, so close the open in the cluster now. Otherwise
+            // its client could reclaim it with a stale cache. A connected open's entry is only ever removed
+            // by its own process.
             ImageChange::Gone
                 if topology.explain_missing_entry() == MissingEntry::Purged
                     && is_purged_by(opens, process, &local, &before) =>
             {
                 effects.purged.push(local.description.durable_file_id);
             }
-            // The open is being closed. The delete of its own record follows.
+            // The open is being closed, which is reported when smbd deletes the open's own record.
             ImageChange::Gone => {}
         }
     }
@@ -262,7 +265,8 @@ fn effects_of_lease(
     let sharing: Vec<_> = opens.index().concerned(SharedRecord::Lease(lease), process).cloned().collect();
     for local in sharing {
         let mut image = OpenImage::of(&local.description, opens.smbd.layout()?)?;
-        // If the lease is gone, the open is being closed. The delete of its own record follows.
+        // A deleted lease needs no report here. It means that the open is being closed, and smbd deletes the
+        // open's own record next.
         if image.update_lease(&key, value)? == ImageChange::Changed {
             effects.changed.push((local.committed, described(&image, &local.description)));
         }
@@ -274,8 +278,8 @@ fn effects_of_lease(
 /// own opens.
 fn is_purged_by(opens: &LocalOpens, process: u32, local: &LocalOpen, image: &OpenImage) -> bool {
     match local.process {
-        // After a restart, this sidecar knows the process only from the image, which may be older than the
-        // last claim. If that process lives, it still has the open.
+        // After a restart, this sidecar knows the holder only from the image, which may predate the last
+        // claim. Assume a purge only if that holder is dead, because a live holder still has the open.
         Some(UNKNOWN_PROCESS) => process_of(image.holder())
             .is_some_and(|holder| holder != process && opens.smbd.host.is_ending_or_killed(holder)),
         holder => holder != Some(process),

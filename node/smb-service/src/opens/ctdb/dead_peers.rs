@@ -91,7 +91,7 @@ fn images_of_dead_nodes(replica: &Replica, entries: &[AppliedEntry]) -> Vec<Arc<
     })
 }
 
-/// The CTDB numbers of the nodes that had these opens, from their records.
+/// Reads from these images the CTDB node numbers (PNNs) of the nodes that held the opens.
 fn nodes_of(images: &[Arc<[u8]>]) -> BTreeSet<Pnn> {
     let images = images.iter().filter_map(|image| OpenImage::decode(image).ok());
     images.map(|image| Pnn(image.open_global().server_id.vnn)).collect()

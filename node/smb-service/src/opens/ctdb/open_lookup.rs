@@ -143,8 +143,8 @@ impl OpenLookup {
         }
     }
 
-    /// Waits until the orphans of a file are placed. Otherwise Samba could grant a lease that contradicts
-    /// them, and they would be closed.
+    /// Waits until the orphans of a file are placed. Otherwise Samba could grant a conflicting lease, and the
+    /// orphans would have to be closed.
     pub(super) async fn wait_for_orphans(
         &self,
         file: FileKey,
@@ -276,7 +276,8 @@ impl OpenLookup {
                     // For an orphan, ask the keeper. A keeper always exists, because at least this node is
                     // up.
                     let node = holder.map(|owner| owner.node).or(keeper).unwrap_or(self.replica.id());
-                    // A live node responds within a heartbeat interval, unless it must wait itself.
+                    // One heartbeat interval is enough for a live node to answer. If that node is itself
+                    // still waiting, the loop asks again.
                     let timeout = self.replica.timeouts().now().heartbeat_interval();
                     let is_settled = if node == self.replica.id() {
                         self.is_settled(open, applied).await
@@ -333,7 +334,7 @@ impl OpenLookup {
     }
 }
 
-/// Whether a file of a CTDB cluster must be deleted now.
+/// Whether a pending deletion of this file is now due in a Samba cluster.
 fn is_due(state: &State, file: FileKey) -> bool {
     state.delete_pending(file).is_some_and(|pending| {
         pending.arbiter == Arbiter::SmbCluster && matches!(pending.state, DeleteState::Due(_))

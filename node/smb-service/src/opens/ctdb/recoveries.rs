@@ -26,13 +26,12 @@ use tracing::debug;
 use super::{POLL_INTERVAL, RESPONSE_TIMEOUT, call};
 use crate::opens::orphans::crashed_processes::CrashedProcesses;
 
-/// CTDB's keepalive timeout is divided by this number to get the time after which `smbd` is terminated. At
-/// the full timeout the other nodes recover without the hung ctdbd. The difference gives the processes time
-/// to exit.
+/// `smbd` is terminated when ctdbd has hung for CTDB's keepalive timeout divided by this number. That leaves
+/// its processes time to exit before the full timeout, when the other nodes recover without this node.
 const TIMEOUT_DIVISOR: u32 = 2;
 
-/// Calls [`CrashedProcesses::report_stale_locks`] after each recovery, and `on_loss` once each time that the
-/// databases of this node are lost. `on_loss` gets the cause and the remedy. Never returns.
+/// Calls [`CrashedProcesses::report_stale_locks`] after each recovery. Calls `on_loss` whenever this node
+/// loses access to the databases, with the cause and advice for the operator. Never returns.
 pub(super) async fn watch(
     socket: PathBuf,
     crashed_processes: Arc<CrashedProcesses>,

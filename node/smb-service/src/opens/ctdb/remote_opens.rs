@@ -116,7 +116,7 @@ fn effects(
                     change => change,
                 }
             }
-            // Only the node that has an open changes its locks.
+            // Only an open's own node changes its locks, so just check whether the locks have disappeared.
             SharedRecord::Locks(_) if is_elsewhere && !known.byte_range_locks().is_empty() => {
                 let locks = BrlockEntry::decode_all(layout, value.unwrap_or_default())?;
                 let has_some = locks.iter().any(|lock| lock.smblctx == description.durable_file_id.0);
@@ -151,9 +151,9 @@ async fn close_if_contradicted(
         let locks = BrlockEntry::decode_all(local.smbd.layout()?, value)?;
         let ended = ended(socket, locks.iter().map(|lock| lock.server_id)).await;
         let locks = live_holders(local, &ended).locks_of(&locks);
-        // The share modes are not read: another process may hold their lock while it waits for this record.
-        // So even a lock under the open's own lease counts as a contradiction. Refusing the new lock is not
-        // an option, because smbd would panic.
+        // Treat even a lock under the open's own lease as a contradiction. Recognising such a lock would need
+        // the share modes, and reading them here could deadlock with a process that is waiting for this
+        // record. Refusing the new lock is not an option, because smbd would panic.
         has_contradicting_lock(&locks, &LockingRecord::default(), image, |_| true)
     } else {
         is_contradicted(socket, local, image, value, connection).await?
@@ -167,7 +167,7 @@ async fn close_if_contradicted(
     Ok(())
 }
 
-/// Whether the share modes in `value` contradict an open that is missing there.
+/// Whether the share modes in `value`, which lack the open in `image`, contain a conflicting open.
 async fn is_contradicted(
     socket: &Path,
     local: &LocalOpens,
@@ -177,7 +177,7 @@ async fn is_contradicted(
 ) -> Result<bool, Refused> {
     let layout = local.smbd.layout()?;
     let record = LockingRecord::decode(layout, value)?;
-    // The owner of the entry does not matter: this is called only if the entry is missing.
+    // There is no need to identify the process of the open's entry, because the entry is known to be missing.
     let traces = Traces::of_orphan(image, None, |_| false);
     let entries_of = |record: &LockingRecord| {
         record.share_modes().map_or_else(Vec::new, |share_modes| share_modes.entries.clone())

@@ -24,15 +24,15 @@ use tracing::{error, warn};
 
 use super::{RESPONSE_TIMEOUT, call};
 
-/// The pause between two requests while the records may be stale. After the ctdbds see each other again, it
-/// takes about a second until a recovery reads all records.
+/// How often ctdbd is polled while its records may be stale. The interval is short because a recovery reads
+/// these records about a second after the ctdbds have reconnected.
 const DOUBTFUL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The pause between two requests while there is no lease but the records are known to be current.
+/// How often ctdbd is polled while this node has no service lease, but its records are known to be current.
 const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long the ban lasts. If a ctdbd has not frozen its databases by the end of the ban, it bans itself for
-/// much longer: for `RecoveryBanPeriod`, five minutes by default.
+/// How long a ctdbd with stale records is banned. It must have time to freeze its databases. Otherwise it
+/// bans itself for `RecoveryBanPeriod`, which is five minutes by default.
 const BAN: Duration = Duration::from_secs(5);
 
 /// Checks the local ctdbd for stale records whenever the service lease has expired. Never returns.

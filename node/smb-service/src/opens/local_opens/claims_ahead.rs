@@ -1,4 +1,5 @@
-//! Claims all orphans of a client at its first reclaim, so that its other reclaims wait for no commit.
+//! Claims all of a client's orphans at its first reclaim, so that its later reclaims do not have to wait for
+//! a commit.
 //!
 //! An open that is *claimed ahead* is connected in the cluster, but still disconnected in Samba's records.
 //! Every open is in that state for a moment after its claim. It has one owner, and its timeout does not run.
@@ -118,7 +119,7 @@ impl LocalOpens {
                 continue;
             };
             let file = open.description.file;
-            // The caller has locked a file already, so waiting for another lock could deadlock.
+            // Skip the file if it is locked. The caller already holds a file lock, so waiting could deadlock.
             let Some(lock) = self.file_locks.try_lock(file) else { continue };
             // Add the open to the index before the commit, so that any change to its records waits for the
             // file's lock.
@@ -141,7 +142,8 @@ impl LocalOpens {
         let (log_id, outcome) = self.proposer.propose(Request::ClaimAhead { opens: opens.clone() }).await?;
         self.replica.applied_through(log_id.index).await;
         if outcome != Outcome::Reclaimed {
-            // One of the opens was closed meanwhile. The client claims the others one by one.
+            // The whole batch was rejected because one of its opens has been closed. The client's reclaims
+            // will claim the remaining opens one by one.
             for file in files.drain(..) {
                 self.claims_ahead.unused.lock().remove(&file);
             }
@@ -185,7 +187,8 @@ impl LocalOpens {
         let Some(claim) = self.claims_ahead.unused.lock().remove(&file) else { return in_order };
         let proposer = Arc::clone(&self.proposer);
         let replica = self.replica.clone();
-        // The task keeps the file locked until the commit, even if the caller gives up.
+        // Use a separate task, so that the file stays locked until the commit even if the caller is
+        // cancelled.
         let returning = tasks::spawn("return-claim", async move {
             // Errors can be ignored: either the incarnation has ended, or the sidecar will give the claim
             // back after its restart.
@@ -214,7 +217,8 @@ impl LocalOpens {
         while is_client_active.swap(false, Ordering::Relaxed) {
             sleep(IDLE_TIMEOUT).await;
         }
-        // After another failover, a file may have a newer claim, which has a timer of its own.
+        // Give back only the claims that this timer was started for. After another failover, a file may have
+        // a newer claim with its own timer.
         let is_own = |claim: &UnusedClaim| Arc::ptr_eq(&claim.is_client_active, &is_client_active);
         files.retain(|file| self.claims_ahead.unused.lock().get(file).is_some_and(is_own));
         self.return_claims(files).await;
@@ -260,7 +264,8 @@ impl LocalOpens {
         let unused: Vec<_> = unused.map(|record| record.open_persistent_id).collect();
         let return_one = |id| async move {
             let Some((local, _in_order)) = self.lock_open(id).await else { return };
-            // If the process is known, the client has claimed the open since its record was read.
+            // Skip an open whose process is known, because its client has claimed it since the record was
+            // read.
             if local.process == Some(UNKNOWN_PROCESS)
                 && let Ok((log_id, _)) = self.proposer.propose(Request::Disconnect(id)).await
             {
@@ -310,8 +315,8 @@ fn claimable(state: &State, id: DurableFileId, first: &OpenDescription) -> Optio
     let description = &open.description;
     let is_claimable = description.durable_owner == first.durable_owner
         && is_intact(description)
-        // Without a recorded file state, the check for changes to the file needs the open's original
-        // deadline, which a claim would discard.
+        // Exclude opens without a recorded file state. To check such a file for changes, the reclaim needs
+        // the open's original deadline, which a claim would discard.
         && description.file_state.is_some()
         && state.delete_pending(description.file).is_none()
         && !description.is_only_listed()

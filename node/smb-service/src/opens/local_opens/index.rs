@@ -40,9 +40,9 @@ impl LocalOpen {
 #[derive(Debug, Default)]
 pub(crate) struct OpenIndex {
     by_id: BTreeMap<DurableFileId, LocalOpen>,
-    /// The opens for which `smbd` has announced file changes that it has not reported yet. Each value holds
-    /// the time until which changes were announced and, while the process lives, the time at which the
-    /// announcement arrived.
+    /// The opens with announced file changes that `smbd` has not yet reported as synced. Each value holds the
+    /// announcement's expiry time and its arrival time. The arrival time is cleared once the announcement has
+    /// been extended after the process's exit.
     announced: BTreeMap<DurableFileId, (i64, Option<Instant>)>,
     by_file: HashMap<FileKey, BTreeSet<DurableFileId>>,
     by_lease: HashMap<LeaseId, BTreeSet<DurableFileId>>,
@@ -56,8 +56,8 @@ pub(crate) struct OpenIndex {
     share_modes: HashMap<DurableFileId, (ShareModeEntry, ShareModeData)>,
 }
 
-/// The longest extension of an announcement, which allows for writes that the storage has delayed. Changes
-/// that another program makes during the extension go unnoticed.
+/// The maximum time by which a dead process's announcement is extended to cover writes that the storage has
+/// delayed. It is limited because changes by other programs go unnoticed during the extension.
 const CHANGE_DELAY_MAX: Duration = Duration::from_secs(5);
 
 fn extend((until_ns, since): &mut (i64, Option<Instant>)) {

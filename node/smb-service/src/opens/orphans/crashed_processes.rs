@@ -18,7 +18,8 @@ use tokio::sync::{Notify, watch};
 #[derive(Debug, Default)]
 pub(crate) struct CrashedProcesses {
     opens: Mutex<BTreeSet<DurableFileId>>,
-    /// Has one receiver for each crashed process whose opens are being disconnected.
+    /// Counts the crashed processes whose opens are being disconnected. One receiver is held for each
+    /// process.
     disconnecting: watch::Sender<()>,
     locks: Notify,
 }

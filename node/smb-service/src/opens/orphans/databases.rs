@@ -42,8 +42,8 @@ pub(crate) async fn with_databases<R: Send + 'static>(
         let databases = smbd.host.databases(&smbd.topology.location(), layout, RECORD_LOCK_TIMEOUT)?;
         let is_known = move |id| replica.read(|state| state.open(id).is_some());
         let shares = Arc::clone(&smbd.shares);
-        // A follower's state may still lack a newly granted open. So this uses the key filter, which has the
-        // open's id before the grant.
+        // Ask the key filter whether an open may exist, because a follower's state may not have a newly
+        // granted open yet. The filter gets each id before the grant.
         let may_exist = move |id, path: &str| key_filter.has(id) || !shares.protect_path(path);
         let mut databases = databases.with_known_opens(is_known, may_exist);
         Ok::<_, StoreError>(work(&mut databases))

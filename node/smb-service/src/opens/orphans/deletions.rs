@@ -71,7 +71,7 @@ pub(crate) struct Deletions {
 struct Work {
     /// The deletions that this node has to complete.
     jobs: BTreeMap<FileKey, Job>,
-    /// When a deleter was requested. `None` once it has asked for a file.
+    /// When a new deleter was requested from `smbd`. It is reset when a deleter asks for a file.
     requested_at: Option<Instant>,
     /// When a deleter was last given a file.
     progress_at: Option<Instant>,
@@ -239,8 +239,8 @@ impl Deletions {
                 }
             };
             // Remove the dead process's records first. A new file with the same inode would inherit them, and
-            // even a stale lock keeps smbd from granting oplocks. This node catches up before that, because
-            // the entry of an unknown open counts as stale.
+            // even a stale lock keeps smbd from granting oplocks. Catch up with the log beforehand, or the
+            // entry of a newly granted open could be mistaken for a stale one.
             opens.replica.caught_up().await;
             let cleaned = with_databases(&opens.smbd, &opens.replica, &opens.key_filter, move |databases| {
                 databases.remove_stale_entries(file)

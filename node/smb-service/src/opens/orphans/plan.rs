@@ -22,7 +22,8 @@ use super::crashed_processes::CrashedProcesses;
 use crate::installation::topology::{Leftovers, Placer, Topology};
 
 /// How many opens have their records stored or removed in one batch. A batch delays the handling of state
-/// changes, by a few hundred milliseconds at most. A file with more orphans is still placed in one batch.
+/// changes, by a few hundred milliseconds at most. All orphans of one file go into the same batch, even if
+/// that exceeds the limit.
 const BATCH_MAX: usize = 500;
 
 /// The maximum total size of the orphans in one batch.
@@ -82,7 +83,7 @@ pub(super) struct Plan {
     pub(super) close_on_failure: BTreeSet<DurableFileId>,
 }
 
-/// The opens in the databases of one incarnation.
+/// Tracks which opens have records in the databases of one incarnation.
 #[derive(Debug)]
 pub(super) struct Records {
     /// The owner of the databases. While no `smbd` is registered, this is `None` and there is no work to do.
@@ -121,12 +122,14 @@ impl Records {
             (Target::Smbd(kind), Some(open)) => {
                 _ = self.held.insert(id, Held { file: open.description.file, kind })
             }
-            // smbd deletes the records of its connected opens.
+            // There is nothing to remove, because smbd deletes the records when it closes a connected open.
             (Target::Gone, _) if held == Some(HeldKind::Connected) => self.note_removed(id),
-            // Another node is responsible for the same records now.
+            // The records are shared, and another node is now responsible for them, so just stop tracking
+            // them.
             (Target::Elsewhere, _) if self.topology.leftovers() == Leftovers::Leave => self.note_removed(id),
             _ => {
-                // If the open becomes an orphan again before its records are removed, it is placed anew.
+                // Mark the records as outdated, so that the open is placed anew if it becomes an orphan again
+                // before they are removed.
                 self.held.get_mut(&id)?.kind = HeldKind::Disconnected;
                 return Some(Work::Remove);
             }
@@ -152,7 +155,8 @@ impl Records {
                         plan.close_on_failure.insert(*id);
                     }
                 }
-                // smbd deletes the records of its connected opens.
+                // There is nothing to remove, because smbd deletes the records when it closes a connected
+                // open.
                 (Target::Gone, _, Some(Held { kind: HeldKind::Connected, .. })) => {}
                 (Target::Gone | Target::Elsewhere, _, Some(held)) => plan.remove.push((*id, held.file)),
                 // The open has changed since it was compared, and will be compared again.
@@ -199,7 +203,8 @@ impl Records {
         self.held.remove(&id);
     }
 
-    /// Notes a disconnected open that an earlier run of the sidecar has left. It may be closed by now.
+    /// Tracks the records of a disconnected open that were found after a restart of the sidecar. The cluster
+    /// may have closed the open since.
     pub(super) fn note_leftover(&mut self, state: &State, id: DurableFileId, file: FileKey) {
         if self.topology.leftovers() == Leftovers::CleanUp {
             let is_current = is_unchanged_orphan(state, id, self.incarnation);
@@ -214,9 +219,10 @@ impl Records {
         let is_outdated = match transition {
             TransitionKind::Claimed | TransitionKind::Reclaimed { .. } => true,
             TransitionKind::ClaimedAhead => true,
-            // An open that was claimed ahead may be disconnected and purged between two comparisons.
+            // An open that was claimed ahead may be disconnected and purged between two comparisons. It would
+            // then still count as connected, and its records would never be removed.
             TransitionKind::Closed { reason: Some(statedb::CloseReason::Purged), .. } => true,
-            // After a refused reclaim the records remain: smbd has kept them, or its process has died.
+            // smbd does not delete the records after a refused reclaim, so the reconciler has to remove them.
             TransitionKind::Closed { reason: Some(reason), .. } => reason.is_refusal(),
             _ => false,
         };
@@ -246,8 +252,8 @@ impl Records {
     }
 }
 
-/// Whether a placed orphan's records are certain to be up to date. They are if this node serves the share.
-/// Such records are left alone, because the client may be about to reclaim the open.
+/// Whether an open is an orphan in a share that this node serves, so that its placed records must still be up
+/// to date. Such records are left alone, because the client may be about to reclaim the open.
 fn is_unchanged_orphan(state: &State, id: DurableFileId, here: Option<Owner>) -> bool {
     let orphan = state.open(id).filter(|open| open.holder().is_none());
     let serving = orphan.and_then(|open| state.serving_node(&open.description.share));
@@ -277,7 +283,7 @@ impl Queue {
         };
     }
 
-    /// Drops the work for an open. `share` is set if the open may be queued as an orphan.
+    /// Removes an open from the queue. The caller must pass `share` if the open may be queued for placing.
     pub(super) fn cancel(&mut self, id: DurableFileId, share: Option<&ShareName>) {
         self.to_remove.remove(&id);
         if let Some(share) = share {

@@ -12,7 +12,7 @@ use crate::drop_one;
 /// How far the databases agree with the replicated state.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
-    /// Every change up to this log index has been compared.
+    /// The reconciler has compared the databases with all changes up to this log index.
     pub(super) index: Option<u64>,
     /// Orphans that are not placed yet, and their shares.
     missing: BTreeMap<DurableFileId, ShareName>,
@@ -104,14 +104,14 @@ pub(crate) struct Reconciled {
 }
 
 impl Reconciled {
-    /// Resolves when the orphans of a share are placed according to the log up to `index`.
-    /// If that is impossible it never resolves: the caller needs a timeout.
+    /// Resolves when all of a share's orphans, as of the log index `index`, have been placed. The caller
+    /// needs a timeout, because placing may keep failing.
     pub(crate) async fn through(&self, share: &ShareName, index: u64) {
         self.reached(Wanted::Share(share.clone()), |progress| progress.is_through(share, index)).await;
     }
 
-    /// Resolves when an orphan is placed according to the log up to `index`. If that is impossible it never
-    /// resolves: the caller needs a timeout.
+    /// Resolves when the reconciler has reached the log index `index`, and this orphan no longer has to be
+    /// placed. The caller needs a timeout, because placing may keep failing.
     pub(crate) async fn placed(&self, orphan: DurableFileId, index: u64) {
         self.reached(Wanted::Orphan(orphan), |progress| {
             progress.index.is_some_and(|done| done >= index) && !progress.missing.contains_key(&orphan)

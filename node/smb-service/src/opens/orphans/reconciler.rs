@@ -39,7 +39,8 @@ use crate::key_filter::KeyFilter;
 /// How many opens are compared in one step. A step blocks the applying of log entries for less than 1 ms.
 const COMPARED_MAX: usize = 1000;
 
-/// If a share has more opens than this, they are listed without the state lock, so that commands do not wait.
+/// If a share has more opens than this, they are listed from a copy of the state, so that the listing does
+/// not block new log entries.
 const SHARE_LISTED_MAX: usize = 10_000;
 
 /// The pause before a failed store is retried: the file system may still be mounting, or `smbd` may be
@@ -76,8 +77,8 @@ pub(crate) struct Reconciler {
     /// The log index up to which changes have been added to [`ToCompare`]. The replicated state may be ahead,
     /// if notifications are still in flight.
     notified_index: Option<u64>,
-    /// [`Topology::record_holders`](crate::installation::topology::Topology::record_holders) at the last
-    /// comparison.
+    /// The result of [`Topology::record_holders`](crate::installation::topology::Topology::record_holders) at
+    /// the last comparison. If a holder has disappeared since then, records may have been lost.
     record_holders: BTreeSet<statedb::Instance>,
     current: PerIncarnation,
 }
@@ -107,16 +108,16 @@ enum StaleLocks {
     Failed,
 }
 
-/// What may have changed since it was last compared.
+/// The opens and shares that have to be compared with the databases, because they may have changed.
 #[derive(Debug, Default)]
 struct ToCompare {
     /// Opens that have changed.
     changed: BTreeSet<DurableFileId>,
-    /// Shares whose serving node has changed, and whose opens are not listed yet.
+    /// Shares whose serving node has changed, and whose opens have yet to be queued for comparison.
     shares: BTreeSet<ShareName>,
-    /// Whether all opens must be listed.
+    /// Whether every open has to be queued for comparison.
     all: bool,
-    /// Listed opens that are not compared yet.
+    /// The opens that were queued because of `shares` or `all`, and have not been compared yet.
     listed: Vec<DurableFileId>,
     /// Whether records were lost since all opens were last compared.
     records_are_lost: bool,
@@ -145,7 +146,8 @@ impl PerIncarnation {
             queue: Queue::default(),
             to_retry: BTreeSet::new(),
             failing_since: BTreeMap::new(),
-            // A process may have died while no sidecar was running.
+            // Check for stale locks once at the start, because a process may have died while no sidecar was
+            // running.
             stale_locks: StaleLocks::Possible,
             to_clean: BTreeSet::new(),
         }
@@ -478,7 +480,8 @@ impl Reconciler {
                 warn!(error = %chain(&error), "cannot read the records of smbd's opens; retrying");
                 return false;
             }
-            // An smbd that has just started has no opens yet.
+            // An smbd that has just started may not have created its databases yet. It has no opens, so carry
+            // on.
             None if !has_own => (Vec::new(), Vec::new()),
             None => return false,
         };
@@ -495,7 +498,8 @@ impl Reconciler {
             match record {
                 None if !is_disconnected => missing.push(id),
                 Some(record) if !is_disconnected => opens.push(record),
-                // The process has crashed, and the record is not rewritten yet.
+                // The cluster has disconnected the open, but the record still names a process. That process
+                // has crashed, so the record must be rewritten.
                 Some(record) if matches!(record.holder(), Holder::Process(_)) => {
                     self.crashed_processes.add(record.open_persistent_id);
                 }
@@ -572,8 +576,9 @@ impl Reconciler {
             };
             self.with_databases(edit).await
         } else {
-            // Orphans cannot be placed in an unknown Samba. They have to be closed before a client enters,
-            // because this Samba does not announce changes to files.
+            // Orphans cannot be placed if the Samba version is unknown, so report them all as failed. They
+            // must be closed before a client enters, because such an `smbd` does not announce changes to
+            // files.
             let failed = || Placed::Failed { why: UnknownLayout.to_string(), closed_after: Duration::ZERO };
             let placed = place.iter().map(|open| Placement {
                 id: open.durable_file_id,
@@ -592,7 +597,8 @@ impl Reconciler {
             self.catch_up().await;
         }
         let here = placed.iter().filter(|placement| matches!(placement.result, Placed::Here));
-        // An open that became an orphan only because its share moved is not part of a failover.
+        // Count only the orphans that belong to a failover. Others became orphans merely because their share
+        // moved.
         self.context.history.failovers.placed(here.filter_map(|placement| history.failover_of(placement.id)));
         for placement in placed {
             let may_close = close_on_failure.contains(&placement.id);

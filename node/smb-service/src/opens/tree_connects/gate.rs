@@ -210,8 +210,8 @@ impl Gate {
     /// Holds an admitted tree connect until the client may open the files at `root`, or is refused.
     pub(crate) async fn enter(&self, share: &ShareName, root: &Root) -> Result<GateDecision, RequestError> {
         let path = Path::new(root.directory.as_str());
-        // A share path of `/` does not contain the local mounts. It is used with VFS modules, where it means
-        // the root of the storage.
+        // Find the mounts that overlap the share's path. The path `/` is not treated as containing any mount,
+        // because VFS modules use it to mean the root of their own storage.
         let has_files = |point: &&String| {
             path.starts_with(point) || (path.parent().is_some() && Path::new(point).starts_with(path))
         };
@@ -244,7 +244,8 @@ impl Gate {
     /// Records a tree connect, before the directory of its share is known.
     pub(crate) fn admit(&self, connect: TreeConnect, share: &ShareName) -> GateDecision {
         let mut tree_connects = self.tree_connects();
-        // Check this under the lock, because a drain releases the storage once there are no tree connects.
+        // Check for a drain while holding the lock. Otherwise the drain could see no tree connects, and
+        // release the storage just as this one is added.
         if self.keeps_clients_out() {
             return GateDecision::Drained;
         }

@@ -27,8 +27,8 @@ impl GatePolicy for AnyNode {
         state.late_writers().next().is_some() || state.awaiting_fence().any(deletes_for_client)
     }
 
-    /// Does not wait. The address has already moved, and no other node admits a client while a blocked `smbd`
-    /// process on this node still serves that client.
+    /// Returns at once. The client's address has already moved to another node, which cannot admit the client
+    /// while an `smbd` process here is still holding it.
     fn wait_while_drained<'a>(&'a self, _: &'a Gate, _: &'a ShareName) -> BoxFuture<'a, ()> {
         Box::pin(ready(()))
     }

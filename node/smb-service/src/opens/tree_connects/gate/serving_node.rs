@@ -74,13 +74,14 @@ struct ShareGate {
 }
 
 impl GatePolicy for ServingNode {
-    /// A dead node keeps its shares until its fence has ended, so the client waits for its share instead.
+    /// Always returns false. A dead node keeps its shares until its fence has ended, so waiting for the share
+    /// already includes waiting for the fence.
     fn waits_for_fence(&self, _: &State, _: &str) -> bool {
         false
     }
 
-    /// The address that the client used may be about to move to another node, which ends this connection. The
-    /// wait also ends when another node serves the share, because clients can then reach that node.
+    /// Holds the client until the drain ends or another node serves the share. The server address may also
+    /// move to another node during the wait, which ends the connection.
     fn wait_while_drained<'a>(&'a self, gate: &'a Gate, share: &'a ShareName) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             if gate.keeps_clients_out() {
@@ -90,8 +91,8 @@ impl GatePolicy for ServingNode {
                     !state.is_drained(here.node) || state.used_elsewhere(here, share).is_some()
                 };
                 let _ = timeout(within, async {
-                    // Clients reconnect at once. Until the node's address has moved, they reach this node
-                    // again.
+                    // Always pause briefly. A refused client reconnects at once, and would retry in a tight
+                    // loop until the address has moved.
                     sleep(DRAINED_PAUSE).await;
                     gate.replica.until(is_over).await;
                 })
@@ -195,8 +196,9 @@ impl GatePolicy for ServingNode {
                     continue;
                 }
                 gate.opens.return_claims_in(&share).await;
-                // The cluster refuses the release while the share has an open whose CLOSE is not committed.
-                // Changes in progress may need the lock of the share, so they are awaited before it is taken.
+                // Wait for the changes in progress, because the cluster refuses the release until every CLOSE
+                // in the share is committed. Do so before locking the share, since those changes may need the
+                // lock.
                 gate.opens.settled().await;
                 let share_gate = self.share_gate(&share);
                 let mut share_gate = share_gate.lock().await;
@@ -207,7 +209,7 @@ impl GatePolicy for ServingNode {
                     && !gate.tree_connects().has(&share)
                 {
                     let (_, outcome) = gate.proposer.propose(Request::ReleaseShare(share.clone())).await?;
-                    // The next tree connect requests the share again.
+                    // Reset the share's state, so that the next tree connect requests the share again.
                     *share_gate = ShareGate { retry_at: share_gate.retry_at, ..ShareGate::default() };
                     // The cluster refuses the release while the share has opens. This node then keeps the
                     // share.
@@ -248,7 +250,8 @@ impl ServingNode {
                 Outcome::ShareServed => {
                     gate.replica.applied_through(log_id.index).await;
                     let together = gate.replica.read(|state| state.shares_at(directories));
-                    // Another node may have had these shares meanwhile, and changed their opens.
+                    // Forget the disconnected opens that this node no longer holds. Another node may have
+                    // served these shares in the meantime.
                     let disconnected = gate.opens.index().disconnected_in(&together);
                     gate.opens.forget_moved(disconnected.into_iter());
                     if root.was_on_other_device(share, &gate.replica)
@@ -279,9 +282,9 @@ impl ServingNode {
         }
     }
 
-    /// Waits after the log entry at `index` has refused to let this node serve a share. Returns `None` if the
-    /// other node has released the share, so that the caller can retry. Otherwise returns the refusal for the
-    /// client.
+    /// Waits for another node to release a share, after the cluster has refused this node's request for it at
+    /// the log index `index`. Returns `None` if the other node has released the share, so that the caller can
+    /// retry. Otherwise returns the refusal for the client.
     ///
     /// A live node releases a share after its last tree connect. A dead node releases it once all its opens
     /// have become orphans, which takes some time if there are many.
