@@ -12,8 +12,8 @@ fn main() {
     println!("cargo::rustc-env=HOLDFAST_VERSION={version}");
 }
 
-/// The commit from which a release is built. `None` outside a repository, and in other builds, which would
-/// start anew after each commit.
+/// The commit from which a release is built, or `None` outside a repository. Debug builds also get `None`, so
+/// that a new commit does not trigger a rebuild.
 fn commit() -> Option<String> {
     if std::env::var("PROFILE").ok()? != "release" {
         return None;

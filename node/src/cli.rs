@@ -177,8 +177,8 @@ const NEEDS_ATTENTION: u8 = 3;
 /// systemd sets this environment variable for each start of a service (systemd.exec(5)).
 const SET_BY_SYSTEMD: &str = "INVOCATION_ID";
 
-/// Under systemd, a failing sidecar runs for at least this long before it exits. systemd restarts the sidecar
-/// at once, because `smbd` waits for it. A tight crash loop would flood the log and hide the cause.
+/// Under systemd, a failing sidecar waits until it has run for this long before it exits. The unit restarts
+/// the sidecar without delay, so a tight crash loop would otherwise flood the log and hide the cause.
 const FAILS_AFTER: Duration = Duration::from_secs(1);
 
 /// The definition of the command line.

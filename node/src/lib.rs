@@ -1,5 +1,5 @@
-//! The program `holdfast`: its commands. The crates in the folders beside `src` are the layers of the
-//! sidecar; `ARCHITECTURE.md` lists them.
+//! The commands of the `holdfast` program. The sidecar itself is implemented by the crates in the directories
+//! beside `src`, which `ARCHITECTURE.md` describes.
 
 #![cfg_attr(not(test), warn(clippy::missing_errors_doc, clippy::too_many_lines))]
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test waits for its tasks"))]

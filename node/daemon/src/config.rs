@@ -1,11 +1,11 @@
 //! The configuration: [`ClusterConfig`], on which all nodes must agree, and [`NodeConfig`], which may differ.
 //!
 //! One TOML file holds both. It is read once and checked as a whole: [`Config::load`] reports all problems
-//! together. The configuration is passed as a value; nothing here is global. Each part defines and checks its
-//! own section, and this module assembles them.
+//! together. The configuration is passed as a value; nothing here is global. Each component defines and
+//! checks its own section, and this module assembles them.
 //!
-//! The file can be the same on all nodes, because the [`NodeFile`] beside it says which node this is. Without
-//! that file, as in release 0.2.0, the configuration has `[cluster] nodes` and `[node] id`.
+//! The file can be the same on all nodes, because the [`NodeFile`] beside it identifies the node. If there is
+//! no node file, as in release 0.2.0, the configuration must contain `[cluster] nodes` and `[node] id`.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -29,37 +29,39 @@ pub struct Config {
     pub cluster: ClusterConfig,
     /// The part that belongs to this node alone.
     pub node: NodeConfig,
-    /// The local Samba. Without it, the node only votes, or serves another SMB server.
+    /// The settings for the local Samba. Without this section, the node either only votes or works with an
+    /// SMB server other than Samba.
     pub samba: Option<SambaConfig>,
-    /// The storage of Samba's shares. Without it, no storage is fenced.
+    /// The storage of Samba's shares. Without this section, Holdfast does not fence the storage.
     pub storage: Option<StorageConfig>,
-    /// Where the file is.
+    /// The path from which this configuration was loaded.
     #[serde(skip)]
     pub path: PathBuf,
-    /// The file beside it, whose values are in the other fields too.
+    /// The `node.toml` beside the configuration file, if any. Its values have already been merged into the
+    /// other fields.
     #[serde(skip)]
     pub node_file: Option<NodeFile>,
 }
 
-/// The part of the configuration that is the same on all nodes. Peers refuse a node with another name of the
-/// cluster. Nodes, timeouts and limits may differ: they are only the initial values, which `holdfast nodes`
-/// and `holdfast settings set` change later.
+/// The part of the configuration that describes the whole cluster. The cluster name must match on all nodes,
+/// because peers refuse a node with a different name. The nodes, timeouts and limits may differ, because they
+/// are only initial values. `holdfast nodes` and `holdfast settings set` change them later.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterConfig {
     /// The name of the cluster, 1 to 64 bytes.
     pub name: String,
-    /// The id of an existing cluster, as `holdfast nodes` shows it. With it, this node joins no other
-    /// cluster, and never forms a new one.
+    /// The id of an existing cluster, as `holdfast nodes` shows it. If the id is set, this node joins no
+    /// other cluster, and never forms a new one.
     pub id: Option<String>,
-    /// The nodes of a new cluster. Later, only this node's own entry has an effect, and the other entries
-    /// help it to find the cluster.
+    /// The initial members of a new cluster. Once the cluster exists, this node still takes its own address
+    /// from the list, but uses the other entries only to find the cluster.
     #[serde(default)]
     pub nodes: Vec<Peer>,
     /// The initial public addresses. They apply only until the cluster has a list of its own.
     #[serde(default)]
     pub public_addresses: Vec<PublicAddressConfig>,
-    /// Whether a new cluster only observes.
+    /// Whether a new cluster starts in observe mode.
     pub observe: Option<bool>,
     /// The initial timeouts of a new cluster.
     #[serde(default)]
@@ -81,8 +83,8 @@ pub struct NodeConfig {
     pub listen: Option<SocketAddr>,
     /// The directory for the Raft log and the stored state.
     pub data_dir: PathBuf,
-    /// A tmpfs directory for the newest log entries. With it, clients rarely wait for the disk.
-    /// Without it, every grant waits until a quorum has synced it.
+    /// A tmpfs directory for the newest log entries. If it is set, clients rarely wait for the disk.
+    /// Otherwise each new durable handle waits until a quorum has synced its log entry.
     pub memory_dir: Option<PathBuf>,
     /// The directory with the certificates of this node. See [`cluster::net::tls`].
     #[serde(default = "default_tls")]
@@ -131,7 +133,7 @@ impl Config {
     ///
     /// # Errors
     ///
-    /// If the file cannot be read or parsed, or if [`Config::problems`] finds any problem.
+    /// Fails if the file cannot be read or parsed, or if [`Config::problems`] finds any problem.
     pub fn load(path: &Path) -> anyhow::Result<Self> {
         let file = path.display();
         let text =
@@ -139,11 +141,11 @@ impl Config {
         Self::parse(path, &text, NodeFile::load(path)?)
     }
 
-    /// Like [`Self::load`], for the contents of the two files.
+    /// Like [`Self::load`], but takes the contents of the configuration file and of `node.toml` as arguments.
     ///
     /// # Errors
     ///
-    /// If the text cannot be parsed, or if [`Config::problems`] finds any problem.
+    /// Fails if the text cannot be parsed, or if [`Config::problems`] finds any problem.
     pub fn parse(path: &Path, text: &str, node_file: Option<NodeFile>) -> anyhow::Result<Self> {
         let mut file = path.display().to_string();
         let mut config: Self =
@@ -184,7 +186,7 @@ impl Config {
         self.node_file = Some(file);
     }
 
-    /// Whether this node may serve files.
+    /// Whether this node is a file server or only a voter.
     #[must_use]
     pub fn role(&self) -> Role {
         match &self.node_file {
@@ -198,13 +200,14 @@ impl Config {
         self.node_file.as_ref()?.initial.as_ref()
     }
 
-    /// Whether a new cluster only observes.
+    /// Whether a new cluster starts in observe mode.
     #[must_use]
     pub fn observes_at_first(&self) -> bool {
         self.cluster.observe == Some(true) || self.initial().is_some_and(|initial| initial.observe)
     }
 
-    /// `[cluster] public_addresses` without those that `holdfast init` has added.
+    /// The public addresses that are written in the configuration file. This excludes the addresses that
+    /// `holdfast init` has put in `node.toml`.
     pub(crate) fn written_public_addresses(&self) -> &[PublicAddressConfig] {
         let all = &self.cluster.public_addresses;
         let added = self.initial().map_or(&[][..], |initial| &initial.public_addresses);
@@ -218,8 +221,9 @@ impl Config {
         timeout.map_or_else(|| self.cluster.timing.into(), TimingConfig::following)
     }
 
-    /// The nodes that other settings may name. The list in a [`NodeFile`] follows the membership, so with
-    /// one, any node may be named. Otherwise a removal would keep the other sidecars from starting.
+    /// The nodes to which the DFS and public address settings may refer. If there is a [`NodeFile`], any node
+    /// is accepted. That file's list changes with the membership, so removing a node would otherwise
+    /// invalidate the configuration and keep the remaining sidecars from starting.
     fn nameable_nodes(&self) -> Vec<Peer> {
         let dfs = self.samba.iter().flat_map(|samba| &samba.dfs);
         let servers = dfs.flat_map(|dfs| &dfs.servers).map(|server| server.node);
@@ -240,11 +244,11 @@ impl Config {
         Some(page.into())
     }
 
-    /// The files of this node's `clusterd`, and its key.
+    /// Returns the paths that this node's `clusterd` uses, and the path of its key file.
     ///
     /// # Errors
     ///
-    /// If the configuration has no `[samba.clusterd]`.
+    /// Fails if the configuration has no `[samba.clusterd]`.
     pub fn clusterd(&self) -> anyhow::Result<(clusterd::Paths, PathBuf)> {
         let of = |samba: &SambaConfig| Some((samba.clusterd_paths()?, samba.clusterd.as_ref()?.key.clone()));
         let missing =
@@ -252,14 +256,14 @@ impl Config {
         self.samba.as_ref().and_then(of).ok_or_else(missing)
     }
 
-    /// The key that all file servers share, and that a node which only votes lacks.
+    /// The path of the key that all file servers share. Voters do not have this key.
     #[must_use]
     pub fn key_file(&self) -> PathBuf {
         self.clusterd().map_or_else(|_| self.node.tls.with_file_name("clusterd.key"), |(_, key)| key)
     }
 
-    /// If this file exists, the node acts only on records that are authenticated with the key. A cluster that
-    /// is upgraded from 0.2.0 begins without it.
+    /// The path of the marker file that makes this node accept only records that are authenticated with the
+    /// file servers' key. After an upgrade from 0.2.0, the marker does not exist at first.
     #[must_use]
     pub fn key_required_file(&self) -> PathBuf {
         self.key_file().with_extension("key.required")

@@ -165,9 +165,9 @@ enum Ended {
     ForNextGeneration,
 }
 
-/// Gives this process a higher priority than the processes of `smbd`, which wait for it. After the death of a
-/// node, a thousand `smbd` processes may start at once. Without the required privilege, the priority stays
-/// normal.
+/// Gives the sidecar a higher priority than `smbd`. After a failover, a thousand `smbd` processes may start
+/// at once, and they must not starve the sidecar on which they all wait. Without the required privilege, the
+/// priority stays unchanged.
 fn raise_priority() {
     /// At -20, the highest priority, a thread gets as much CPU time as 87 normal threads.
     const NICENESS: i32 = -20;
@@ -188,10 +188,10 @@ fn allow_all_descriptors() {
     }
 }
 
-/// Disables transparent huge pages, which make each sparsely used 2 MiB of the heap resident. With them, more
-/// than half of a sidecar's memory was wasted after half an hour of work.
+/// Disables transparent huge pages, because they keep a whole 2 MiB of the heap resident even if little of it
+/// is used. With huge pages, more than half of a sidecar's memory was wasted after half an hour of work.
 fn avoid_huge_pages() {
-    // A failure only costs memory.
+    // An error can be ignored, because it only leads to higher memory use.
     let _ = rustix::thread::disable_transparent_huge_pages(true);
 }
 
@@ -454,14 +454,15 @@ fn start_tasks(parts: &Arc<Parts>, stop: &CancellationToken) {
     spawn_until(stop, "failover-reports", report);
 }
 
-/// Starts the tasks of observe mode. A node without Samba runs them too, because the switch to protection
-/// waits for all nodes.
+/// Starts the tasks of observe mode. A node without Samba runs them too, because the cluster waits for all
+/// nodes when it leaves observe mode.
 fn follow_mode(parts: &Parts, stop: &CancellationToken) -> Arc<Switch> {
     let Config { node, samba, .. } = &*parts.config;
     let files = |run_dir| ModeFiles { data_dir: node.data_dir.clone(), run_dir };
     let files = samba.as_ref().map(|samba| files(samba.run_dir.clone()));
     let switch = Arc::new(Switch::new(parts.smbd.clone(), files));
-    // `observe` in the file applies only to a new cluster, not to a node that joins or was forced.
+    // The configured `observe` applies only to a new cluster. Ignore it if this node joins an existing
+    // cluster, or after `holdfast quorum force`.
     let observes = parts.config.observes_at_first()
         && parts.raft.members().cluster_id == 0
         && parts.raft.is_of_first_generation();
@@ -484,7 +485,7 @@ async fn ignore_hang_ups(mut hang_ups: Signal) {
     }
 }
 
-/// Serves the local SMB service, Samba or another SMB server. Returns only on failure.
+/// Serves the local SMB server, whether that is Samba or another implementation. Returns only on failure.
 async fn serve_smb(
     parts: &Arc<Parts>,
     point: &AttachPoint,
@@ -598,7 +599,8 @@ fn listen(config: &Config) -> anyhow::Result<(TcpListener, Option<TcpListener>)>
             let address = address.with_context(|| {
                 format!("cannot resolve the address of this node, {}; set [node] listen", node.address)
             })?;
-            // Debian's installer maps the machine's own name to a loopback address in /etc/hosts.
+            // Reject a host name that resolves to a loopback address. This is common, because Debian's
+            // installer writes such an entry to /etc/hosts.
             if address.ip().is_loopback() && !is_loopback(&node.address) {
                 bail!(
                     "{} resolves to the loopback address {address}, which other nodes cannot reach; correct /etc/hosts, or set [node] listen",

@@ -1,4 +1,5 @@
-//! `node.toml`: which node a machine is. With this file beside it, `holdfast.toml` is the same on all nodes.
+//! The file `node.toml`, which holds a machine's identity in the cluster. Keeping the identity there lets
+//! `holdfast.toml` be the same on all nodes.
 //!
 //! The file is not in the data directory, because a node that has lost its data must find its cluster again,
 //! and must not form another one.

@@ -1,8 +1,8 @@
 //! Logging.
 //!
 //! Each log field has the same name everywhere: `node_id`, `term`, `log_index`, `incarnation`, and for opens
-//! `durable_file_id`, `create_guid`, `client_guid`, `lease_key`, `share`. A message with a `node_id` gets
-//! the field `node_name` here.
+//! `durable_file_id`, `create_guid`, `client_guid`, `lease_key`, `share`. This module adds the field
+//! `node_name` to each message that has a `node_id`.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::collections::BTreeMap;
@@ -88,7 +88,8 @@ pub fn init<W: Write + 'static>(
 /// Fails if the filter is invalid.
 pub fn filter(text: &str) -> Result<EnvFilter, ParseError> {
     let text = text.split(',').map(with_crate_names).collect::<Vec<_>>().join(",");
-    // A mistyped level, such as `warning`, counts as the name of a module. It must not silence the warnings.
+    // Start with `warn` as a fallback. A mistyped level, such as `warning`, is parsed as a module name, and
+    // would otherwise silence all warnings.
     EnvFilter::try_new(format!("warn,{NOISY_TARGETS_FILTER},{text},{}=info", audit::TARGET))
 }
 

@@ -26,7 +26,7 @@ const LATE_RECOVERY_CONFIRMED_AFTER: Duration = Duration::from_secs(15);
 /// take 30 s.
 const ATTEMPT_AGE_MAX: Duration = Duration::from_secs(45);
 
-/// For how long all nodes repeat a probe quickly after it has begun to fail on one of them.
+/// After a probe begins to fail on any node, all nodes repeat it at short intervals for this long.
 const NEW_FOR: Duration = Duration::from_secs(8);
 
 /// The result of comparing a node's fault with the other nodes. The variants are ordered from the weakest
@@ -35,13 +35,15 @@ const NEW_FOR: Duration = Duration::from_secs(8);
 pub(crate) enum Comparison {
     /// The probe has never worked on this node. That is a mistake in its setup, and not a failure.
     NeverWorked,
-    /// No node that could take the clients does better.
+    /// None of the nodes that could take the clients would serve them better.
     NoBetterNode,
     /// The difference between the nodes has not lasted long enough yet.
     Unconfirmed,
-    /// A cluster manager could start `smbd` on this standby, where the clients would not be worse off.
+    /// The given node is a standby whose `smbd` a cluster manager could start. The clients would be no worse
+    /// off there.
     StoppedStandby(NodeId),
-    /// This standby cannot try the probe without the storage, but the clients would not be worse off there.
+    /// The given node is a standby that cannot run the probe, because it does not have the storage. The
+    /// clients would be no worse off there.
     Standby(NodeId),
     /// The probe works on the given other node.
     WorksOn(NodeId),
@@ -91,11 +93,12 @@ pub(crate) fn does_better(own: &Report, fault: &Check, theirs: &Report) -> bool 
         && !is_worse_elsewhere(own, fault, theirs)
 }
 
-/// Whether a probe has lately failed on one node and worked on another one at the same time, for long enough.
+/// Whether a probe has been failing on one node while it worked on another. The overlap must be recent, and
+/// must have lasted for the confirmation time.
 fn is_confirmed(fault: &Check, success: &Check) -> bool {
     let has_had_it = success.has_recovered && success.changed_ago < fault.changed_ago;
-    // A busy node may have missed a cluster-wide storage outage, because it ran no probe while the outage
-    // lasted.
+    // If the other node was too busy to run probes, it may have missed a cluster-wide storage outage. Treat
+    // it as if it had recovered from the same fault.
     let may_have_missed_it =
         fault.probe.is_of_storage() && success.resumed_ago + CONFIRMED_AFTER < fault.changed_ago;
     let needed = if has_had_it || may_have_missed_it {
@@ -110,8 +113,8 @@ fn is_confirmed(fault: &Check, success: &Check) -> bool {
     ended_ago < ATTEMPT_AGE_MAX && began_ago.saturating_sub(ended_ago) >= needed
 }
 
-/// Whether moving to the other node would break clients that are served now. A node on which all clients fail
-/// always counts as worse.
+/// Whether the other node (`theirs`) has a fault that would break clients which are served now. This is
+/// always true if that node would fail all clients.
 fn is_worse_elsewhere(own: &Report, fault: &Check, theirs: &Report) -> bool {
     let is_needed_here =
         |probe| own.check(probe).is_some_and(|check| check.works() && check.demand == Demand::InUse);
@@ -121,7 +124,8 @@ fn is_worse_elsewhere(own: &Report, fault: &Check, theirs: &Report) -> bool {
     })
 }
 
-/// The probes that all nodes have to try, so that they can be compared.
+/// Collects the probes that fail on some node or have led to a remediation step. All nodes have to run these
+/// probes, so that their results can be compared.
 pub fn suspects(state: &State, reports: &BTreeMap<NodeId, Report>) -> Suspects {
     let faults = || reports.values().flat_map(Report::faults);
     let causes = reports.keys().filter_map(|id| Probe::named(&state.step_in_force(*id)?.probe));

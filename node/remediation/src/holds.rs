@@ -64,8 +64,8 @@ pub(crate) fn hold(cluster: &Cluster<'_>, id: NodeId, wanted: &Wanted<'_>) -> Op
 /// this node when they arrived. Returns the previous node.
 fn followed_from(cluster: &Cluster<'_>, id: NodeId, fault: &Check) -> Option<NodeId> {
     let own = cluster.reports.get(&id)?;
-    // Load can make a node slow, but does not break it outright. Besides, clients that get only errors have
-    // nothing to lose from another move.
+    // Do not blame the clients if the node fails outright, because load can only make a node slow. Besides,
+    // clients that get nothing but errors lose nothing by another move.
     let is_broken = fault.result == CheckResult::Fails && own.fails_all_clients(fault);
     if is_broken || own.is_idle() || cluster.state.is_drained(id) {
         return None;
@@ -73,7 +73,8 @@ fn followed_from(cluster: &Cluster<'_>, id: NodeId, fault: &Check) -> Option<Nod
     let (from, moved) = cluster.state.last_move().filter(|(from, _)| *from != id)?;
     let began_after = cluster.age(moved).checked_sub(fault.changed_ago)?;
     let has_followed = Probe::named(&cluster.state.remediation(from)?.moved_for)? == fault.probe
-        // The window grows with each move, so even a fault that follows slowly is recognised eventually.
+        // The time window grows with each move, so that a fault which appears only long after the clients
+        // arrive is also recognised eventually.
         && began_after < FOLLOWS_WITHIN + wait_after(moved)
         && !cluster.reports.get(&from).and_then(|theirs| theirs.check(&fault.probe)).is_some_and(Check::is_fault);
     has_followed.then_some(from)
@@ -98,7 +99,8 @@ fn other_action(cluster: &Cluster<'_>, id: NodeId, step: Step) -> Option<NodeId>
         // The fence of a dead node is never delayed, because its clients are waiting to fail over.
         Step::Fence if cluster.silent.contains(&id) => None,
         Step::Fence => others.find(|other| is_being_fenced(*other)),
-        // These steps either disconnect no client, or continue a drain that has already begun.
+        // These steps need not wait, because they either disconnect no client or continue a drain that has
+        // already begun.
         Step::Report | Step::Restore | Step::Cordon | Step::EndSmbd => None,
     }
 }

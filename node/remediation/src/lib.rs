@@ -43,7 +43,8 @@ pub fn decide(cluster: &Cluster<'_>) -> Option<Remedy> {
 
 fn decide_for(cluster: &Cluster<'_>, id: NodeId) -> Option<Remedy> {
     let mut held_back = None;
-    // During an upgrade, only these steps have a command that all nodes know.
+    // During an upgrade, allow only `Fence` and `Restore`. Nodes with the old release have no log command for
+    // the other steps.
     let is_known = |step| cluster.state.has_remediation() || matches!(step, Step::Fence | Step::Restore);
     for wanted in steps::wanted(cluster, id).into_iter().filter(|wanted| is_known(wanted.step)) {
         match holds::hold(cluster, id, &wanted) {

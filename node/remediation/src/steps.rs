@@ -1,4 +1,5 @@
-//! The steps that would help a node's clients. `holds` says whether they may be taken.
+//! Chooses the steps that would help a node's clients. The module `holds` decides whether a step may be taken
+//! now.
 
 use std::cmp::Reverse;
 use std::fmt;
@@ -10,14 +11,14 @@ use support::checks::{Check, CheckResult, Demand, Probe};
 use crate::comparison::{Comparison, compare, does_better};
 use crate::view::{Cluster, Report};
 
-/// How long a node must have refused new clients before it is drained, which also disturbs its connected
-/// clients.
+/// How long a node must have refused new clients before it is drained. The wait is long because a drain also
+/// disturbs the clients that are already connected.
 const NEWCOMERS_FAIL_FOR: Duration = Duration::from_secs(60);
 
 /// A drain has stalled if no client has left the node for this long.
 const DRAIN_STALLS_AFTER: Duration = Duration::from_secs(2);
-/// The longer limit that applies while part of the node's storage works, so that its clients can sync their
-/// files.
+/// Replaces `DRAIN_STALLS_AFTER` while part of the node's storage still works, so that the clients have time
+/// to sync their files.
 const PARTIAL_DRAIN_STALLS_AFTER: Duration = Duration::from_secs(30);
 
 /// How long an `smbd` is expected to take to restart, provided that its sidecar is still alive.
@@ -64,7 +65,8 @@ impl<'a> Wanted<'a> {
 }
 
 impl fmt::Display for Wanted<'_> {
-    /// Leaves out the reason, which may be different at each attempt.
+    /// Describes the step without its reason, because the reason's text may change with each attempt of the
+    /// probe.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "the step \"{}\"", self.step)?;
         self.check.map_or(Ok(()), |check| write!(f, " for the failed probe \"{}\"", check.probe))
@@ -125,7 +127,7 @@ fn fence_without_release<'a>(cluster: &Cluster<'_>, id: NodeId) -> Option<Wanted
     })
 }
 
-/// Whether another node could serve the shares that this node blocks.
+/// Looks for another node that has working storage, and could therefore take over the shares of node `id`.
 fn storage_elsewhere(cluster: &Cluster<'_>, id: NodeId) -> Comparison {
     let has_storage =
         |report: &Report| !report.faults().any(|fault| fault.probe.is_of_storage() && fault.has_worked);
@@ -207,13 +209,15 @@ impl<'a> Server<'a> {
         let patience = if serves_some { PARTIAL_DRAIN_STALLS_AFTER } else { DRAIN_STALLS_AFTER };
         let has_stalled = self.cluster.ages.of_drain(drain, self.report.clients) >= patience;
         if self.report.clients == 0 {
-            // The SMB clients have left, but this node's mount may still hold their locks at the storage.
+            // The SMB clients have left, but this node's broken mount may still hold their locks at the
+            // storage. End `smbd` anyway, so that the mount is released or fenced.
             let last_move = self.node.remediation.as_ref().and_then(|record| record.last_move);
             let has_moved_clients = last_move.is_some_and(|moved| moved.index == drain);
             return has_moved_clients && is_attached && has_stalled && matches!(fault.probe, Probe::Mount(_));
         }
-        // If storage that needs a fence fails for all clients, end `smbd` at once. Only then does the cluster
-        // hold back the files until this node can no longer write to them.
+        // If the storage needs a fence and fails for all clients, end `smbd` without waiting for the drain to
+        // stall. Only after `smbd` has ended does the cluster make other nodes wait until this node can no
+        // longer write to the files.
         let cannot_end = is_attached && !serves_some;
         fault.demand == Demand::InUse && (has_stalled || cannot_end)
     }
@@ -238,7 +242,8 @@ impl<'a> Server<'a> {
 
     fn step_against_storage_client(&self, fault: &Check) -> Option<Step> {
         let is_mount = matches!(fault.probe, Probe::Mount(_));
-        // With Samba's modules there is no mount, and a share that hangs shows that the storage is cut off.
+        // With Samba's VFS modules there is no mount to probe, so take a hung share as the sign that the
+        // storage is unreachable.
         let is_cut_off = !self.report.has_mounts() && fault.result == CheckResult::Hangs;
         if !(is_mount || is_cut_off) || fault.has_lasted() < STORAGE_FAILS_FOR {
             return None;
@@ -256,7 +261,8 @@ impl<'a> Server<'a> {
     }
 
     fn restore(&self) -> Option<Wanted<'a>> {
-        // A node that release 0.2.0 has drained is marked as unhealthy, but has no recorded step.
+        // Check `is_sick` too. A node that release 0.2.0 has drained is marked as unhealthy, but has no
+        // recorded step.
         if self.in_force.is_none() && !self.node.is_sick {
             return None;
         }
@@ -283,8 +289,8 @@ impl<'a> Server<'a> {
         let is_restarting = |other: NodeId| {
             cluster.reports.contains_key(&other) && cluster.ages.of_outage(other) < SMBD_RESTARTS_WITHIN
         };
-        // A standby counts as an alternative, because it is about to start. It does not count if this node is
-        // drained, because clients would be refused in the meantime.
+        // This node is not needed if a standby is about to start. A drained node is restored anyway, because
+        // it would refuse clients until the standby is up.
         let has_standby = self.node.drained_at.is_none()
             && cluster.others(self.id).any(|(other, theirs)| {
                 cluster.is_in_service(other) && theirs.could_serve && !cluster.state.is_service_up(other)

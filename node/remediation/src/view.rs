@@ -41,8 +41,8 @@ pub struct Report {
     pub has_stuck_processes: bool,
     /// Whether fencing the node may switch off or reboot its machine.
     pub fence_may_reboot: bool,
-    /// Whether the node could serve clients, leaving its `checks` aside. It must be able to commit and have
-    /// finished starting, and its `smbd` must be running or be left to a cluster manager.
+    /// Whether the node could serve clients if all its `checks` passed. The node must have finished starting
+    /// and be able to commit. Its `smbd` must either be running or be under the control of a cluster manager.
     pub could_serve: bool,
 }
 
@@ -120,8 +120,8 @@ pub(crate) fn wait_after(action: Repeated) -> Duration {
     WAIT.saturating_mul(2_u32.saturating_pow(action.repetitions)).min(WAIT_MAX)
 }
 
-/// Measures how long each condition that a rule waits for has lasted. Every node keeps these timers, so that
-/// a new leader does not have to start from zero.
+/// Timers that measure how long the conditions in the remediation rules have lasted. Every node keeps these
+/// timers, so that a new leader does not have to start from zero.
 #[derive(Debug, Default)]
 pub struct Ages {
     now: Duration,
@@ -170,7 +170,7 @@ impl Ages {
         self.of(Seen::Entry { index })
     }
 
-    /// For how long the drain that began at `index` has had this many clients left.
+    /// How long the drain that began at log index `index` has been stuck at this number of remaining clients.
     pub(crate) fn of_drain(&self, index: u64, clients: u64) -> Duration {
         self.of(Seen::Drain { index, clients })
     }

@@ -1,7 +1,8 @@
 //! Puts a new node into service under systemd, after `holdfast init` or `holdfast join`.
 //!
-//! Samba is changed only with the administrator's consent. A sidecar that protects would terminate a running
-//! plain `smbd`, so it is not started without that consent either. Each step that is not done is printed.
+//! Samba is changed only with the administrator's consent. Starting the sidecar can need consent too, because
+//! outside observe mode it would terminate an `smbd` that runs without the shim. Steps that are not carried
+//! out are printed for the administrator.
 
 use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
@@ -29,7 +30,8 @@ use super::machine::PACKAGED_CONFIG;
 use super::output::print;
 use super::samba_check::RUNNING_SMBD;
 
-/// How long a step may take. systemd gives a service 90 s, and a new node votes after up to a minute.
+/// How long a step may take. This covers the 90 s that systemd allows a service, and the minute that a new
+/// node may need before it votes.
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -50,7 +52,7 @@ pub(super) struct Consent {
     no_start: bool,
 }
 
-/// Which node of its cluster this one is.
+/// Whether this node creates the cluster or joins it later.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Position {
     /// The first node, whose users and secrets are imported into the cluster.
@@ -131,8 +133,8 @@ impl<'a> Activation<'a> {
             })
             .ok();
         let uses_other_daemon = |conf: &SambaConfig| {
-            // On the first node, even a stopped CTDB counts. Otherwise the node would import its local
-            // databases instead of CTDB's.
+            // On the first node, treat Samba as using CTDB even if CTDB is stopped. Otherwise the node would
+            // import its local databases instead of CTDB's.
             let is_clustered = conf
                 .clustering
                 .as_ref()
@@ -163,13 +165,13 @@ impl<'a> Activation<'a> {
     }
 
     fn steps_with_samba(&self, site: &Site, conf: Option<&SambaConfig>) -> Vec<Step> {
-        // These steps are for a sidecar that leaves Samba alone. Such a sidecar can start even without
-        // consent to edit `smb.conf`.
+        // While CTDB serves, and in observe mode, the sidecar leaves Samba alone. It can then start even
+        // without consent to edit `smb.conf`, so in that case the edit comes last.
         let with_lines = |start| {
             if self.may_write { vec![Step::WriteSmbConf, start] } else { vec![start, Step::WriteSmbConf] }
         };
         if self.ctdb_serves {
-            // Enabling the unit would start `clusterd`, which stops CTDB.
+            // Start the unit without enabling it. Enabling it would also start `clusterd`, which stops CTDB.
             return with_lines(Step::StartHoldfast("start holdfast"));
         }
         let smbd = if systemctl_succeeds(&["cat", "smbd.service"]) { "smbd" } else { "smb" };
@@ -186,8 +188,8 @@ impl<'a> Activation<'a> {
         let pid = conf.and_then(|conf| running::pid_in(&conf.pid_directory));
         let smbd_runs = is_active(smbd) || pid.is_some_and(|pid| !matches!(RunningSmbd::of(pid), Ok(None)));
         let runs = smbd_runs || units.iter().copied().any(is_active);
-        // Start winbindd on a domain member even if it was not in use. It could not run before the server got
-        // its machine account from the cluster.
+        // On a domain member, start winbindd even if it was not in use. It cannot have run earlier, because
+        // the server only now gets its machine account from the cluster.
         if has_clusterd && conf.is_some_and(|conf| conf.domain.is_some()) && !units.contains(&"winbind") {
             units.push("winbind");
         }
@@ -195,7 +197,8 @@ impl<'a> Activation<'a> {
         let units = units.join(" ");
 
         let mut steps = Vec::from_iter(runs.then(|| Step::ControlSamba(format!("stop {units}"))));
-        // The import comes first, so that no interruption lets Samba start with empty databases.
+        // Import the databases before changing `smb.conf`, so that Samba cannot start with empty databases if
+        // this command is interrupted.
         if let Some(conf) = conf.filter(|conf| self.must_import(conf)) {
             steps.push(Step::Import(["state directory", "private dir"].map(|option| conf.global(option))));
         }
@@ -343,7 +346,8 @@ impl<'a> Activation<'a> {
         Ok(())
     }
 
-    /// Prints the problems that the added lines do not fix, such as a wrong option in a share's section.
+    /// Prints the problems that remain after the lines were added to `smb.conf`, such as a wrong option in a
+    /// share's section.
     fn print_findings(&self) -> anyhow::Result<()> {
         let Some(samba) = &self.config.samba else { return Ok(()) };
         let mut findings = Findings::default();
@@ -361,7 +365,7 @@ impl<'a> Activation<'a> {
     }
 }
 
-/// Formats the lines for `smb.conf`, with comments that explain what they cost.
+/// Formats the lines for `smb.conf`, with comments that explain their side effects.
 fn with_costs(lines: &[Line]) -> String {
     let mut text = String::new();
     for group in lines.chunk_by(|one, next| one.cost == next.cost) {
@@ -406,7 +410,7 @@ fn is_enabled(unit: &str) -> bool {
     ended.is_ok_and(|ended| ended.stdout.starts_with(b"enabled"))
 }
 
-/// Whether somebody can answer a question.
+/// Whether the command runs in a terminal, where the user can answer prompts.
 pub(super) fn is_interactive() -> bool {
     io::stdin().is_terminal() && io::stderr().is_terminal()
 }

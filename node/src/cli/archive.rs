@@ -12,14 +12,15 @@ use flate2::read::MultiGzDecoder;
 use flate2::write::GzEncoder;
 use tar::{EntryType, Header};
 
-/// The maximum size of an unpacked archive, in bytes. It exceeds the databases' budget, because a database
-/// file is larger than its records.
+/// The maximum size of an unpacked archive, in bytes. This is a multiple of the size limit for database
+/// records, because a database file is larger than the records in it.
 pub(super) const LEN_MAX: u64 = 4 * statedb::DATABASE_BYTES_MAX;
 
 /// The prefix of a file or directory that is not complete yet.
 pub(super) const TEMPORARY: &str = ".holdfast-partial-";
 
-/// The permissions that an entry can have. Only its owner may write, and there is no setuid.
+/// The mask for the permissions of an entry. It removes setuid and similar bits, and write access for anyone
+/// but the owner.
 const MODE_MAX: u32 = 0o755;
 
 /// Files and directories, by their relative paths. A directory comes before its content.
@@ -42,7 +43,7 @@ impl Entry {
 }
 
 impl Archive {
-    /// Writes a new file that only its owner may read.
+    /// Writes the archive to a new file that only its owner may read.
     pub(super) fn save(&self, path: &Path) -> anyhow::Result<()> {
         create_file(path, &self.encode()?, 0o600)
     }

@@ -57,7 +57,8 @@ pub(super) struct Manifest {
     pub(super) config: PathBuf,
     pub(super) data_dir: PathBuf,
     pub(super) operator_socket: PathBuf,
-    /// The copy of the persistent databases, in the data directory of `clusterd`.
+    /// The directory to which Samba's persistent databases are restored, inside the data directory of
+    /// `clusterd`. It is `None` if the backup has no databases.
     pub(super) databases: Option<PathBuf>,
     pub(super) has_ca: bool,
     pub(super) has_key: bool,
@@ -97,7 +98,8 @@ pub(super) fn run(backup: &Backup) -> anyhow::Result<()> {
     }
     let own = node_certificate(config.node.id);
     let is_of_other_node = |issued: &Issued| issued.name.role == Role::Node && issued.name != own;
-    // Each container issues its own certificate.
+    // Warn if the CA has not issued a certificate to any other node yet. In a container that is normal,
+    // because each node issues its own certificate.
     if has_ca
         && !super::in_container::is_inside()
         && authority.list().is_ok_and(|issued| !issued.iter().any(is_of_other_node))
@@ -197,8 +199,8 @@ impl Collected {
         Ok(())
     }
 
-    /// Adds `source` with all that is below it, to be restored as `target`. Symbolic links are followed,
-    /// because their targets would be lost with the machine.
+    /// Adds the directory tree at `source`, to be restored at `target`. Symbolic links are followed, because
+    /// the files that they point to would also be lost with the machine.
     fn add_tree(&mut self, source: &Path, target: &Path, skipped: &[PathBuf]) -> anyhow::Result<()> {
         let entries = WalkDir::new(source).follow_links(true).into_iter();
         for entry in entries.filter_entry(|entry| !skipped.iter().any(|path| path == entry.path())) {

@@ -41,8 +41,8 @@ pub struct Target {
     pub config: PathBuf,
 }
 
-/// The environment variable that names the node to query. There is none in a container, where that variable
-/// holds the node's own address and commands use the local socket.
+/// The environment variable that supplies the default for `--address`. Returns `None` in a container, where
+/// `HOLDFAST_ADDRESS` holds the node's own address and commands use the local socket.
 fn address_variable() -> Option<&'static str> {
     (!super::in_container::is_inside()).then_some("HOLDFAST_ADDRESS")
 }
@@ -61,7 +61,7 @@ impl Target {
     ///
     /// # Errors
     ///
-    /// If no node is specified, if the node cannot be reached, or if the certificate cannot be used.
+    /// Fails if no node is specified, if the node cannot be reached, or if the certificate cannot be used.
     pub async fn connect(&self) -> anyhow::Result<Connection> {
         match &self.address {
             Some(address) => connect_to_address(address, self.tls.as_deref()).await,
@@ -80,7 +80,8 @@ pub(super) async fn connect_to_socket(path: &Path) -> anyhow::Result<Connection>
     let asked_at = Instant::now();
     let connected = loop {
         let connected = endpoint.connect().await;
-        // A stale socket refuses connections until the next sidecar listens.
+        // Retry a refused connection, because the sidecar may be restarting. Its old socket refuses
+        // connections until the new sidecar listens.
         let waits = connected.as_ref().is_err_and(is_refused) && asked_at.elapsed() < RESTART_TIMEOUT;
         if !waits {
             break connected;
@@ -148,8 +149,8 @@ impl Connection {
         answer.map(Response::into_inner).map_err(|status| self.failure(&status))
     }
 
-    /// Describes a failed call: a timeout, a denial, or another error. A refusal by the cluster keeps its
-    /// message unchanged.
+    /// Converts a failed call to a readable error. If the cluster has rejected the request, its message is
+    /// passed on unchanged.
     #[must_use]
     pub fn failure(&self, status: &Status) -> anyhow::Error {
         let address = &self.address;
@@ -172,7 +173,7 @@ impl Connection {
     ///
     /// # Errors
     ///
-    /// If the node reports an error, or sends nothing for too long.
+    /// Fails if the node reports an error, or sends nothing for too long.
     pub async fn next<T>(&self, parts: &mut tonic::Streaming<T>) -> anyhow::Result<Option<T>> {
         let next = tokio::time::timeout(RESPONSE_TIMEOUT, parts.message()).await;
         next.unwrap_or_else(|_| Err(Status::deadline_exceeded("the response stream stalled")))
@@ -184,7 +185,7 @@ impl Connection {
 ///
 /// # Errors
 ///
-/// If the runtime cannot be created, or the future fails.
+/// Fails if the runtime cannot be created, or the future fails.
 pub fn ask<T>(question: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(question)

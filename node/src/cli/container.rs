@@ -1,8 +1,8 @@
-//! `holdfast container`: a whole node without systemd. See `docs/operating/entry-point.md`.
+//! `holdfast container`: runs a whole node without systemd. See `docs/operating/entry-point.md`.
 //!
-//! The daemons exit as a normal part of a self-fence or a drain, and a container engine would restart the
-//! container only after a back-off. So this process outlives the daemons and restarts them. It exits only on
-//! a signal, or if it finds a configuration error before Samba first starts.
+//! The daemons exit as a normal part of a self-fence or a drain. This process stays alive and restarts them
+//! itself, because a container engine would restart the container only after a back-off. It exits only on a
+//! signal, or if it finds a configuration error before Samba first starts.
 
 mod daemons;
 mod drain;
@@ -133,8 +133,8 @@ impl Node {
             log: environment.log.clone(),
             smbd: image.smbd.clone(),
         };
-        // The loop repeats only if this node is a founder that has discovered an existing cluster and has
-        // discarded its id.
+        // The loop normally runs once. It repeats if this node was waiting to form a new cluster, but has
+        // discovered an existing cluster in which it needs a different id.
         while let Some(node_file) = stop.run_until_cancelled(enrolment::find_id(environment, volume)).await {
             let config = volume.install(&settings, &node_file?)?;
             image::arrange(&config)?;
@@ -145,7 +145,8 @@ impl Node {
         Ok(())
     }
 
-    /// Returns when the daemons have to stop.
+    /// Brings the node into service, and drains it when the container is stopped. Returns when the daemons
+    /// have to stop.
     async fn serve(&self, config: &Config) -> anyhow::Result<()> {
         let refuted = enrolment::until_id_is_refuted(&self.environment, &self.volume, config.node.id);
         let start = async {
@@ -184,7 +185,7 @@ async fn serve_page(listener: Option<TcpListener>, volume: &Volume) {
 
 /// Writes a line to standard output, whatever the log filter is. Never blocks.
 fn print_line(line: &str) {
-    // The queue counts the lines that it drops.
+    // This write cannot fail. If the log queue is full, it drops the line and counts it.
     let _ = (&LOG).write_all(format!("{line}\n").as_bytes());
 }
 
@@ -192,7 +193,8 @@ async fn listen(address: SocketAddr, purpose: &str) -> anyhow::Result<TcpListene
     TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address} for {purpose}"))
 }
 
-/// A socket for IPv6 also accepts IPv4, but many containers have no IPv6.
+/// Returns the wildcard address for `port`. The IPv6 wildcard also accepts IPv4, but is used only if there is
+/// a routable IPv6 address, because many containers have no IPv6.
 fn on_all_addresses(port: u16) -> SocketAddr {
     let is_routable_ipv6 = |address: &IpAddr| match address {
         IpAddr::V4(_) => false,
@@ -227,7 +229,7 @@ async fn local_status(config: &Config) -> anyhow::Result<StatusResponse> {
     connect_to_socket(&config.node.operator_socket).await?.status().await
 }
 
-/// The entry of the node that has responded.
+/// Finds the responding node's own entry in a status response.
 fn own_entry(status: &StatusResponse) -> anyhow::Result<&NodeStatus> {
     let own = status.nodes.iter().find(|node| node.node_id == status.node_id);
     own.context("this node was removed from the cluster: empty its volume to add it again")

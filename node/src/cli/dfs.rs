@@ -1,6 +1,7 @@
 //! `holdfast dfs`: where this machine's DFS links refer clients, and why.
 //!
-//! The links are local files. The local sidecar knows which nodes are up, and which serve the shares.
+//! The links are read from local files. The command asks the local sidecar which nodes are up, and which
+//! nodes serve the shares.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -1,5 +1,5 @@
-//! `holdfast doctor`: prints the verdict. If it is bad or unavailable, also runs the checks that need no
-//! sidecar.
+//! `holdfast doctor`: prints the cluster's status. If the status shows a problem or cannot be fetched, the
+//! command also runs the Samba checks that work without a sidecar.
 
 use std::path::PathBuf;
 
@@ -33,7 +33,8 @@ pub(super) fn run(doctor: &Doctor) -> anyhow::Result<Severity> {
     Ok(severity)
 }
 
-/// Returns the verdict. If there is none, returns the command with which the operator can find out why.
+/// Runs the checks, and returns the severity and summary of the status. If no status is available, the error
+/// is the command that the operator should run next.
 fn examine(doctor: &Doctor, findings: &mut Findings) -> Result<(Severity, String), &'static str> {
     let path = &doctor.query.target.config;
     let config = Config::load(path).map_err(|error| {

@@ -63,7 +63,8 @@ fn is_clean(moved: &Failover) -> bool {
 }
 
 impl Drill<'_> {
-    /// Returns whether the clients were moved back.
+    /// Moves the clients away from node `id`, and tries to move them back. Returns whether they were moved
+    /// back.
     async fn there_and_back(&mut self, id: u64) -> anyhow::Result<bool> {
         let others = |status: &StatusResponse| {
             let is_other = |node: &&NodeStatus| node.node_id != id && node.up && node.drain.is_none();

@@ -78,7 +78,8 @@ pub(super) fn run(events: &Events) -> anyhow::Result<()> {
     })
 }
 
-/// Up to `count` events before the number `next_event` as JSON, newest first.
+/// Fetches up to `count` events that precede the sequence number `next_event`, and returns them as JSON,
+/// newest first.
 pub(super) async fn newest_json(
     node: &Connection,
     next_event: u64,

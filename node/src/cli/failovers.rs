@@ -79,7 +79,7 @@ pub(super) async fn fetch(node: &Connection, id: Option<u64>) -> anyhow::Result<
     Ok(node.answer(node.ops().failovers(FailoversRequest { id }).await)?.failovers)
 }
 
-/// A failover as JSON, also for the status page.
+/// Converts a failover to JSON, for `--output json` and for the web UI.
 pub(super) fn failover_json(failover: &Failover) -> Value {
     let died = failover.died.unwrap_or_default();
     let step = |step: &FailoverStep| {
@@ -149,7 +149,8 @@ fn table(failovers: &[Failover]) -> String {
 pub(super) fn result(failover: &Failover) -> String {
     let last = failover.steps.iter().filter(|step| step.kind() == FailoverStepKind::LastReclaimed);
     let last = last.map(|step| after(failover, step.unix_ms)).max().unwrap_or(0);
-    // A refused handle, such as a dirty one, counts as lost only after its client has asked for it.
+    // A refused handle, such as a dirty one, counts as lost only after its client has asked for it. Until
+    // then it is shown as "not reclaimable".
     let unreclaimable = failover.refused.saturating_sub(failover.lost);
     let counts = [
         (failover.reclaimed, format!("reclaimed within {}", seconds(last))),
@@ -277,8 +278,9 @@ fn outage(failover: &Failover) -> Option<(u64, &'static str)> {
         && failover.cause() == FailoverCause::Replaced
         && failover.waiting == 0
     {
-        // This end applies only if the service was replaced. With any other cause, the services that still
-        // count as up may have self-fenced too.
+        // Here a new SMB service has replaced the old one, so the outage ended when the old one was declared
+        // down. With any other cause that cannot be assumed, because the services that still count as up may
+        // have self-fenced too.
         (FailoverStepKind::DeclaredDown, "an SMB service was up again")
     } else {
         return None;

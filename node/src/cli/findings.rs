@@ -71,7 +71,7 @@ pub(super) fn text(findings: &[Finding]) -> String {
     findings.iter().map(lines).collect()
 }
 
-/// The exit code of `status`, `doctor` and `ready`, as for a plugin of Nagios.
+/// The exit code of `status`, `doctor` and `ready`, following the convention for Nagios plugins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Severity {
     Ok = 0,

@@ -1,4 +1,5 @@
-//! Reads and checks a running CTDB, for the change to `clusterd`. See `docs/operating/from-ctdb.md`.
+//! Reads and checks a running CTDB cluster before its migration to `clusterd`. See
+//! `docs/operating/from-ctdb.md`.
 
 mod addresses;
 
@@ -19,8 +20,8 @@ pub(super) const GUIDE: &str = "/usr/share/doc/holdfast/docs/operating/from-ctdb
 
 const EVENT_SCRIPTS: &str = "/etc/ctdb/events/legacy";
 
-/// CTDB's event scripts that need no replacement. Either Holdfast and the service manager do their work, or
-/// only CTDB needs them.
+/// The CTDB event scripts that the administrator need not convert to hooks. Either Holdfast and the service
+/// manager do the same work, or the work matters only to CTDB.
 const REPLACED: [&str; 6] =
     ["00.ctdb", "01.reclock", "10.interface", "49.winbind", "50.samba", "95.database"];
 
@@ -38,7 +39,8 @@ fn column(command: &[&str], column: usize) -> anyhow::Result<Vec<String>> {
     Ok(text.lines().skip(1).filter_map(|line| Some(line.split('|').nth(column)?.to_owned())).collect())
 }
 
-/// CTDB's nodes. The id of each is its number plus one. A deleted line of the nodes file keeps its number.
+/// Lists CTDB's nodes. Each node's id is its CTDB node number plus one, so nodes that were deleted from
+/// CTDB's nodes file leave gaps.
 pub(super) fn nodes() -> anyhow::Result<Vec<Peer>> {
     let node = |(number, address): (String, String)| {
         let number: u32 = number.parse().with_context(|| format!("`ctdb nodestatus` prints {number}"))?;

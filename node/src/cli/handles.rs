@@ -95,7 +95,8 @@ pub(super) fn run(handles: Handles) -> anyhow::Result<()> {
 
 /// Resolves SIDs to user names through the local Samba.
 pub(super) fn user_names(target: &Target) -> UserNames {
-    // Without a configuration, for example on an operator's machine, the programs are looked up in PATH.
+    // If there is no configuration, for example on an operator's workstation, Samba's tools are looked up in
+    // PATH.
     let samba = Config::load(&target.config).ok().and_then(|config| config.samba);
     match &samba {
         Some(samba) => {
@@ -204,7 +205,7 @@ fn or_dash(text: &str) -> &str {
     if text.is_empty() { "-" } else { text }
 }
 
-/// The file as its client names it.
+/// The share name and the path of the open file, as the client sees them.
 fn file(open: &Open) -> String {
     format!("{}/{}", open.description.share, open.description.path)
 }

@@ -1,4 +1,4 @@
-//! What differs for a command that runs in a container.
+//! Detects whether a command runs in a Holdfast container, where some defaults differ.
 
 use std::env;
 use std::path::PathBuf;
@@ -14,7 +14,8 @@ pub(super) fn is_inside() -> bool {
     env::var_os(PEERS).is_some()
 }
 
-/// The library that `smbd` preloads. In a container, it may have been copied together with this program.
+/// The default path of the shim, which `smbd` preloads. In a container, a copy next to this executable takes
+/// precedence.
 pub(super) fn default_shim() -> PathBuf {
     let beside = env::current_exe().ok().map(|program| program.with_file_name("libholdfast_tdb.so"));
     beside.filter(|shim| is_inside() && shim.exists()).unwrap_or_else(|| SHIM.into())

@@ -163,7 +163,8 @@ impl Init {
         Ok(template)
     }
 
-    /// Fails if an option would have no effect, for example because an existing configuration contradicts it.
+    /// Fails if `--topology`, `--storage` or `--cluster` contradicts the configuration, because the option
+    /// would otherwise be silently ignored.
     fn require_to_fit(&self, config: &Config) -> anyhow::Result<()> {
         let is_configured = |topology: Topology| {
             topology.has_clusterd() == config.clusterd().is_ok()
@@ -185,14 +186,14 @@ impl Init {
     }
 }
 
-/// Refuses what `holdfast addresses add` would refuse.
+/// Checks that each initial public address has an interface and is unused, as `holdfast addresses add` does.
 fn check_public_addresses(config: &Config) -> anyhow::Result<()> {
     let entries = &config.cluster.public_addresses;
     for entry in entries {
         let interface = Interface::of(entry, entries).with_context(|| {
             format!("cannot use {}; add it later with `holdfast addresses add`", entry.address)
         })?;
-        // In observe mode, a file server may have the address already.
+        // Skip this check in observe mode, where an existing file server may still be using the address.
         if !config.observes_at_first() {
             ask(check_is_unused(entry.address, interface))?;
         }
@@ -200,7 +201,7 @@ fn check_public_addresses(config: &Config) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Makes the first tokens, and says how to use them.
+/// Creates the first join tokens, and returns instructions for using them.
 fn invitation(config: &Config, file_servers: u32) -> anyhow::Result<String> {
     let tokens = Tokens::of(config)?;
     let command = |role, uses| {

@@ -57,7 +57,7 @@ pub(super) fn run(Join { token, machine, consent }: &Join) -> anyhow::Result<()>
 }
 
 /// Chooses this node's address. If the cluster uses CTDB's node addresses, this is the local address in
-/// CTDB's list. Otherwise the route to the cluster decides.
+/// CTDB's list. Otherwise it is the source address of the route to the cluster.
 fn own_address(token: &Token) -> anyhow::Result<String> {
     let of_ctdb =
         from_ctdb::nodes().ok().filter(|nodes| nodes.iter().any(|node| node.address == token.address));

@@ -11,18 +11,18 @@ use std::process::Command;
 use samba::config::{HOMES, SambaConfig, ShareSection};
 use support::mounts::{Mount, Mounts};
 
-/// Where installers put further partitions of the operating system.
+/// The mount points at which installers commonly create separate system partitions.
 const SYSTEM_MOUNT_POINTS: [&str; 5] = ["/home", "/tmp", "/usr", "/var", "/var/tmp"];
 
-/// Samba's state directory, which contains the directory of `[print$]`. Samba's package creates it, and may
-/// leave it empty.
+/// Samba's state directory, which contains the directory of `[print$]`. Samba's package creates that
+/// directory empty, so an empty share below this path still counts as local.
 const SAMBA_STATE_DIR: &str = "/var/lib/samba";
 
-/// The modules for which a share's path is not a directory of this machine.
+/// The VFS modules that access the storage directly, so that a share's path is not a local directory.
 const STORAGE_MODULES: [&str; 3] = ["ceph", "ceph_new", "glusterfs"];
 
-/// Where files are stored. If the parts of a share have different locations, the one declared last here
-/// applies to the whole share.
+/// Where files are stored. The order of the variants matters: if the parts of a share have different
+/// locations, the greatest variant applies to the whole share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Location {
     Local,
@@ -84,7 +84,7 @@ impl LocalShares {
 /// A line of `/etc/fstab`.
 struct FstabEntry {
     point: PathBuf,
-    /// Whether it is mounted at each boot, without the network.
+    /// Whether the file system is mounted at every boot, and needs no network.
     is_permanent: bool,
 }
 
@@ -125,8 +125,8 @@ impl Disks {
         if may_lead_elsewhere { location.max(Location::Unknown) } else { location }
     }
 
-    /// Locates the root of a share. An empty directory is in doubt: a cluster manager may mount a volume
-    /// there without an entry in `/etc/fstab`.
+    /// Determines where the root of a share is stored. An empty local directory counts as `Unknown`, because
+    /// a cluster manager may mount a volume there without an entry in `/etc/fstab`.
     fn of_share_root(&self, root: &Path) -> Location {
         let has_entries = || root.read_dir().is_ok_and(|mut entries| entries.next().is_some());
         match self.of_directory(root) {
@@ -147,8 +147,8 @@ impl Disks {
             let uid: u32 = fields.nth(2)?.parse().ok()?;
             fields.nth(2).filter(|home| uid >= UID_MIN && uid != NOBODY && *home != "/nonexistent")
         });
-        // A single missing home directory is normal. If all are missing, `/home` may be a volume that is not
-        // mounted.
+        // Ignore home directories that do not exist, unless all of them are missing. In that case, `/home`
+        // may be a volume that is not mounted.
         let is_missing = |home: &&str| {
             Path::new(home).parent() == Some(Path::new("/home"))
                 && self.by_tables(Path::new(home)) == Location::Local
@@ -159,7 +159,8 @@ impl Disks {
         homes.into_iter().chain(["/home"]).map(|home| self.of_directory(Path::new(home))).max()
     }
 
-    /// Locates a directory. The mount tables are consulted first, because accessing shared storage can hang.
+    /// Determines where a directory is stored. The directory is accessed only if the mount tables show it as
+    /// local, because shared storage can hang.
     fn of_directory(&self, directory: &Path) -> Location {
         match self.by_tables(directory) {
             Location::Local => {
@@ -169,7 +170,8 @@ impl Disks {
         }
     }
 
-    /// Locates a directory from the mount table and `/etc/fstab` alone, using the entries above and below it.
+    /// Determines where a directory is stored without accessing it, from the entries above and below it in
+    /// the mount table and `/etc/fstab`.
     fn by_tables(&self, directory: &Path) -> Location {
         let expected = self.fstab.iter().map(|entry| entry.point.as_path()).chain(self.mounts.points());
         let unmounted = expected

@@ -42,7 +42,8 @@ impl Machine {
         Ok(name)
     }
 
-    /// The given address, or else the one that `find` returns. Both are `host:port`.
+    /// Returns the value of `--address`, or the result of `find` if that option was not given. The address
+    /// has the form `host:port`.
     pub(super) fn address(&self, find: impl FnOnce() -> anyhow::Result<String>) -> anyhow::Result<String> {
         let Some(address) = self.address.clone() else { return find() };
         // With an existing configuration, the address need not be local. For example, the node may be behind
@@ -70,7 +71,8 @@ pub(super) fn with_port(text: &str) -> Result<String, String> {
     if is_host_and_port(&address) { Ok(address) } else { Err(format!("{text:?} is not HOST or HOST:PORT")) }
 }
 
-/// Whether `host:port` names this machine. Debian's entry of the host name as 127.0.1.1 does not count.
+/// Whether `host:port` refers to this machine. A host name that resolves only to a loopback address, such as
+/// Debian's 127.0.1.1, does not count.
 pub(super) fn is_here(address: &str) -> bool {
     let own = own_addresses().unwrap_or_default();
     let mut resolved = address.to_socket_addrs().into_iter().flatten().map(|resolved| resolved.ip());

@@ -14,11 +14,12 @@ use super::connect::Connection;
 use super::query::Query;
 use super::{names, status};
 
-/// How long a change may wait for an election. Without a quorum, the command fails after this time.
+/// How long a membership change waits for a leader to be elected. Without a quorum, the command fails after
+/// this time.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a step may take while there is a quorum. The leader waits for `node_down_after` between two
-/// membership changes.
+/// How long each step of a removal may take while there is a quorum. This allows for the leader's wait of
+/// `node_down_after` between two membership changes.
 const STEP_TIMEOUT: Duration = NODE_DOWN_AFTER_MAX.saturating_add(LEADER_TIMEOUT);
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);

@@ -18,12 +18,12 @@ pub(super) fn learn(status: &StatusResponse) {
     NAMES.lock().extend(named.map(|node| (node.node_id, printable(&node.name))));
 }
 
-/// The name of a node, or "node 2" for one that has no name or was removed.
+/// Returns the name of a node. If the node has no name or was removed, returns a label such as "node 2".
 pub(super) fn of(id: u64) -> String {
     NAMES.lock().get(&id).cloned().unwrap_or_else(|| format!("node {id}"))
 }
 
-/// The id of the node that an argument names, by its name or by its id.
+/// Resolves a command-line argument, which is a node's name or id, to the id.
 pub(super) fn id(node: &str) -> anyhow::Result<u64> {
     let named = || NAMES.lock().iter().find(|(_, name)| *name == node).map(|(id, _)| *id);
     let id = node.parse().ok().or_else(named);

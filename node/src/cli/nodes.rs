@@ -260,8 +260,8 @@ fn is_empty(status: &StatusResponse, id: u64) -> bool {
     !serves && node.is_none_or(|node| node.opens == 0 && node.public_addresses.is_empty())
 }
 
-/// Whether a node has finished the hooks of its drain. Also true if the node's sidecar is down: the sidecar
-/// resumes the hooks at its next start.
+/// Whether a node has finished running the hooks for its drain. An unreachable sidecar counts as finished,
+/// because it resumes the hooks at its next start.
 fn hooks_have_run(status: &StatusResponse, id: u64, drain: u64) -> bool {
     let node = status.nodes.iter().find(|node| node.node_id == id);
     node.is_none_or(|node| match &node.report {

@@ -103,7 +103,7 @@ impl<const N: usize> Rows<N> {
 /// The width of the terminal in columns. `None` if standard output is no terminal.
 pub(super) fn terminal_width() -> Option<usize> {
     let size = tcgetwinsize(std::io::stdout()).ok()?;
-    // Some terminals do not know their size.
+    // A terminal that does not know its size reports 0 columns.
     Some(usize::from(size.ws_col)).filter(|columns| *columns != 0)
 }
 

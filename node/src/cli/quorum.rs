@@ -13,8 +13,8 @@ use tonic::Code;
 use super::connect::{Connection, ask};
 use super::query::Query;
 
-/// Timeout for each of two waits: until the node notices the loss of the quorum, and until its sidecar has
-/// restarted. Longer than any service lease.
+/// How long to wait for the node to notice the loss of the quorum, and again for its sidecar to restart. This
+/// is longer than any service lease.
 const WAIT_MAX: Duration = Duration::from_secs(90);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

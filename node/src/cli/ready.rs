@@ -1,7 +1,7 @@
 //! `holdfast ready`: tells Pacemaker or keepalived whether this node should have clients.
 //!
-//! The command does not read `holdfast.toml`. Otherwise a typo there would stop the service of a sidecar that
-//! still works, and on all nodes at once if a tool distributes the file.
+//! The command does not read `holdfast.toml`. Otherwise a typo in that file would make the cluster manager
+//! stop a working node, or even all nodes if the file is distributed automatically.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -35,7 +35,8 @@ enum Answer {
     Ready,
     /// The cluster is in observe mode, so `smbd` does not depend on the sidecar.
     Observing,
-    /// The node is not ready, but its `smbd` has or can get a lease, and clients have no other node to go to.
+    /// The node is impaired, but should be used because clients have no other node to go to. Its `smbd` has a
+    /// service lease or can get one.
     LastServer,
     Drained,
     NotReady(String),
@@ -78,7 +79,8 @@ fn answer_from(status: &StatusResponse) -> Answer {
         let is_file_server = node.up || node.report.as_ref().is_some_and(|report| report.has_samba);
         is_file_server && node.is_ready && node.drain.is_none()
     };
-    // A peer that has sent no report may be healthy, because the fault can be in this node's network.
+    // A peer that has sent no report counts as an alternative. It may well be healthy, because the fault
+    // could be in this node's network.
     let is_unknown = |node: &NodeStatus| node.is_reachable && node.report.is_none() && node.drain.is_none();
     let has_alternative = status.nodes.iter().any(|node| could_serve(node) || is_unknown(node));
     match status.nodes.iter().find(|node| node.node_id == status.node_id) {
@@ -93,8 +95,8 @@ fn answer_from(status: &StatusResponse) -> Answer {
     }
 }
 
-/// Whether a node reports ready in order to keep its clients. A cluster manager moves the clients of a node
-/// that is not ready, but only remediation may decide on such a move.
+/// Whether a node should report itself as ready, despite any faults, in order to keep its clients. Otherwise
+/// the cluster manager would move them, and that decision is reserved for remediation.
 fn keeps_its_clients(node: &NodeStatus) -> bool {
     let has_clients = node.report.as_ref().is_some_and(|report| report.clients > 0 || report.has_connections);
     has_clients && node.up && node.votes && node.drain.is_none() && node.remedy() != RemediationStep::Yield

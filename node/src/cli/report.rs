@@ -1,5 +1,5 @@
-//! `holdfast report`: one archive for a bug report. A part that cannot be collected is listed with the
-//! reason, because a report is needed most when something is down.
+//! `holdfast report`: collects diagnostics for a bug report into one archive. If a part cannot be collected,
+//! the command records the reason and continues, because a report is needed most when something is down.
 
 mod filter;
 
@@ -28,7 +28,7 @@ use super::{events, failovers, status};
 /// How long one part may take. Samba's programs hang while its cluster has no quorum.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The limits on how many of the newest entries of each history are collected.
+/// The following limits say how many recent events, failovers, journal lines and log bytes a report includes.
 const EVENTS_MAX: u64 = 1000;
 const FAILOVERS_MAX: usize = 10;
 const JOURNAL_LINES_MAX: usize = 10_000;
@@ -56,7 +56,8 @@ pub(super) struct Report {
 struct Parts {
     filter: Filter,
     archive: Archive,
-    /// What could not be collected, and why. Not filtered yet.
+    /// The parts that could not be collected. The reasons have not passed through `filter` yet, and may
+    /// contain private names.
     missing: Vec<Missing>,
 }
 

@@ -1,4 +1,4 @@
-//! `holdfast restore`: makes an empty machine the node of a backup.
+//! `holdfast restore`: recreates a node from its backup on an empty machine.
 //!
 //! Paths in the archive are not trusted, and all checks run before the first write. No file is ever replaced.
 //! The configuration is written last, because no service starts without it. An interrupted restore therefore
@@ -23,7 +23,7 @@ use super::backup::{Backup, FILES, FORMAT, MANIFEST, Manifest};
 /// Where a restore may write, besides the directory of the configuration.
 const USUAL_DIRS: [&str; 2] = ["/var/lib/holdfast", "/var/lib/holdfast-clusterd"];
 
-/// How many unexpected paths a refusal names.
+/// The maximum number of unexpected paths that the error message lists.
 const NAMED_MAX: usize = 20;
 
 const NEXT: &str = "\

@@ -29,7 +29,8 @@ use super::output::{Output, print};
 /// The label of the finding that says whether the running smbd is protected.
 pub(super) const RUNNING_SMBD: &str = "running smbd";
 
-/// Timeout for requests to ctdbd, which serves them locally.
+/// The timeout for requests to ctdbd. It can be short, because ctdbd answers these requests without asking
+/// other nodes.
 const CTDBD_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Subcommand)]
@@ -109,7 +110,7 @@ impl Findings {
         self.libraries(&samba.smbd, shim);
     }
 
-    /// Checks whether `smbd` can load the shim, and the sidecar libtdb.
+    /// Checks that `smbd` can load the shim, and that the sidecar can load libtdb.
     pub(super) fn libraries(&mut self, smbd: &Path, shim: &Path) {
         match Preload::ask(smbd, shim) {
             Ok(Preload::Works) => self.ok("shim", format!("{} can be preloaded", shim.display())),
@@ -173,8 +174,8 @@ smbd.display(), functions.join(", ")
             .and_then(|_| samba::config::SambaConfig::read(&samba.testparm, &samba.smb_conf));
         match read.and_then(|conf| conf.with_defaults_of(&samba.smbd)) {
             Ok(conf) => return Some(conf),
-            // Look at the file only if `testparm` has failed. If it timed out, this process would hang on the
-            // storage too.
+            // Check whether the file exists only if `testparm` has exited with an error. After a timeout,
+            // that check could hang on the storage too.
             Err(ConfigError::Testparm(CommandError::Failed { .. }))
                 if !samba.smb_conf.try_exists().unwrap_or(true) =>
             {

@@ -80,7 +80,8 @@ struct SambaPositions {
     unprotected_shares: Option<Spanned<Vec<String>>>,
 }
 
-/// Adds a share to `unprotected_shares`, unless it is there. Only inserts text, so all comments stay.
+/// Adds a share to `unprotected_shares` unless it is already listed. The function only inserts text, so all
+/// comments are preserved.
 fn with_unprotected(text: &str, name: &ShareName) -> anyhow::Result<String> {
     let samba = toml::from_str::<Positions>(text)?.samba;
     let quoted = Value::from(name.as_str());

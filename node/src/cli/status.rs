@@ -12,7 +12,8 @@ use super::output::{Rows, bytes, length, number_of_handles, printable};
 use super::query::Query;
 use crate::cli::connect::Connection;
 
-/// Maximum number of shares in `holdfast status`; each user may have a share. `holdfast shares` lists all.
+/// The maximum number of shares that `holdfast status` shows, since a site may have one share per user.
+/// `holdfast shares` lists them all.
 const SHARES_MAX: usize = 20;
 
 #[derive(Debug, clap::Args)]
@@ -60,7 +61,8 @@ fn steps_table(status: &StatusResponse) -> String {
         _ if column == header.len() - 1 => {
             took_over(node).map_or("-".to_owned(), |time| time[..10].to_owned())
         }
-        // A step also fails if its result differs from the other nodes', and then its own age says nothing.
+        // Show the age of the last success, unless the step is not OK even though its last attempt succeeded.
+        // That happens if the result differs between nodes, and the age would mislead.
         Some(proof @ Proof { result, worked_ms_ago: Some(ms), tried_ms_ago, .. })
             if verdict::StepResult::of(proof) == verdict::StepResult::Ok || ms != tried_ms_ago =>
         {
@@ -199,7 +201,7 @@ fn sidecar_state(node: &NodeStatus) -> &'static str {
         _ if !node.is_reachable => "unreachable",
         Some(report) if report.is_recovering => "recovering",
         Some(_) => "reachable",
-        // Its heartbeats arrive, but its report timed out.
+        // The node's heartbeats arrive, but the request for its report has timed out.
         None => "unresponsive",
     }
 }
@@ -268,12 +270,13 @@ fn status_text(status: &StatusResponse, is_verbose: bool) -> String {
             text += &format!("and {more} more: holdfast shares\n");
         }
     }
-    // Without a quorum, every node has removed its addresses.
+    // Show the addresses only if there is a quorum. Without a quorum the assignments are stale, because every
+    // node has removed its addresses.
     if status.has_quorum && status.nodes.iter().any(|node| !node.public_addresses.is_empty()) {
         text += &format!("\n{}", addresses_table(&status.nodes));
     }
     let lines = |kind, lines: &[String]| -> String {
-        // A sidecar of an older release sends no ids.
+        // Append the finding's id if there is one. Sidecars of older releases send no ids.
         let id = |line| {
             status
                 .findings

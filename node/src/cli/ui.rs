@@ -1,8 +1,8 @@
 //! `holdfast ui`: the cluster in a browser.
 //!
-//! The page shows user and file names, which not every local user may see. So the sidecar does not serve the
-//! page. This command does, and queries the sidecar with the operator's permissions. A random key in the URL
-//! authorizes the browser.
+//! The page shows user and file names, which not every local user may see. It is therefore served by this
+//! command rather than by the sidecar, and the command queries the sidecar with the operator's permissions. A
+//! random key in the URL authorizes the browser.
 //!
 //! The page is one self-contained file. Its Content-Security-Policy allows only its own script and style, so
 //! a client-supplied name cannot inject code.
@@ -105,7 +105,7 @@ impl Page {
         Self { node, key: rand::random(), user_names: Arc::new(Mutex::new(handles::user_names(target))) }
     }
 
-    /// Its URL, with the key, if it is served at `address`.
+    /// The page's URL when it is served at `address`, including the secret key.
     pub(super) fn url(&self, address: SocketAddr) -> String {
         format!("http://{address}/{:032x}/", self.key)
     }
@@ -119,7 +119,7 @@ impl Page {
         Ok(json!({ "status": status::status_json(&status), "failovers": failovers.collect::<Vec<_>>() }))
     }
 
-    /// The failover with the query parameter `id`, with its handles.
+    /// Returns the failover that the query parameter `id` selects, including its handles.
     async fn failover(&self, uri: &Uri) -> anyhow::Result<Value> {
         let id = parameter(uri, "id").context("the id is missing")?.parse()?;
         let failover = failovers::fetch(&self.node, Some(id)).await?.pop();
@@ -135,7 +135,7 @@ impl Page {
         .await
     }
 
-    /// The newest events before the number in the query parameter `before`.
+    /// Returns the newest events whose sequence numbers are lower than the query parameter `before`.
     async fn events(&self, uri: &Uri) -> anyhow::Result<Value> {
         let before = parameter(uri, "before").context("the number of an event is missing")?.parse()?;
         Ok(events::newest_json(&self.node, before, EVENTS_MAX).await?.into())

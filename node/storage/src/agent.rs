@@ -59,8 +59,9 @@ impl Driver for Agents {
         true
     }
 
-    /// Runs the action `status` for each host. Unlike `monitor`, it fails if the configured plug is wrong.
-    /// The exit code 2 only means that the plug is switched off.
+    /// Runs the agent's `status` action for each host. That action fails if the configured power outlet is
+    /// wrong, which `monitor` would not notice. Exit code 2 is accepted, because it only means that the
+    /// outlet is switched off.
     async fn check(&self, _shares: &[Recognised], other_hosts: &[String]) -> Result<Vec<Finding>> {
         self.of(&host_name())?;
         for host in other_hosts {
@@ -96,7 +97,7 @@ impl Driver for Agents {
     }
 
     async fn release(&self, mounts: &OwnMounts, server: &dyn SmbServer) -> Result<()> {
-        // If the volume moves between the nodes, the administrator's hooks release it.
+        // If the volume moves between the nodes, the administrator's hooks release it, so wait for them.
         while server.do_hooks_hold_storage().await {
             sleep(POLL_INTERVAL).await;
         }

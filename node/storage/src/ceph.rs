@@ -49,7 +49,7 @@ const MONITOR_TIMEOUT: Duration = Duration::from_secs(40);
 /// deliver its old writes.
 const FENCED_FOR_S: f64 = 157_680_000.0;
 
-/// Without these options of the MDS, an evicted client can still write to the OSDs.
+/// The MDS options that must be enabled. Without them, an evicted client can still write to the OSDs.
 const NEEDED_OPTIONS: [&str; 2] = ["mds_session_blocklist_on_evict", "mds_session_blocklist_on_timeout"];
 
 /// The maximum number of session records that one log entry removes.
@@ -64,7 +64,8 @@ pub(crate) struct Ceph {
 
 #[async_trait]
 impl Driver for Ceph {
-    /// Blocklists a node's sessions. The receipt names the entries that stay until the node lifts its fence.
+    /// Blocklists a node's sessions. The returned receipt lists the blocklist entries that stay in place
+    /// until the node lifts its fence.
     async fn fence(&self, _replica: &Replica, node: NodeId) -> Result<String> {
         let (target, skipped) = self.verified_target(node);
         let mut ceph = Connection::open()?;
@@ -76,8 +77,8 @@ impl Driver for Ceph {
         ensure!(target.terms.is_identified, "it has not recorded all CephFS sessions of its smbd");
         if let Some(StorageSession { id, .. }) = skipped.iter().find(|skipped| !has_session(&target, skipped))
         {
-            // The session may be genuine, and merely recorded before the node had the key. It could then
-            // still write, so the fence must not count as successful.
+            // An unauthenticated session may still be genuine, if it was recorded before the node had the
+            // file servers' key. It could then still write, so report the fence as failed.
             bail!("its CephFS session {id} is not authenticated, and was left alone");
         }
         let addresses = lasting.join(" ");
@@ -124,7 +125,8 @@ impl Driver for Ceph {
         if sessions >= SESSIONS_MAX {
             return Some(format!("it has {SESSIONS_MAX} sessions with CephFS: use a mount, or libcephfsd"));
         }
-        // A report is outdated if its share was removed, or has switched between a mount and a VFS module.
+        // Ignore outdated entries in `ids`. An entry is outdated if its share has been removed, or has
+        // switched between a mount and a VFS module.
         let is_current = |name, point: &str| {
             shares.iter().any(|found| found.share.name == name && found.mount.is_some() != point.is_empty())
         };
@@ -157,7 +159,8 @@ impl Driver for Ceph {
     }
 
     async fn release(&self, mounts: &OwnMounts, _server: &dyn SmbServer) -> Result<()> {
-        // CephFS orders writes by itself, so a session that is left behind only delays other clients.
+        // A failed eviction is not fatal. CephFS orders writes by itself, so a session that is left behind
+        // only delays other clients.
         if let Err(error) = self.release_dead_processes().await {
             warn!(%error, "cannot evict the CephFS sessions of smbd; its files stay blocked until they time out");
         }
@@ -174,14 +177,15 @@ impl Driver for Ceph {
         }
     }
 
-    /// All mounts are kept until it is known which of them the fence has hit.
+    /// Returns no mounts, because the affected mounts are not known until the fence has finished.
     async fn mounts_to_end_during_fence(&self, _mounts: &OwnMounts) -> Vec<String> {
         Vec::new()
     }
 
     async fn mounts_to_end_after_fence(&self, mounts: &OwnMounts, own: &StorageClient) -> Vec<String> {
         let mut points = self.fenced_mounts(mounts).await;
-        // A failed fence has probably hit nothing, and a CephFS mount that still works is safe to keep.
+        // A failed fence has probably evicted no session, so replace only the mounts that no longer work. A
+        // working CephFS mount is safe to keep.
         if own.state == StorageState::Unfenced {
             let failing = mounts.failing().await;
             points.retain(|point| failing.contains(point));
@@ -209,7 +213,7 @@ impl Ceph {
         Self { replica, fsid: Mutex::default() }
     }
 
-    /// The mount points that this node's fence has hit.
+    /// The mount points whose sessions were ended when this node was fenced.
     async fn fenced_mounts(&self, mounts: &OwnMounts) -> Vec<String> {
         let replica = &self.replica;
         let mut points = mounts.points.clone();
@@ -224,8 +228,8 @@ impl Ceph {
         };
         let fenced = self.fenced_clients();
         points.retain(|point| has(&fenced, point));
-        // The log entry about the fence may be forged. A mount that works and still has its session was not
-        // hit.
+        // The log entry about the fence may be forged, so leave out any mount that works and still has its
+        // session.
         let evicted = self.evicted_clients().await;
         if !points.iter().all(|point| has(&evicted, point)) {
             let failing = mounts.failing().await;
@@ -284,8 +288,9 @@ impl Ceph {
         Ok(())
     }
 
-    /// Removes the blocklist entries in a receipt, whose clients must have ended. This runs in the
-    /// background, because a new mount has a different nonce and is not affected by the old entries.
+    /// Removes the blocklist entries that a receipt lists. The blocklisted clients must already have ended.
+    /// The removal can run in the background, because the old entries do not affect a new mount, which has a
+    /// different nonce.
     fn remove_from_blocklist(&self, receipt: &str) {
         if receipt.is_empty() {
             return;
@@ -328,7 +333,8 @@ impl Ceph {
         Ok(())
     }
 
-    /// Forgets the sessions that Ceph no longer has, and records the processes of new mounts.
+    /// Updates this node's session records: removes the sessions that Ceph no longer has, and adds the
+    /// process id to the sessions of new mounts.
     async fn update_own_sessions(&self, ceph: &mut Connection, fsid: &str) -> Result<()> {
         let node = self.replica.id();
         // Read our records before asking Ceph. In the opposite order, a session that starts in between would
@@ -380,14 +386,15 @@ impl Ceph {
 
 /// Runs before each attempt to mount CephFS at `point`.
 async fn prepare_mount(point: &str) {
-    // A mount attempt hangs while the monitors do not answer, and programs would see an empty directory at
-    // the mount point for all that time.
+    // Wait for the monitors first. Without them the mount attempt would hang, and programs would see an empty
+    // directory at the mount point for all that time.
     until_monitors_answer().await;
-    // ceph-fuse refuses to mount on a directory that contains files, and sealing moves them aside. A
-    // directory without an entry in fstab is left alone, because it may have been configured by mistake.
+    // Call `seal` to move stray files aside, because ceph-fuse refuses to mount on a non-empty directory.
+    // Skip a directory without an entry in fstab, because it may have been configured by mistake.
     let find_entry = ["findmnt", "--fstab", "--nocanonicalize", "--mountpoint", point];
     if stdout_of(&find_entry, "", PROGRAM_TIMEOUT).await.is_ok() {
-        // The periodic check of the mount points reports a failure to seal.
+        // An error can be ignored here, because the periodic check reports mount points that cannot be
+        // sealed.
         let _ = seal(point).await;
     }
 }

@@ -122,7 +122,8 @@ impl Storage {
         }
     }
 
-    /// Finds out which volumes the shares are on, and checks them. See [`Self::check`] for `of_driver`.
+    /// Finds out which volumes the shares are on, and checks them. The driver's findings are stored in
+    /// `of_driver`, as in [`Self::check`], and all other findings are returned.
     async fn check_volumes(&self, now: &Checked, of_driver: &mut Vec<Finding>) -> Vec<Finding> {
         let shares = self.context.server.protected_shares();
         let smbd = now.smbd;
@@ -141,7 +142,8 @@ impl Storage {
         };
         let others = self.check(&shares, &now.other_hosts, of_driver).await;
         let unfenceable = self.about_volumes(&volumes);
-        // If a volume cannot be fenced at all, the advice in the other findings would not help.
+        // If a volume cannot be fenced at all, report only that. The advice in the other findings would not
+        // help.
         if unfenceable.is_empty() { others } else { unfenceable }
     }
 
@@ -172,8 +174,8 @@ impl Storage {
         })
     }
 
-    /// Seals each mount point once (see [`seal`]), and periodically looks for other programs that use the
-    /// mounts. Runs forever, unless the storage needs no fence.
+    /// Makes the directory under each mount immutable (see [`seal`]), and periodically looks for other
+    /// programs that use the mounts. Runs forever, unless the storage needs no fence.
     pub(crate) async fn watch_mount_points(&self) {
         let mut unsealed = self.mounts.points.clone();
         while self.driver().is_some() {

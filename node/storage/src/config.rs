@@ -50,20 +50,21 @@ const KERNEL_FILE_SYSTEMS: &[&str] = &[
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct StorageConfig {
-    /// How a dead node is kept from writing.
+    /// The kind of storage, which determines how a dead node is kept from writing.
     pub kind: StorageKind,
-    /// The mount points of the storage, each with an entry in `/etc/fstab` or a mount unit. They are probed,
-    /// and mounted again after a fence. Empty if Samba's modules reach the storage.
+    /// The mount points of the storage. Each needs an entry in `/etc/fstab` or a mount unit. The sidecar
+    /// probes them, and mounts them again after a fence. The list is empty if Samba accesses the storage
+    /// through a VFS module.
     #[serde(default)]
     pub mounts: Vec<String>,
-    /// How long this machine may be silent before a fence discards its buffers: up to 120,000 ms. By default
-    /// it follows from the cluster's timeout.
+    /// How long this machine may be silent before it is fenced and loses its buffered writes. The maximum is
+    /// 120,000 ms, and the default is derived from the cluster timeout.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fence_after_ms: Option<u64>,
     /// How long a fence is retried before the handles are given up: 1,000 to 120,000 ms.
     #[serde(default = "default_fence_timeout_ms")]
     pub fence_timeout_ms: u64,
-    /// For `fence-agent`: the directory with a file of options for each host name.
+    /// The directory that holds one options file for each host name. Only the kind `fence-agent` uses it.
     #[serde(default = "default_agents_dir")]
     pub agents_dir: PathBuf,
 }
@@ -96,7 +97,7 @@ pub enum StorageKind {
 }
 
 impl StorageKind {
-    /// Whether Holdfast has to fence.
+    /// Whether Holdfast has to fence dead nodes from this storage, because nothing else does.
     #[must_use]
     pub fn needs_fence(self) -> bool {
         !matches!(self, Self::Drbd | Self::SelfFencing)
@@ -113,7 +114,7 @@ impl StorageKind {
         matches!(self, Self::FenceAgent | Self::SelfFencing)
     }
 
-    /// The VFS module that gives a mounted file the same id on all nodes.
+    /// The VFS module that gives each file on a mount of this storage the same file id on all nodes.
     pub(crate) fn file_id_module(self) -> &'static str {
         match self {
             // With `fileid`, the ids would depend on which GlusterFS server the mount names.
@@ -141,7 +142,7 @@ impl StorageKind {
         }
     }
 
-    /// What to do if the sidecar is not allowed to mount this storage.
+    /// The advice that the operator gets if the sidecar is not allowed to mount this storage.
     pub(crate) fn alternative_to_mounting(self) -> &'static str {
         match self {
             Self::Cephfs => "use Samba's module ceph_new with the storage kind cephfs",
@@ -150,7 +151,8 @@ impl StorageKind {
         }
     }
 
-    /// If each node has its own replica of this storage, reports a replica that is not up to date.
+    /// Returns a message if a replica of the storage is out of date. This applies only to DRBD, where each
+    /// node has its own replica.
     pub(crate) async fn outdated_replica(self) -> Option<String> {
         match self {
             Self::Drbd => crate::drbd::outdated_replica().await,
@@ -160,7 +162,8 @@ impl StorageKind {
 }
 
 impl StorageConfig {
-    /// Whether all nodes can use the storage at the same time. Otherwise it may move at a takeover.
+    /// Whether all nodes can use the storage at the same time. If not, the storage may move to another node
+    /// during a failover.
     #[must_use]
     pub fn is_on_all_nodes(&self) -> bool {
         matches!(self.kind, StorageKind::Cephfs | StorageKind::Glusterfs) || !self.mounts.is_empty()

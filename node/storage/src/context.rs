@@ -40,7 +40,7 @@ pub struct Context {
     pub server: Box<dyn SmbServer>,
 }
 
-/// This node's SMB server, as far as it concerns the storage.
+/// The operations of this node's SMB server that the storage code needs.
 pub trait SmbServer: Debug + Send + Sync {
     /// Whether the sidecar has started to serve Samba. This is never true on a node that only votes.
     fn is_served(&self) -> bool;
@@ -52,7 +52,7 @@ pub trait SmbServer: Debug + Send + Sync {
     /// [`drained_at`](statedb::Node::drained_at).
     fn has_completed_drain(&self, drained_at: u64) -> bool;
 
-    /// Whether the main process of `smbd` has exited while its incarnation has not ended yet.
+    /// Whether the main `smbd` process has exited, but its incarnation has not ended yet.
     fn is_ending(&self) -> bool;
 
     /// Kills the processes of an incarnation.
@@ -64,7 +64,8 @@ pub trait SmbServer: Debug + Send + Sync {
     /// Yields the shares and mounts that this node's clients need, whenever they may have changed.
     fn demands(&self) -> BoxStream<'static, BTreeMap<Probe, Demand>>;
 
-    /// Waits until a crashed process has to be cleaned up after, and returns the number of crashes so far.
+    /// Waits until an `smbd` process has crashed and cleanup is needed. Returns the total number of crashes
+    /// so far.
     fn unreleased_crashes(&self) -> BoxFuture<'_, u64>;
 
     /// Reports that the cleanup after the first `count` crashes is over.

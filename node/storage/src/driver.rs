@@ -70,13 +70,13 @@ pub(crate) trait Driver: Debug + Send + Sync {
     /// Waits until no write of an `smbd` that has exited can reach the storage any more.
     async fn release(&self, mounts: &OwnMounts, server: &dyn SmbServer) -> Result<()>;
 
-    /// Cleans up what dead processes of this machine have left at the storage. With Samba's VFS modules, each
-    /// `smbd` process is a separate storage client.
+    /// Cleans up the sessions or pending writes that this machine's dead processes have left behind. This is
+    /// needed with Samba's VFS modules, where each `smbd` process is a separate storage client.
     async fn release_dead_processes(&self) -> Result<()> {
         Ok(())
     }
 
-    /// Cleans up what the ended mounts at these mount points have left at the storage.
+    /// Cleans up the storage sessions that the former mounts at these mount points have left behind.
     async fn release_ended_mounts(&self, _points: &[String]) {}
 
     /// The mount points whose storage clients this node must end while it is being fenced.

@@ -42,7 +42,8 @@ pub struct Fencer<D> {
     pub replica: Replica,
     /// Performs the fence. It is `None` if this node's storage needs no fence.
     pub driver: Option<D>,
-    /// Asks a node before it is fenced. It is `None` if the fence only waits, and so cannot harm a machine.
+    /// Asks a node whether it objects to being fenced. This is `None` if the fence only waits for timeouts,
+    /// because such a fence cannot harm a machine.
     pub objections: Option<Objections>,
     /// How long a fence is retried, from `[storage] fence_timeout_ms`.
     pub timeout: Duration,
@@ -78,8 +79,9 @@ impl<D: Fence> Fencer<D> {
         while let Some(client) =
             self.client(node).filter(|client| client.awaits_fence() && client.incarnation == incarnation)
         {
-            // A reachable node is expected to release the storage itself, so the timeout does not run. The
-            // exception is a node whose `smbd` remediation has ended, because that node has lost its storage.
+            // The fence timeout does not run while the node is reachable, because the node is expected to
+            // release the storage itself. That does not apply if remediation has ended the node's `smbd`,
+            // because such a node has lost access to its storage.
             let was_ended = replica
                 .read(|state| state.step_in_force(node).is_some_and(|taken| taken.step == Step::EndSmbd));
             let is_releasing = client.state == StorageState::Due && replica.is_reachable(node) && !was_ended;
@@ -93,8 +95,9 @@ impl<D: Fence> Fencer<D> {
             }
             let may_begin = match client.fencer {
                 _ if replica.read(|state| state.is_being_fenced(here)) => false,
-                // Take over from an unreachable fencer only after the cluster timeout. By then it has noticed
-                // the loss of its quorum, and has cancelled its attempt.
+                // If the node that began the attempt is unreachable, wait for the cluster timeout before
+                // taking over. By then that node has noticed that it has no quorum, and has cancelled its
+                // attempt.
                 Some(_) => fencer_heard_at.elapsed() >= replica.timeouts().now().node_down_after(),
                 None => state == StorageState::Fencing,
             };

@@ -37,7 +37,8 @@ struct NeededOption {
     name: &'static str,
     default: bool,
     needed: bool,
-    /// What goes wrong with the other value. The text completes the sentence "volume NAME ...".
+    /// What goes wrong if the option does not have the needed value. The text completes the sentence "volume
+    /// NAME ...".
     harm: &'static str,
 }
 
@@ -101,8 +102,8 @@ struct Options<'a>(BTreeMap<&'a str, &'a str>);
 #[async_trait]
 impl Driver for Gluster {
     async fn fence(&self, replica: &Replica, node: NodeId) -> Result<String> {
-        // Only a mount can write after a freeze. The buffers of Samba's VFS module are inside `smbd`, which
-        // the self-fence kills even if it is frozen.
+        // A frozen node can write later only if it uses a mount, so skip this check otherwise. Samba's VFS
+        // module keeps its buffers inside `smbd`, and the self-fence kills even a frozen `smbd`.
         let may_be_frozen =
             async || !self.has_no_mounts.load(Ordering::Relaxed) && is_frozen(replica, node).await;
         let wait = sleep(self.known_delay()?);
@@ -144,7 +145,8 @@ impl Driver for Gluster {
         Ok(())
     }
 
-    /// When a process that uses libgfapi dies, the kernel keeps sending the data left in its sockets.
+    /// Waits for closed sockets to drain. When a process that uses libgfapi dies, the kernel keeps sending
+    /// the data left in its sockets.
     async fn release_dead_processes(&self) -> Result<()> {
         if !self.has_only_mounts.load(Ordering::Relaxed) {
             self.until_ended_clients_have_sent().await?;
@@ -152,8 +154,9 @@ impl Driver for Gluster {
         Ok(())
     }
 
-    /// With write-behind off, a mount holds a write only while the writing process waits for it. A working
-    /// mount is therefore safe to keep unless an `smbd` process is stuck.
+    /// Returns all mounts if an `smbd` process is stuck, and otherwise only the failing mounts. With
+    /// write-behind off, a mount holds a write only while the writing process waits for it, so a working
+    /// mount is safe to keep if no process is stuck.
     async fn mounts_to_end_during_fence(&self, mounts: &OwnMounts) -> Vec<String> {
         if has_stuck_smbd().await { mounts.points.clone() } else { mounts.failing().await }
     }
@@ -187,8 +190,9 @@ impl Gluster {
         timeout(self.delay(), until_closed()).await.unwrap_or(Ok(()))
     }
 
-    /// Checks the last known options of each volume. If the options are known, a server that does not answer
-    /// only causes a warning, because that server may be the very node that has failed.
+    /// Checks the last known options of each volume. If a volume's server does not answer but the options are
+    /// known from an earlier check, the result is only a warning, because that server may be the node that
+    /// has failed.
     async fn judge(&self, answers: Vec<(&str, Result<String>)>) -> Vec<Finding> {
         let mut findings = Vec::new();
         let mut delay_s = 0;
@@ -283,8 +287,8 @@ impl<'a> Options<'a> {
         self.0.get(name).map_or(default, |value| value.parse().unwrap_or(1013)).into()
     }
 
-    /// How many seconds a dead client's last write may take to arrive, or its locks to be released. See
-    /// tcp(7).
+    /// The maximum number of seconds until a dead client's last write has arrived and its locks are released.
+    /// See tcp(7).
     fn delay_s(&self) -> u64 {
         let idle = self.number("server.keepalive-time", 20);
         let interval = self.number("server.keepalive-interval", 2);
@@ -333,8 +337,8 @@ mod tests {
         client.tcp-user-timeout: 8\nserver.tcp-user-timeout: 8\nserver.keepalive-time: 2\n\
         server.keepalive-interval: 1\n";
 
-    /// Returns the texts of the findings that cost protection. An answer of `None` simulates a stopped
-    /// glusterd.
+    /// Returns the texts of the findings that leave handles unprotected. An answer of `None` simulates a
+    /// stopped glusterd.
     async fn harms(gluster: &Gluster, answers: &[(&str, Option<&str>)]) -> String {
         let answers: Vec<_> =
             answers.iter().map(|&(volume, info)| (volume, info.map(str::to_owned).context("down"))).collect();

@@ -82,7 +82,8 @@ pub struct Storage {
     mounts: OwnMounts,
     /// The protected shares on known storage, as `smbd` sees them. `None` before the first check.
     shares: Mutex<Option<Vec<Recognised>>>,
-    /// Identifies the last fence that this sidecar has cleaned up after, by its `StorageClient::changed_at`.
+    /// The `StorageClient::changed_at` value of the last fence from which this sidecar has recovered. It
+    /// keeps the cleanup from running twice.
     lifted_fence: AtomicU64,
     /// Whether this sidecar is about to exit, and so must not attach the storage for a new `smbd`.
     is_exiting: AtomicBool,

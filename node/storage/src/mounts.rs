@@ -32,7 +32,7 @@ const HANGS: &str = "it does not answer";
 
 const NOT_MOUNTED: &str = "it is not mounted";
 
-/// A way to test a mount. Both are needed, because neither shows every fault.
+/// A way to test a mount. Both probes are needed, because neither detects every fault.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum MountProbe {
     /// Reads the attributes of the root directory, bypassing the cache. This may wait for other clients.
@@ -61,7 +61,7 @@ pub(crate) struct MountTraits {
     pub(crate) statfs_may_hang_for: Duration,
     /// The probe that shows whether a mount has survived a fence.
     pub(crate) decisive_probe: MountProbe,
-    /// Is called with the mount point before each attempt to mount the storage.
+    /// A function that is called with the mount point before each attempt to mount the storage.
     pub(crate) prepare: Option<fn(&str) -> BoxFuture<'_, ()>>,
 }
 
@@ -74,8 +74,9 @@ pub(crate) struct OwnMounts {
     /// The mount points whose FUSE process was killed. The dead mount stays in place until it is replaced, so
     /// that programs get errors instead of seeing an empty directory.
     killed: Mutex<BTreeSet<String>>,
-    /// The time since which this sidecar has left the mounts alone, so that it cannot have caused a later
-    /// fault. It is `None` between ending a mount and the next attempt to mount it.
+    /// When this sidecar started, or last finished replacing a mount. A fault that is found after this time
+    /// was not caused by the sidecar. The value is `None` from ending a mount until the next attempt to mount
+    /// it.
     pub(crate) undisturbed_since: Mutex<Option<Instant>>,
     /// The current faults, by mount point and probe.
     faults: Mutex<BTreeMap<(String, MountProbe), Fault>>,
@@ -89,9 +90,8 @@ pub(crate) struct OwnMounts {
 pub(crate) struct Fault {
     pub(crate) point: String,
     pub(crate) text: String,
-    /// What remediation is told. It is `Unspecified` unless a new mount or another node might help. For
-    /// example, a request for attributes may hang because of the MDS or another client, which is not this
-    /// node's fault.
+    /// The result that is reported to remediation. It is `Unspecified` if neither a remount nor a failover
+    /// would help. For example, a request for attributes may hang because of the MDS or another client.
     result: CheckResult,
 }
 
@@ -245,7 +245,8 @@ impl OwnMounts {
                 // Skip a faulty mount that no client has used. It holds no writes, and must not delay the
                 // failover of the other shares.
                 Some(_) if self.unused.lock().contains(point) => continue,
-                // On a dead mount, a successful sync would not prove that the data has been written.
+                // Fail without syncing. On a dead mount, a successful sync would not prove that the data has
+                // been written.
                 Some(fault) => bail!(fault.text),
                 None => {}
             }
@@ -335,8 +336,8 @@ impl OwnMounts {
         {
             self.checks.note(probe.clone(), at, CheckResult::Works, "");
         }
-        // Remediation ignores probes that have never worked. A declared mount is meant to work, so its fault
-        // counts even if the mount was already dead when this sidecar started.
+        // Mark the probe as having worked before, because remediation ignores probes that never have. A fault
+        // in a configured mount must count even if the mount was already dead when this sidecar started.
         self.checks.note_has_worked(&probe, 0);
     }
 }
@@ -359,7 +360,8 @@ async fn unmount(point: &str) -> Result<()> {
 /// Makes the directory underneath a mount immutable, so that not even root can write to the system disk while
 /// the storage is not mounted. The flag persists across reboots.
 pub(crate) async fn seal(point: &str) -> Result<()> {
-    // If the parent is not on a local disk, the directory underneath may itself be part of the storage.
+    // Require the parent to be on a local disk. Otherwise the directory underneath the mount may itself be
+    // part of the storage.
     let mounts = os::run_blocking(Mounts::read).await?;
     let above = Path::new(point).ancestors().skip(1).find_map(|above| mounts.at(above));
     ensure!(above.is_some_and(Mount::is_local_disk), "it is not on a local disk");
@@ -404,8 +406,8 @@ pub(crate) async fn mount_at(point: &str) -> Result<Option<Mount>> {
     Ok(os::run_blocking(Mounts::read).await?.at(point.as_ref()).cloned())
 }
 
-/// The living FUSE processes that serve this sidecar's mount at `point`. A container may have a different
-/// mount at the same path, whose process is excluded.
+/// The running FUSE processes that serve this sidecar's mount at `point`. Processes that serve a different
+/// mount at the same path, for example in a container, are excluded.
 async fn own_fuse_clients(point: &str) -> Result<Vec<FuseClient>> {
     let own = mount_at(point).await?.map(|mount| mount.device);
     let mut clients = fuse_clients(point).await;

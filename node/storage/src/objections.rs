@@ -20,13 +20,13 @@ use tokio::time::{sleep, timeout};
 
 use crate::POLL_INTERVAL;
 
-/// The bounds for the time that a node gets to respond. That time is derived from the cluster timeout, which
-/// a hostile leader could set to any value.
+/// The bounds for the time that a node gets to respond. Bounds are needed because the time is derived from
+/// the cluster timeout, which a hostile leader could set to any value.
 const RESPONSE_TIMEOUT_MIN: Duration = Duration::from_millis(400);
 const RESPONSE_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 
-/// How long a fence attempt waits for evidence. This covers a request that is already in flight, plus a new
-/// one.
+/// How long a fence attempt waits to learn whether the target objects. This is long enough for a request that
+/// is already in flight, followed by a new request.
 const GROUNDS_TIMEOUT: Duration = Duration::from_millis(4500);
 
 /// Why a node may be fenced.
@@ -107,8 +107,8 @@ impl Objections {
         Ok(evidence)
     }
 
-    /// Pins the evidence with which a fence was begun, in case the node has objected while the start of the
-    /// fence was being committed.
+    /// Stores the evidence with which a fence was begun. This lets the fence continue even if the node
+    /// objected while the start of the fence was being committed.
     pub(crate) fn keep(&self, replica: &Replica, node: NodeId, evidence: Evidence) {
         if has_fence_begun(replica, node) {
             self.evidence.send_modify(|all| drop(all.insert(node, evidence)));

@@ -78,8 +78,8 @@ impl Storage {
     /// because only a fence can then save the handles.
     async fn release_or_agree(&self, driver: &dyn Driver, own: &StorageClient) -> Result<()> {
         let lease = &self.context.lease;
-        // The log entry that declared `smbd` down may be forged. A sync can time out simply because `smbd` is
-        // still writing, which is no reason to agree to a fence.
+        // Do not agree to a fence while `smbd` still runs. The log entry that declared it down may be forged,
+        // and the sync can then time out simply because `smbd` is still writing.
         let is_running =
             lease.runs() && lease.owner().borrow().is_some_and(|owner| owner.incarnation == own.incarnation);
         let released = self.release(driver).await;
@@ -106,8 +106,8 @@ impl Storage {
         loop {
             replica.changed(&false, is_active).await;
             let own = self.fencer.client(id);
-            // Once a fence has begun, the handles survive only if it succeeds. A rebooted node has nothing to
-            // lose, so it agrees.
+            // A node that has rebooted agrees to a fence that has already begun. It has no buffered writes to
+            // lose, and its handles survive only if the fence succeeds.
             let was_away =
                 own.as_ref().is_some_and(StorageClient::has_fence_begun) && self.has_booted().await;
             match own.as_ref().map(|own| own.state) {
@@ -177,7 +177,8 @@ impl Storage {
         }
         let mount_the_rest = async {
             self.record_boot().await;
-            // Mount only while the service lease runs. Without it, this node may already have been fenced.
+            // Mount only while the service lease is valid. Once it has expired, this node may already have
+            // been fenced.
             while !self.context.lease.runs() || self.mounts.mount_missing().await.is_err() {
                 sleep(RETRY_INTERVAL).await;
             }
@@ -189,10 +190,12 @@ impl Storage {
         }
     }
 
-    /// Does this node's part while it is being fenced. Usually the end of the fence cancels this step.
+    /// Releases the storage or ends the mounts while another node fences this node. The call is usually
+    /// cancelled when the fence finishes; otherwise it eventually abandons the fence.
     async fn undergo_fence(&self, driver: &dyn Driver, own: &StorageClient) -> StorageChange {
-        // Until the first attempt begins, releasing the storage avoids the fence. A fence that only waits
-        // leaves no time for that, because it relies on stuck storage clients being ended at once.
+        // If no attempt has begun yet, try to avoid the fence by releasing the storage. Skip this if the
+        // fence only waits for timeouts, because such a fence relies on this node to end its stuck storage
+        // clients at once.
         if own.is_only_ordered && !driver.only_waits() {
             match self.release_or_agree(driver, own).await {
                 Ok(()) => return StorageChange::Release,
@@ -209,7 +212,8 @@ impl Storage {
         StorageChange::AbandonFence
     }
 
-    /// Replaces the storage clients that the fence has hit, whether it has succeeded or failed.
+    /// Replaces the storage clients that the fence has affected. This runs after both successful and failed
+    /// fences.
     async fn recover_from_fence(&self, driver: &dyn Driver, own: &StorageClient) -> Result<()> {
         // End the clients only once for each fence, so that a retry does not end the new mounts.
         if self.lifted_fence.load(Ordering::Relaxed) != own.changed_at {
@@ -226,8 +230,8 @@ impl Storage {
         Ok(())
     }
 
-    /// Waits until `smbd` may have clients and the storage is usable. One working mount is enough, so that
-    /// its shares do not have to wait for a broken mount.
+    /// Waits until `smbd` is up, the node is not drained, and the storage is usable. One working mount is
+    /// enough, so that a broken mount does not hold up the shares on other mounts.
     async fn attach(&self, driver: &dyn Driver) -> Result<Option<StorageChange>> {
         let replica = &self.context.replica;
         let id = self.context.replica.id();
@@ -373,7 +377,7 @@ impl Storage {
         released.await.context("the writes of smbd have not ended")?
     }
 
-    /// Cleans up after single processes of `smbd` that have crashed.
+    /// Cleans up after individual `smbd` processes that have crashed.
     pub(crate) async fn follow_crashes(&self) {
         while let Some(driver) = self.driver() {
             let crashes = self.context.server.unreleased_crashes().await;

@@ -58,15 +58,15 @@ impl Storage {
     fn terms(&self, recorded: FenceTerms) -> FenceTerms {
         let Context { replica, storage_ids, .. } = &self.context;
         let Some(config) = &self.config else { return FenceTerms::default() };
-        // The flag asks a fence to spare the mounts of a stopped node. A fence of the whole machine cannot do
-        // that.
+        // `is_stopped` asks the other nodes to spare this node's mounts when they fence it. Leave it unset if
+        // a fence hits the whole machine, because such a fence cannot spare anything.
         let is_stopped = self.is_stopped.load(Ordering::Relaxed) && !self.fence_hits_whole_machine();
         let grace = match self.has_buffers() && !is_stopped {
             true => config.grace(replica.timeouts().now().node_down_after()),
             false => Duration::ZERO,
         };
-        // After a restart of the sidecar, keep the recorded value until `smbd` has reported its sessions
-        // again.
+        // After a restart of the sidecar, keep the recorded `is_identified` until `smbd` has reported its
+        // sessions again.
         let has_reports = !storage_ids.borrow().is_empty();
         let is_identified =
             if has_reports { self.why_unidentified().is_none() } else { recorded.is_identified };
@@ -89,7 +89,7 @@ impl Storage {
 
     /// See [`Driver::why_unidentified`](crate::driver::Driver::why_unidentified).
     pub(crate) fn why_unidentified(&self) -> Option<String> {
-        // The driver reads the replicated state, so the channel must not stay locked during the call.
+        // Clone the ids, so that the watch channel is not locked while the driver reads the replicated state.
         let ids = self.context.storage_ids.borrow().clone();
         self.driver()?.why_unidentified(self.shares.lock().as_deref().unwrap_or_default(), &ids)
     }
@@ -105,7 +105,8 @@ impl Storage {
             return;
         }
         self.is_exiting.store(true, Ordering::Relaxed);
-        // Be quick: after a restart, the next sidecar needs most of the service lease to start up.
+        // Use a short timeout. If this is a restart, the next sidecar needs most of the remaining service
+        // lease to start up.
         let within = replica.timeouts().now().node_down_after() / 8;
         let exit = why_exiting(within).await;
         let owner = *lease.owner().borrow();

@@ -1,12 +1,13 @@
-//! The CPU limit of a process, in both versions of control groups (cgroups(7)).
+//! Reads the CPU limit of a process from cgroup v1 or v2. See cgroups(7).
 
 use std::fs;
 use std::path::Path;
 
 use crate::mounts::Mounts;
 
-/// How many cores a process may use, by the lowest quota of its control group and those above it. `None`
-/// without a quota. The groups above a container's own are invisible inside it. Blocks.
+/// Returns how many cores a process may use, which is the lowest quota of its cgroup and that cgroup's
+/// ancestors. Returns `None` if there is no quota. Inside a container, quotas above the container's own
+/// cgroup cannot be seen. The call blocks.
 #[must_use]
 pub fn cpu_limit(pid: u32) -> Option<f64> {
     let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
@@ -16,7 +17,8 @@ pub fn cpu_limit(pid: u32) -> Option<f64> {
     limit_in(&groups, &Mounts::read().ok()?, "/".as_ref()).or_else(in_its_mounts)
 }
 
-/// `groups` is the text of `/proc/PID/cgroup`. The mount points are below `root`.
+/// Finds the lowest CPU quota for `groups`, which is the text of `/proc/PID/cgroup`. The mount points in
+/// `mounts` are taken relative to `root`.
 fn limit_in(groups: &str, mounts: &Mounts, root: &Path) -> Option<f64> {
     let group_with = |controller: &str| {
         groups.lines().find_map(|line| {
@@ -40,7 +42,7 @@ fn quota_of(group: &Path) -> Option<f64> {
     let read = |name| fs::read_to_string(group.join(name)).ok();
     let text = read("cpu.max")
         .or_else(|| Some(format!("{} {}", read("cpu.cfs_quota_us")?, read("cpu.cfs_period_us")?)))?;
-    // A group without a quota has "max" or -1.
+    // A cgroup without a quota shows "max" or -1. Neither parses as `u32`, so the result is `None`.
     let mut numbers = text.split_whitespace().map(|number| number.parse::<u32>().ok().map(f64::from));
     Some(numbers.next()?? / numbers.next()??)
 }

@@ -15,7 +15,8 @@ use tokio::time::{sleep, timeout};
 /// The maximum number of failing shares in a report. A single storage fault can make thousands fail.
 const FAILING_SHARES_MAX: usize = 8;
 
-/// The longest reason, in bytes. It may contain a program's output, and goes into the log.
+/// The maximum length of a probe's failure reason, in bytes. A limit is needed because the reason may contain
+/// a program's output, and is stored in the Raft log.
 const REASON_LEN_MAX: usize = 400;
 
 /// The shorter pause between attempts while the cluster determines whether a new fault affects only one node.
@@ -25,13 +26,14 @@ pub const HURRIED_INTERVAL: Duration = Duration::from_millis(500);
 /// a fault.
 const PAUSE_MAX: Duration = Duration::from_secs(3);
 
-/// Something that each file server tries in the same way, so that the results can be compared.
+/// A health test that every file server runs in the same way, so that the results can be compared. Each
+/// variant describes what a success means.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Display)]
 #[display(rename_all = "kebab-case")]
 pub enum Probe {
-    /// The interfaces for the clients are up.
+    /// The client-facing network interfaces are up.
     Link,
-    /// Packets pass between this node and another file server, in the network of the clients.
+    /// Packets pass between this node and another file server over the client network.
     Network,
     /// `smbd` answers a NEGOTIATE.
     Negotiate,
@@ -39,16 +41,17 @@ pub enum Probe {
     Logon,
     /// The administrator's `monitor` hooks succeed.
     Monitor,
-    /// The file system at this mount point of `[storage] mounts` answers.
+    /// The file system at this mount point responds. The mount point comes from `[storage] mounts`.
     #[display("mount {_0}")]
     Mount(String),
-    /// A process of `smbd` enters this share.
+    /// An `smbd` process can enter this share.
     #[display("share {_0}")]
     Share(ShareName),
 }
 
 impl Probe {
-    /// The probe that is displayed as `name`. `None` for one of a newer release.
+    /// Parses the displayed name of a probe. Returns `None` for an unknown name, which a newer release may
+    /// send.
     pub fn named(name: &str) -> Option<Self> {
         match name.split_once(' ') {
             Some(("mount", point)) => Some(Self::Mount(point.to_owned())),
@@ -102,7 +105,8 @@ impl Check {
         self.changed_ago.saturating_sub(self.tried_ago)
     }
 
-    /// Reads a check of a report that is `age` old. `None` if its probe is unknown.
+    /// Decodes a check from a report, and adds the report's `age` to its times. Returns `None` if the probe
+    /// is unknown.
     pub fn of_report(check: &pb::Check, age: Duration) -> Option<Self> {
         Some(Self {
             probe: Probe::named(&check.probe)?,
@@ -159,7 +163,7 @@ pub struct Suspects {
     pub new: BTreeSet<Probe>,
 }
 
-/// This node's results.
+/// The latest results of this node's probes.
 #[derive(Debug, Default)]
 pub struct Checks {
     results: Mutex<BTreeMap<Probe, Noted>>,
@@ -181,8 +185,8 @@ struct Noted {
 }
 
 impl Checks {
-    /// Notes the result of an attempt that began at `tried_at`. An attempt that hangs is noted again and
-    /// again, with the current time.
+    /// Records the result of an attempt that began at `tried_at`. While an attempt hangs, the caller records
+    /// it repeatedly, passing the current time as `tried_at`.
     pub fn note(&self, probe: Probe, tried_at: Instant, result: CheckResult, reason: &str) {
         let mut results = self.results.lock();
         let before = results.get(&probe);
@@ -228,7 +232,8 @@ impl Checks {
         self.results.lock().remove(probe);
     }
 
-    /// Waits for the next attempt of a probe: for `usual`, or less if it has begun to fail on any node.
+    /// Waits until the next attempt of a probe is due. The wait normally lasts for `usual`, but is cut short
+    /// if the probe has just begun to fail on any node.
     pub async fn pause(&self, probe: &Probe, usual: Duration) {
         sleep(HURRIED_INTERVAL).await;
         let mut suspects = self.suspects.subscribe();

@@ -6,7 +6,8 @@ use parking_lot::Mutex;
 use proto::pb::ops::v1::{Cost, Facts, Finding, TakeoverStep};
 use tracing::warn;
 
-/// Builds a finding that gets its [`Topic`] later. `text` is one sentence that names the remedy.
+/// Builds a finding whose [`Topic`] is assigned later. `text` should be one sentence that states the problem
+/// and how to fix it.
 pub fn finding(cost: Cost, text: impl Into<String>) -> Finding {
     // Join the lines, because the text may include a program's output.
     let text = Vec::from_iter(text.into().lines().map(str::trim)).join(" ");
@@ -15,8 +16,9 @@ pub fn finding(cost: Cost, text: impl Into<String>) -> Finding {
 
 macro_rules! topics {
     ($($name:ident $id:literal $step:ident;)*) => {
-        /// The kinds of findings. A cause comes before its consequences, and the status keeps this order.
-        /// Alerts use the ids, so an id never changes. `docs/reference/findings.md` explains each id.
+        /// The kinds of findings. Causes are listed before their consequences, and `holdfast status` shows
+        /// findings in this order. An id must never change, because alerts refer to it.
+        /// `docs/reference/findings.md` explains each id.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Topic { $(#[doc = $id] $name),* }
 
@@ -24,12 +26,12 @@ macro_rules! topics {
             /// All topics, in their order.
             pub const ALL: &[Self] = &[$(Self::$name),*];
 
-            /// Its stable name in the status, in metrics and in alerts.
+            /// The topic's stable name in the status, in metrics and in alerts.
             pub fn id(self) -> &'static str {
                 match self { $(Self::$name => $id),* }
             }
 
-            /// The step of a takeover that it concerns.
+            /// The takeover step that this topic concerns.
             pub fn step(self) -> TakeoverStep {
                 match self { $(Self::$name => TakeoverStep::$step),* }
             }
@@ -77,7 +79,7 @@ topics! {
     Space "samba-space" Reclaim;
     Reclaim "reclaim" Reclaim;
     Fence "fence" Fence;
-    // What follows for handles and clients.
+    // The consequences for handles and clients.
     Unverified "unverified" Unspecified;
     Untried "untried" Unspecified;
     Handle "handle" Unspecified;
@@ -114,15 +116,15 @@ impl Topic {
 
 /// A kind of fact, which is a value that must be equal on all nodes. [`Facts`] describes the fields.
 pub struct Kind {
-    /// The topic of the finding about a difference.
+    /// The topic of the finding that is reported if the nodes differ.
     pub topic: Topic,
     /// What is compared, as a noun phrase.
     pub what: &'static str,
     /// What to do about a difference.
     pub advice: &'static str,
-    /// What a difference impairs.
+    /// How severe it is if the nodes differ.
     pub cost: Cost,
-    /// Whether it counts as a difference if a node lacks a value.
+    /// Whether every node must have a value for every subject. If so, a missing value counts as a difference.
     pub is_complete: bool,
 }
 
@@ -150,7 +152,8 @@ impl Kind {
 pub struct HealthWarning(Mutex<Vec<String>>);
 
 impl HealthWarning {
-    /// Replaces the conditions. Each is a sentence that names the remedy.
+    /// Replaces the current conditions, and logs the new ones. Each is a sentence that states a problem and
+    /// how to fix it.
     pub fn set(&self, conditions: impl IntoIterator<Item = String>) {
         let conditions: Vec<_> = conditions.into_iter().collect();
         let mut known = self.0.lock();

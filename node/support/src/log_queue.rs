@@ -1,8 +1,8 @@
-//! The queue between all code that logs and standard error.
+//! A queue that buffers log lines on their way to standard error.
 //!
-//! The reader of standard error may hang or be gone, and its disk may be full. None of this may delay the
-//! renewal of a lease. So one thread does all writes. A line that does not fit into the queue, or whose write
-//! fails, is dropped and counted.
+//! The reader of standard error may hang or be gone, and its disk may be full. None of this must delay the
+//! renewal of a lease, so a dedicated thread does all writes. A line that does not fit into the queue, or
+//! whose write fails, is dropped and counted.
 //!
 //! The crate `tracing-appender` is not used: it limits lines instead of bytes, and does not count failed
 //! writes. It also prints to standard output if its last flush times out, and under systemd that is the same
@@ -20,10 +20,11 @@ use tracing::error;
 /// The size of the queue. The death of a node with 20,000 opens logs about this much.
 const QUEUED_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// How long an exiting process waits for its last lines. `smbd` waits for the next sidecar meanwhile.
+/// How long an exiting process waits for its last log lines to be written. The wait is short, because it
+/// delays the next sidecar, for which `smbd` is waiting.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// The queue of this process; global, like standard error.
+/// The log queue of this process. It is global because standard error is.
 pub static LOG: LogQueue = LogQueue::new(QUEUED_BYTES_MAX);
 
 /// Lines that wait for the writing thread.
@@ -79,7 +80,8 @@ impl LogQueue {
         drop(self.changed.wait_timeout_while(state, FLUSH_TIMEOUT, |state| state.bytes > 0));
     }
 
-    /// Writes all lines to `out`, and logs how many were dropped when `out` works again. Never returns.
+    /// Writes the queued lines to `out`. If lines were dropped, logs their number once `out` works again.
+    /// Never returns.
     pub fn write_to(&self, mut out: impl Write) {
         let mut reported = 0;
         loop {
@@ -102,7 +104,7 @@ impl LogQueue {
         }
     }
 
-    /// Adds the number of dropped lines.
+    /// Registers the metric that counts dropped lines.
     pub fn register_metrics(&self, registry: &mut Registry) {
         let help = "Log lines that were dropped because standard error was blocked or failed";
         registry.register("log_lines_dropped", help, ConstCounter::new(self.state().dropped));

@@ -19,7 +19,7 @@ use prometheus_client::registry::Registry;
 
 use crate::os;
 
-/// Series that differ in one label.
+/// A family of metrics that are distinguished by a single label.
 pub type Series<M> = Family<[(&'static str, String); 1], M>;
 
 /// A registry that labels every series with the name of the cluster.
@@ -29,7 +29,7 @@ pub fn registry(cluster: &str) -> Registry {
 
 /// Adds Prometheus's standard metrics of a process. Omits those that cannot be read.
 pub async fn register_process(registry: &mut Registry, started_at: Instant) {
-    // Computed once, because a change of this value means a restart.
+    // Compute the start time only once, because monitoring would take any change in it for a restart.
     static START_TIME: OnceLock<Duration> = OnceLock::new();
     let start =
         START_TIME.get_or_init(|| Duration::from_millis(os::unix_ms()).saturating_sub(started_at.elapsed()));
@@ -41,7 +41,7 @@ pub async fn register_process(registry: &mut Registry, started_at: Instant) {
     if let Ok((limit, _)) = getrlimit(Resource::RLIMIT_NOFILE) {
         registry.register("max_fds", "Maximum number of open file descriptors", gauge(limit));
     }
-    // There are two descriptors for each client, so count them on a blocking thread.
+    // Count the descriptors on a blocking thread. With two for each client, there can be thousands.
     let read = || (fs::read_dir("/proc/self/fd").map(Iterator::count), resident_bytes());
     let (descriptors, resident) = os::run_blocking(read).await;
     if let Ok(descriptors) = descriptors {

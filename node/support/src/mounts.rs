@@ -1,7 +1,8 @@
 //! The mount table of this node, used to find all paths by which clients can reach the same files.
 //!
-//! Reads only the kernel's list, because accessing a hung file system would block all clients. The devices in
-//! the list only identify mounts of the same file system; files may report other devices (btrfs).
+//! This module reads only the kernel's mount table, because accessing a hung file system would block all
+//! clients. The device numbers in the table serve only to recognise mounts of the same file system. Files may
+//! report different device numbers, as they do on btrfs.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::{self, File};
@@ -53,19 +54,19 @@ const LOCAL_FILE_SYSTEMS: &[&str] = &[
     "zfs",
 ];
 
-/// How often the list is checked for changes while no client needs it.
+/// How often the mount table is checked for changes while no client is waiting for it.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a client waits for the mount table to be reread after a change. The client's own `root preexec`
 /// may cause such a change. Reading ten thousand mounts takes tens of milliseconds.
 const READ_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// A copy of the kernel's list that follows its changes.
+/// A cached copy of the kernel's mount table, which is refreshed after each change.
 #[derive(Debug)]
 pub struct MountTable {
     /// The open `mountinfo` file, on which poll(2) reports each change of the mounts once.
     watched: File,
-    /// How many changes were noticed.
+    /// How many changes to the mount table have been noticed.
     changes: AtomicU64,
     /// The newest copy, and the number of changes that it includes.
     copy: watch::Sender<CachedMounts>,
@@ -81,25 +82,26 @@ struct CachedMounts {
 }
 
 impl MountTable {
-    /// The table of a simulated machine, which has no mounts. `unchanging` stands for the kernel's list.
+    /// Creates the table of a simulated machine, which has no mounts. The file `unchanging` is polled instead
+    /// of `mountinfo`, and must never report a change.
     #[must_use]
     pub fn empty(unchanging: File) -> Self {
         let copy = watch::Sender::new(CachedMounts { changes: 0, mounts: Arc::new(Mounts(Vec::new())) });
         Self { watched: unchanging, changes: AtomicU64::new(0), copy, is_wanted: Notify::new() }
     }
 
-    /// Reads the list for the first time. Blocks.
+    /// Reads the mount table for the first time. The call blocks.
     ///
     /// # Errors
     ///
-    /// If `/proc` cannot be read.
+    /// Fails if `/proc` cannot be read.
     pub fn read() -> io::Result<Self> {
         let watched = File::open(MOUNTINFO)?;
         let copy = watch::Sender::new(CachedMounts { changes: 0, mounts: Arc::new(Mounts::read()?) });
         Ok(Self { watched, changes: AtomicU64::new(0), copy, is_wanted: Notify::new() })
     }
 
-    /// Reads the list again after each change, until `stop` is cancelled.
+    /// Rereads the mount table after each change, until `stop` is cancelled.
     pub async fn follow(self: Arc<Self>, stop: CancellationToken) {
         while stop.run_until_cancelled(timeout(POLL_INTERVAL, self.is_wanted.notified())).await.is_some() {
             let changes = self.changes();
@@ -115,7 +117,8 @@ impl MountTable {
         }
     }
 
-    /// The newest copy, and whether it is current.
+    /// Returns the cached mounts, and whether they are up to date. After a change, this first waits briefly
+    /// for the table to be reread.
     pub async fn current(&self) -> (Arc<Mounts>, bool) {
         let changes = self.changes();
         let mut copy = self.copy.subscribe();
@@ -127,7 +130,8 @@ impl MountTable {
         (mounts, included >= changes)
     }
 
-    /// See `Mounts::ways_to`. Also returns whether the copy was current.
+    /// Returns all directories through which the files in `directory` can be reached (see `Mounts::ways_to`),
+    /// and whether the cached mount table was up to date.
     pub async fn ways_to(&self, directory: &Directory) -> (BTreeSet<Directory>, bool) {
         let (mounts, is_current) = self.current().await;
         let directory = directory.clone();
@@ -135,7 +139,8 @@ impl MountTable {
         (os::run_blocking(move || mounts.ways_to(&directory)).await, is_current)
     }
 
-    /// The number of changes until now. Does not block.
+    /// Polls for a change to the mount table without blocking, and returns the total number of changes
+    /// noticed so far.
     fn changes(&self) -> u64 {
         let mut polled = [PollFd::new(&self.watched, PollFlags::PRI)];
         let has_changed = poll(&mut polled, Some(&Timespec::default())) != Ok(0);
@@ -152,33 +157,34 @@ pub struct Mounts(Vec<Mount>);
 pub struct Mount {
     /// The device number of the file system.
     pub device: u64,
-    /// The directory of the file system that is mounted.
+    /// The directory within the file system that appears at the mount point. It is usually `/`, except for
+    /// bind mounts.
     pub root: Directory,
-    /// Where it is mounted.
+    /// The mount point.
     pub point: Directory,
     /// The type of the file system.
     pub file_system: String,
-    /// The device, or the server and the volume.
+    /// The source of the mount: a device, or a server and volume for a network file system.
     pub source: String,
     /// Whether this is an ordinary user's FUSE mount without `allow_other`, which not even root can enter.
     pub is_private: bool,
 }
 
 impl Mounts {
-    /// Reads the kernel's list.
+    /// Reads the mount table of this process.
     ///
     /// # Errors
     ///
-    /// If `/proc` cannot be read.
+    /// Fails if `/proc` cannot be read.
     pub fn read() -> io::Result<Self> {
         fs::read(MOUNTINFO).map(|mounts| Self::parse(&mounts))
     }
 
-    /// Reads the list of another process, which may have a mount namespace of its own.
+    /// Reads the mount table of another process, which may be in a different mount namespace.
     ///
     /// # Errors
     ///
-    /// If the process has ended.
+    /// Fails if the process has ended.
     pub fn of_process(pid: u32) -> io::Result<Self> {
         fs::read(format!("/proc/{pid}/mountinfo")).map(|mounts| Self::parse(&mounts))
     }
@@ -243,9 +249,9 @@ impl Mounts {
         Self(mounts.split(|byte| *byte == b'\n').filter_map(mount).collect())
     }
 
-    /// All directories through which the files of `directory` can be reached: `directory` itself, and every
-    /// other mount of its file system or of a file system mounted inside it. Directories inside a result are
-    /// skipped.
+    /// Returns all directories through which files in `directory` can be reached. These are `directory`
+    /// itself and the paths at which other mounts expose the same files, including the files of nested
+    /// mounts. A directory is skipped if one of its ancestors has already been found.
     ///
     /// Each subtree of a file system is visited once, so the time is at most proportional to the number of
     /// mounts times the number of subtrees.
@@ -288,7 +294,7 @@ fn is_private(options: &str) -> bool {
     owner.is_some_and(|uid| uid != "0") && !options.split(',').any(|option| option == "allow_other")
 }
 
-/// A directory and those above it, the nearest first.
+/// Yields a directory and then its ancestors, up to the root.
 fn upwards(directory: &Directory) -> impl Iterator<Item = &str> {
     Path::new(directory.as_str()).ancestors().filter_map(Path::to_str)
 }
@@ -301,12 +307,14 @@ impl Mount {
         LOCAL_FILE_SYSTEMS.contains(&self.file_system.as_str())
     }
 
-    /// Converts a path at or below the mount point into a path of the file system.
+    /// Converts a path at or below the mount point into the corresponding path from the root of the mounted
+    /// file system.
     fn seen_at_root(&self, path: &Directory) -> Directory {
         moved(path, &self.point, &self.root)
     }
 
-    /// The path at which this mount shows a directory of the file system, or a part of it.
+    /// Finds where the file system's directory `path` appears under this mount. If only a subdirectory of
+    /// `path` is mounted, returns the mount point.
     fn shows(&self, path: &Directory) -> Option<Directory> {
         if self.root.contains(path) {
             return Some(moved(path, &self.root, &self.point));
@@ -323,7 +331,8 @@ fn moved(path: &Directory, from: &Directory, to: &Directory) -> Directory {
     Directory::new(if path.is_empty() { "/" } else { &path })
 }
 
-/// The kernel writes a space, a tab, a line feed and a backslash as a backslash and three octal digits.
+/// Decodes a field of `mountinfo`, in which spaces, tabs, line feeds and backslashes are escaped in octal, as
+/// in `\040`.
 fn unescape(field: &[u8]) -> String {
     let mut bytes = Vec::with_capacity(field.len());
     let mut rest = field;

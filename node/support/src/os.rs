@@ -9,7 +9,8 @@ use shim_protocol::proc_stat::ProcStat;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 thread_local! {
-    /// Set by a simulator. Blocking work then runs on this thread, after the pause that the function returns.
+    /// A hook for simulators. If it is set, blocking work runs on the calling thread, after a pause whose
+    /// length the function returns.
     pub static SIMULATED_PAUSE: Cell<Option<fn() -> Duration>> = const { Cell::new(None) };
 }
 
@@ -21,10 +22,11 @@ pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + '
     result.try_recv().expect("the work is done")
 }
 
-/// Like [`run_blocking`], for a check that may hang and can be abandoned at any point. The end of the process
-/// does not wait for it, because clients wait while the sidecar restarts.
+/// Like [`run_blocking`], but for work that may hang and can be abandoned at any point. The process exits
+/// without waiting for this work, because a slow restart of the sidecar would keep clients waiting.
 pub async fn run_detached<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    // The work is handed over after the start of the thread, so that a failed start does not drop it.
+    // Send the work to the thread only after it has started. If the thread cannot start, the work is then
+    // still available for `run_blocking`.
     let (work_sender, work_receiver) = std::sync::mpsc::channel::<Box<dyn FnOnce() + Send>>();
     if std::thread::Builder::new().spawn(move || work_receiver.recv().map(|work| work())).is_err() {
         return run_blocking(work).await;
@@ -51,7 +53,7 @@ pub async fn joined<T>(task: JoinHandle<T>) -> T {
     }
 }
 
-/// The random id of this start of the kernel. Empty if `/proc` hides it.
+/// The kernel's random boot id, or an empty string if it cannot be read from `/proc`.
 pub fn boot_id() -> &'static str {
     static ID: LazyLock<String> =
         LazyLock::new(|| std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default());
@@ -75,7 +77,8 @@ pub fn unix_ms() -> u64 {
     since.ok().and_then(|since| u64::try_from(since.as_millis()).ok()).unwrap_or(0)
 }
 
-/// The time on the clock of service leases, in nanoseconds. All processes of a machine read the same time.
+/// Reads the clock on which service leases are measured, in nanoseconds. All processes on a machine share
+/// this clock.
 #[must_use]
 pub fn lease_clock_ns() -> u64 {
     shim_protocol::page::now_ns()

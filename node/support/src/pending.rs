@@ -15,7 +15,8 @@ pub struct Pending(Arc<Shared>);
 
 #[derive(Debug, Default)]
 struct Shared {
-    /// When each operation began, in nanoseconds, by its number. The numbers ascend.
+    /// Maps each operation's sequence number to its start time in nanoseconds. The first entry is the oldest
+    /// operation.
     began: Mutex<BTreeMap<u64, u64>>,
     /// When the oldest operation began. 0 if there is none.
     oldest: AtomicU64,

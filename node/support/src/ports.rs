@@ -21,7 +21,8 @@ const STORED: &str = "stored-";
 pub struct Ports(Vec<(TcpListener, String)>);
 
 impl Ports {
-    /// Takes the passed sockets. Call it once, before this process opens any file.
+    /// Takes ownership of the sockets that the service manager has passed. Call this once, before the process
+    /// opens any file.
     pub fn inherit() -> Self {
         // SAFETY: the service manager has passed these descriptors to this process, and nothing else owns
         // them.
@@ -34,10 +35,11 @@ impl Ports {
     ///
     /// # Errors
     ///
-    /// If the address cannot be bound.
+    /// Fails if the address cannot be bound.
     pub fn listen(&mut self, purpose: &str, address: SocketAddr) -> io::Result<TcpListener> {
         let fits = |(socket, name): &(TcpListener, String)| {
-            // A socket unit often names only the port, so its wildcard address is accepted.
+            // Accept a wildcard address if the socket comes from a systemd socket unit, because such units
+            // often specify only the port.
             let may_be_any = !name.starts_with(STORED);
             let covers = |at: SocketAddr| at.ip() == address.ip() || (may_be_any && at.ip().is_unspecified());
             socket.local_addr().is_ok_and(|at| at.port() == address.port() && covers(at))

@@ -26,8 +26,9 @@ pub fn signal(pid: u32, started_at: u64, signal: Signal) -> io::Result<()> {
 /// Lists the processes whose name `is_wanted` and that have a thread in this network namespace. This excludes
 /// processes in other containers, and zombies whose threads have all exited. The call blocks.
 pub fn named(is_wanted: impl Fn(&str) -> bool) -> impl Iterator<Item = u32> {
-    // Each network namespace has its own inode for this file. Reading the link `ns/net` of a process that has
-    // changed its uid would need CAP_SYS_PTRACE, which containers lack.
+    // Identify the network namespace by the inode of `net/dev`, which differs in each namespace. The link
+    // `ns/net` would not do: for a process that has changed its uid, reading it requires CAP_SYS_PTRACE,
+    // which containers lack.
     let network = |task: &Path| fs::metadata(task.join("net/dev")).ok().map(|file| file.ino());
     let own = network(Path::new("/proc/self"));
     let entries = |dir: &str| fs::read_dir(dir).into_iter().flatten().flatten();
@@ -37,8 +38,8 @@ pub fn named(is_wanted: impl Fn(&str) -> bool) -> impl Iterator<Item = u32> {
     })
 }
 
-/// Whether a process is exiting or has exited. The kernel sets this state before it closes the descriptors of
-/// the process. So if a connection has closed because its process is dying, this is already true.
+/// Whether a process is exiting or has exited. The kernel marks a process as exiting before it closes the
+/// descriptors, so this returns true by the time that the connection of a dying process closes.
 pub fn is_ending(pid: u32) -> bool {
     match ProcStat::of(pid.into()) {
         Ok(stat) => stat.is_none_or(|stat| stat.has_ended || stat.is_exiting),
@@ -54,7 +55,7 @@ pub fn is_ending_or_killed(pid: u32) -> bool {
 
 /// Whether a process has a SIGKILL pending: it still exists, but will do nothing more.
 fn has_kill_pending(pid: u32) -> bool {
-    /// SIGKILL is signal 9, and the lowest bit is that of signal 1.
+    /// The bit for SIGKILL (signal 9) in a signal mask, where bit 0 stands for signal 1.
     const KILL: u64 = 1 << 8;
 
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();

@@ -19,19 +19,19 @@ impl Drop for Group {
     }
 }
 
-/// Runs a program with this standard input. After `timeout`, or if the future is dropped, the program is
-/// killed with its children: they must not run on while another node takes over.
+/// Runs a program with `input` as its standard input. After `timeout`, or if the future is dropped, the
+/// program and its children are killed, so that they cannot keep running while another node takes over.
 ///
 /// # Errors
 ///
-/// If it cannot be started, or times out.
+/// Fails if the program cannot be started, or times out.
 pub async fn run(command: &mut Command, input: &str, timeout: Duration) -> Result<Output, String> {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
     let mut child = command.spawn().map_err(|error| error.to_string())?;
     let mut group = Group(child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?)));
     let ended = tokio::time::timeout(timeout, async {
         if let Some(mut stdin) = child.stdin.take() {
-            // A program need not read its input.
+            // Ignore a write error, because the program may exit without reading its input.
             let _ = stdin.write_all(input.as_bytes()).await;
         }
         child.wait_with_output().await
@@ -41,12 +41,12 @@ pub async fn run(command: &mut Command, input: &str, timeout: Duration) -> Resul
     output.map_err(|error| error.to_string())
 }
 
-/// Like [`run`], for a program and its arguments. Returns the standard output if the program has succeeded.
-/// The error names the command, and has the last lines of its output.
+/// Like [`run`], but takes the program and its arguments as `words`, and returns the standard output. An
+/// error names the command and includes the last lines of its output.
 ///
 /// # Errors
 ///
-/// If it cannot be started, fails, or times out.
+/// Fails if the program cannot be started, exits with an error, or times out.
 pub async fn stdout_of(words: &[&str], input: &str, timeout: Duration) -> anyhow::Result<String> {
     let mut command = Command::new(words[0]);
     let why = match run(command.args(&words[1..]).env("LC_ALL", "C"), input, timeout).await {

@@ -32,7 +32,7 @@ pub struct Found {
     pub facts: Vec<Facts>,
     /// How many parts of the probe failed in a way that prevented trying the later takeover steps.
     pub faults: u32,
-    /// When the probe's input was read, if that was before its run.
+    /// When the probe's input was read, if the probe used input from an earlier time.
     pub read_at: Option<Instant>,
 }
 
@@ -57,7 +57,7 @@ struct Results {
 struct Probed {
     found: Option<Arc<Found>>,
     running_since: Option<Instant>,
-    /// When the newest attempt began. `worked_at` is the same for the newest successful attempt.
+    /// When the latest attempt began. `worked_at` is when the latest successful attempt began.
     tried_at: Option<Instant>,
     worked_at: Option<Instant>,
 }
@@ -81,8 +81,8 @@ impl Survey {
                 let is_urgent;
                 (probe, is_urgent) = os::run_detached(move || {
                     let found = probe();
-                    // Do not back off after a finding that prevents service. If it lasts, a cluster manager
-                    // moves the clients.
+                    // Skip the backoff if a finding prevents service. Recovery must be noticed quickly,
+                    // before a cluster manager moves the clients away.
                     let is_urgent = found.findings.iter().any(|finding| finding.cost() == Cost::Service);
                     survey.prove(what, started_at, found);
                     (probe, is_urgent)
@@ -105,7 +105,7 @@ impl Survey {
         self.replace(what, None, Found::default());
     }
 
-    /// Like [`Self::set`], for an attempt that began earlier.
+    /// Like [`Self::set`], but records `began_at` as the time of the attempt.
     pub fn prove(&self, what: Topic, began_at: Instant, found: Found) {
         self.replace(what, Some(began_at), found);
     }

@@ -1,10 +1,9 @@
 //! Starts all tasks and threads of the sidecar, and supervises them.
 //!
-//! A sidecar that has lost a task would keep its lease and report ready, so no other node would take over.
-//! Therefore the process exits when any task panics or a lasting task ends: the daemon waits for `failed`.
-//! The only exception is `spawn_reader`.
-//! The supervisor is process-wide, and covers all threads and runtimes. Clippy forbids `tokio::spawn`
-//! elsewhere in this crate.
+//! A sidecar that has lost a task would keep its lease and report itself as ready, so no other node would
+//! take over. The daemon therefore waits on `failed`, and exits when any task panics or a long-running task
+//! ends. Only tasks from `spawn_reader` are exempt. The supervisor is process-wide, and covers all threads
+//! and runtimes. Clippy forbids `tokio::spawn` elsewhere in this crate.
 
 use std::any::Any;
 use std::panic::{self, AssertUnwindSafe};
@@ -19,7 +18,8 @@ use tokio_util::sync::CancellationToken;
 /// The first failure in this process.
 static FAILURE: LazyLock<watch::Sender<Option<String>>> = LazyLock::new(watch::Sender::default);
 
-/// Waits until a task fails. Drop this future before stopping the lasting tasks.
+/// Waits until a task fails. Drop this future before shutting down, because the end of a long-running task
+/// counts as a failure.
 pub async fn failed() -> anyhow::Error {
     let failure = FAILURE.subscribe().wait_for(Option::is_some).await.ok().and_then(|first| first.clone());
     anyhow::Error::msg(failure.expect("the sender is never dropped"))
@@ -39,18 +39,19 @@ pub fn spawn_until(
     spawn_lasting(name, stop.clone().run_until_cancelled_owned(task));
 }
 
-/// Starts a task that may end: one for a connection, a request or an incarnation.
+/// Starts a task that is allowed to finish, such as the task for a connection, a request or an incarnation.
 #[expect(clippy::disallowed_methods, reason = "the task is supervised")]
 pub fn spawn<T: Send + 'static>(
     name: &'static str,
     task: impl Future<Output = T> + Send + 'static,
 ) -> JoinHandle<T> {
-    // Boxed, because tokio compiles its whole task for each type of future.
+    // Box the future, so that tokio's task code is not compiled again for every future type.
     tokio::spawn(supervised(name, task.boxed()))
 }
 
-/// Starts a read-only task for one outside caller. A panic is logged, and ends only this connection or call.
-/// If it ended the sidecar, a caller who can trigger the panic could stop `smbd`.
+/// Starts an unsupervised, read-only task for an external caller. A panic is logged, and ends only this
+/// connection or call. Otherwise any caller who can trigger a panic could stop the sidecar, and with it
+/// `smbd`.
 #[expect(clippy::disallowed_methods, reason = "nothing else depends on the task")]
 pub fn spawn_reader(task: impl Future<Output = ()> + Send + 'static) {
     tokio::spawn(task.boxed());
@@ -68,7 +69,7 @@ pub fn supervised<T>(name: &'static str, task: impl Future<Output = T>) -> impl 
 ///
 /// # Errors
 ///
-/// If the thread cannot be started.
+/// Fails if the thread cannot be started.
 pub fn spawn_thread(name: &'static str, run: impl FnOnce() + Send + 'static) -> io::Result<()> {
     let run = move || match panic::catch_unwind(AssertUnwindSafe(run)) {
         Ok(()) => fail(name, "ended unexpectedly"),

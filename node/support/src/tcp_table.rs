@@ -9,13 +9,13 @@ use std::{fs, io};
 /// The TCP states that matter here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TcpState {
-    /// It is connected.
+    /// The socket is connected.
     Established,
-    /// It accepts connections.
+    /// The socket accepts connections.
     Listening,
-    /// This end has closed it, and the peer has not acknowledged all that was sent.
+    /// The local end has closed the socket, but the peer has not yet acknowledged everything that was sent.
     Closing,
-    /// It is opening, or in another state of its close.
+    /// The socket is still connecting, or is in another stage of closing.
     Other,
 }
 
@@ -91,8 +91,8 @@ pub struct TcpCounters {
 static OWN_CONNECTIONS: AtomicU64 = AtomicU64::new(0);
 
 impl TcpCounters {
-    /// Records that this process has connected to its own machine, so that the connection does not count as a
-    /// change once it has ended.
+    /// Records a connection that this process has made to its own machine. The connection is left out of the
+    /// count of accepted connections, so that it is not mistaken for a new client.
     pub fn ignore_own_connection() {
         OWN_CONNECTIONS.fetch_add(1, Ordering::Relaxed);
     }
@@ -101,7 +101,7 @@ impl TcpCounters {
     ///
     /// # Errors
     ///
-    /// If the files cannot be read or parsed.
+    /// Fails if the files cannot be read or parsed.
     pub fn read() -> io::Result<Self> {
         let read = |file: &str| fs::read_to_string(format!("/proc/self/net/{file}"));
         let in_use = read("sockstat")? + &read("sockstat6").unwrap_or_default();
@@ -135,7 +135,7 @@ impl TcpTable {
     ///
     /// # Errors
     ///
-    /// If the process has ended, or belongs to another user.
+    /// Fails if the process has ended, or belongs to another user.
     pub fn of(pid: u32) -> io::Result<Self> {
         let read = |table: &str| fs::read_to_string(format!("/proc/{pid}/net/{table}"));
         let ipv6 = match read("tcp6") {
@@ -181,16 +181,16 @@ impl FromIterator<TcpSocket> for TcpTable {
 ///
 /// # Errors
 ///
-/// If the process has ended, or belongs to another user.
+/// Fails if the process has ended, or belongs to another user.
 pub fn sockets_of(pid: u32) -> io::Result<BTreeSet<u64>> {
     Ok(socket_descriptors(pid)?.into_keys().collect())
 }
 
-/// The descriptor of each socket of a process, by its inode.
+/// Maps the inode of each socket that a process has open to its file descriptor.
 ///
 /// # Errors
 ///
-/// If the process has ended, or belongs to another user.
+/// Fails if the process has ended, or belongs to another user.
 pub fn socket_descriptors(pid: u32) -> io::Result<BTreeMap<u64, RawFd>> {
     let descriptors = fs::read_dir(format!("/proc/{pid}/fd"))?.flatten();
     let socket = |descriptor: fs::DirEntry| {

@@ -1,11 +1,12 @@
-//! The list of public addresses. No `smbd` runs here, so no address reaches an interface.
+//! Tests of the list of public addresses. No `smbd` runs in these tests, so no address is ever added to an
+//! interface.
 
 use std::fs;
 use std::process::Command;
 
 use crate::sidecar::{Sidecar, Site, assert_says, end, holdfast, refused};
 
-/// `holdfast addresses` at the node of a site.
+/// Builds a `holdfast addresses` command for the given test node.
 fn addresses(site: &Site, arguments: &str) -> Command {
     let mut command = holdfast(["addresses"]);
     command.args(arguments.split(' ')).arg("--config").arg(site.path("holdfast.toml"));

@@ -42,13 +42,15 @@ fn a_second_sidecar_with_the_same_configuration_cannot_listen() {
     running.assert_lives();
 }
 
-/// The test passes the socket as systemd does for a socket unit, or across a restart.
+/// The test passes a listening socket to the sidecar in the same way as systemd does, both for a socket unit
+/// and across a restart.
 #[test]
 fn a_port_that_the_service_manager_holds_is_used() {
     let site = Site::alone();
     let held = std::net::TcpListener::bind(site.address()).expect("a free port");
     for _ in 0..2 {
-        // The socket is passed as standard error, which the shell then moves.
+        // The socket is passed as standard error, and the shell moves it to descriptor 3, where the sidecar
+        // expects it.
         let command = site.run_after("exec 3<&2 2>&1; export LISTEN_FDS=1 LISTEN_PID=$$");
         let socket = std::os::fd::OwnedFd::from(held.try_clone().expect("a descriptor"));
         let sidecar = Sidecar::spawn_logging_to(command, Some(socket.into()));

@@ -120,7 +120,7 @@ async fn events_can_be_followed_and_continued() {
             sidecar.log()
         );
     }
-    // Events 1 to 4: up, down, up, down.
+    // There are now four events: the SMB service has come up and gone down twice.
     let table = end(holdfast(["events", "--after", "2", "--address", &address]));
     let lines: Vec<_> = table.stdout.lines().map(str::trim).collect();
     assert_eq!(lines.len(), 2, "{} {}", table.stdout, table.stderr);
@@ -132,7 +132,7 @@ async fn events_can_be_followed_and_continued() {
         json.lines().map(|line| serde_json::from_str(line).expect("a line is JSON")).collect();
     assert_eq!((&events[0]["sequence"], &events[0]["kind"]), (&3.into(), &"node-up".into()));
     assert_eq!(events[1]["what"]["owner"], serde_json::json!({ "node_id": 1, "incarnation": 2 }));
-    // The follower may have started after the first event, so only the last one is certain.
+    // Wait only for the last event, because `events --follow` may have started too late to see the first.
     wait::blocking_until!(follower.output().contains("\"sequence\":4"), "{}", follower.output());
     let none = end(holdfast(["events", "--after", "4", "--address", &address]));
     assert!(none.success && none.stdout.is_empty(), "{} {}", none.stdout, none.stderr);
@@ -145,7 +145,7 @@ fn serve(answer: &'static [u8]) -> SocketAddr {
     thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
             thread::spawn(move || {
-                // Fails if the caller has closed the connection.
+                // Errors are ignored, because the caller may have closed the connection.
                 let _ = stream.write_all(answer);
                 let _ = stream.read_to_end(&mut Vec::new());
             });

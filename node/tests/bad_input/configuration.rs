@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::sidecar::{Site, assert_says, free_endpoint, holdfast, refused};
 
-/// A valid configuration. It sets all times, so that the tests do not depend on the defaults.
+/// A valid configuration. It sets all timeouts, so that the tests do not depend on the defaults.
 const SOUND: &str = r#"
 [cluster]
 name = "files"
@@ -129,7 +129,7 @@ fn a_value_of_the_wrong_type_and_a_missing_section_are_reported() {
     assert_says(&refused_config("\u{0}\u{1}[["), &["line 1"]);
 }
 
-/// systemd starts a failed sidecar again at once.
+/// systemd restarts a failed sidecar at once, so the sidecar itself has to wait before it exits.
 #[test]
 fn a_sidecar_that_cannot_start_does_not_fill_the_log_of_systemd() {
     let started_at = Instant::now();
@@ -151,7 +151,7 @@ fn a_file_that_cannot_be_read_is_reported_with_the_reason() {
     assert_says(&refused_file(&binary), &[&binary.display().to_string(), "UTF-8"]);
 }
 
-/// The error of a node with this address, whose certificates are missing.
+/// Starts a node with the given address and without certificates, and returns its error message.
 fn refused_with_tls(address: &str) -> String {
     let text = SOUND.replace("plain_text = true", "tls = \"/nonexistent/tls\"");
     let site = Site::alone();

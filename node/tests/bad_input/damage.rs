@@ -1,5 +1,5 @@
-//! A byte of the stored state changes while the node is down. The node must notice the damage when it
-//! starts, or it must not matter.
+//! Corrupts one byte of the stored state while the node is down. The node must either report the damage when
+//! it starts, or load the correct state in spite of it.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -12,7 +12,8 @@ use crate::smbd::Smbd;
 /// About how many bytes of each file are changed, one at a time.
 const OFFSETS_PER_FILE: usize = 32;
 
-/// Starts a stopped node. If it refuses, its error must name the damage. If it runs, it must know all shares.
+/// Starts a stopped node, and returns whether it refused to run. A refusal must mention the damage, and a
+/// running node must still know all `shares`.
 fn is_refused(site: &Site, shares: &serde_json::Value, damage: &str) -> bool {
     let mut sidecar = Sidecar::spawn(site.run());
     let mut status;
@@ -34,8 +35,8 @@ fn is_refused(site: &Site, shares: &serde_json::Value, damage: &str) -> bool {
     true
 }
 
-/// The offsets to change: the first and the last byte, and some of the bytes that are not zero, evenly
-/// distributed. A database file consists mostly of unused zeros.
+/// Chooses the offsets to corrupt: the first byte, the last byte, and an even sample of the non-zero bytes.
+/// Zeros are skipped, because a database file consists mostly of unused zeros.
 fn offsets(file: &Path) -> BTreeSet<usize> {
     let bytes = fs::read(file).expect("it is there");
     let written: Vec<_> = (0..bytes.len()).filter(|offset| bytes[*offset] != 0).collect();
@@ -55,9 +56,9 @@ fn with_damage(file: &Path, offset: usize, look: impl FnOnce()) {
     handle.write_all_at(&byte, offset).expect("it is ours");
 }
 
-/// The log is undamaged here, and the stored state may lag behind it. So if sled drops data with a wrong
-/// checksum, it is applied again from the log. Some bytes do not matter, such as the checksum of sled's own
-/// parameters. But the node must never serve a different state than before.
+/// The node must never come up with a different state, but it need not report every change. The Raft log is
+/// undamaged, so any data that sled drops because of a wrong checksum is applied again from the log. Some
+/// bytes do not matter at all, such as the checksum of sled's own parameters.
 #[test(Libtdb, Long)]
 fn a_changed_byte_of_the_stored_state_is_reported_or_has_no_effect() {
     let mut site = Site::with_scripted_samba();

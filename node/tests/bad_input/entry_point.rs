@@ -1,11 +1,13 @@
-//! `holdfast container` with a wrong environment or image. It refuses before it writes anything.
+//! Runs `holdfast container` with an invalid environment or image. The command must fail before it writes
+//! anything.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
 use crate::sidecar::{assert_says, holdfast, refused};
 
-/// The error for these changes of a valid environment, in an image without programs.
+/// Runs `holdfast container` with `changes` applied to a valid environment, and returns its error. By
+/// default, PATH contains no programs.
 fn refusal(changes: &[(&str, &str)]) -> String {
     let mut command = holdfast(["container"]);
     command.env_clear().env("PATH", "/nonexistent").env("HOLDFAST_SECRET", "s".repeat(32));

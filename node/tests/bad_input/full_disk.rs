@@ -1,5 +1,5 @@
-//! A disk stays full: the node ends and names the full directory. After a
-//! restart with free space, it still has all acknowledged entries.
+//! If its disk stays full, a node exits with an error that names the directory. After a restart with free
+//! space, the node still has all acknowledged log entries.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -19,7 +19,8 @@ const ENTRIES_MAX: usize = 100_000;
 /// A node with a full disk must report it and end within this time.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Makes entries until the node accepts no more. Returns the shares of the acknowledged entries.
+/// Fills the Raft log by connecting to new shares until the node accepts no more. Returns the shares whose
+/// log entries were acknowledged.
 fn fill_log(site: &Site, name_len: usize) -> BTreeSet<String> {
     let mut smbd = Smbd::welcome(&site.run_dir);
     let mut acknowledged = BTreeSet::new();
@@ -83,8 +84,8 @@ fn a_full_disk_ends_the_node_and_loses_no_acknowledged_entry() {
 #[test(Libtdb)]
 fn a_limit_of_the_file_size_ends_the_node_and_loses_no_acknowledged_entry() {
     let site = Site::with_scripted_samba();
-    // The unit is 512 bytes. SIGXFSZ is ignored, so that the node gets an error instead of being killed.
-    // The shared page of 2 MiB has to fit.
+    // `ulimit -f` counts 512-byte blocks, and the limit has to allow for the shared page of 2 MiB. SIGXFSZ is
+    // ignored, so that the node gets an error instead of being killed.
     let sidecar = Sidecar::spawn_until(site.run_after("trap '' XFSZ; ulimit -f 5120"), "waiting for smbd");
     let acknowledged = fill_log(&site, 8000);
     assert_says_full(&site, &sidecar.wait_for_failure(), "File too large");

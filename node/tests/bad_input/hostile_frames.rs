@@ -61,7 +61,7 @@ fn an_invalid_frame_only_ends_its_connection() {
         smbd.send(&bytes).expect("it is read");
         assert_closed(&mut smbd, what);
     }
-    // These connections end within a frame.
+    // These connections are closed in the middle of a frame.
     let frame = encoded(&hello(PROTOCOL), 1);
     for end in [1, 4, frame.len() - 1] {
         Smbd::connect(&site.run_dir).expect("it listens").send(&frame[..end]).expect("it is read");
@@ -128,7 +128,7 @@ fn messages_in_the_wrong_order_only_end_their_connection() {
     let records = Request::Records { records: vec![record] };
     for unasked in [hello(PROTOCOL), records.clone()] {
         let mut smbd = Smbd::welcome(&site.run_dir);
-        // Records may be sent before a request, but only once.
+        // One `Records` message may precede a request, so this first message is still valid.
         smbd.send(&encoded(&records, 0)).expect("the connection is open");
         assert_eq!(smbd.ask(&unasked).expect("an end of the connection"), None, "{unasked:?}");
     }
@@ -172,8 +172,8 @@ fn an_open_whose_record_cannot_be_decoded_is_not_durable() {
     assert_serves(&mut sidecar, &site);
 }
 
-/// `smbd` may find the records of an open that was purged, if a surviving node has just placed them. The
-/// answer must not depend on that.
+/// `smbd` may still find the records of a purged open, if a surviving node has just placed them in Samba's
+/// databases. The claim must be refused anyway.
 #[test(Libtdb)]
 fn a_claim_of_a_purged_open_is_refused() {
     let site = Site::with_scripted_samba();
@@ -191,7 +191,7 @@ fn a_claim_of_a_purged_open_is_refused() {
     assert_serves(&mut sidecar, &site);
 }
 
-/// An open that the VFS module has not seen cannot be protected, and that must not stay unnoticed.
+/// An open that the VFS module has not seen cannot be protected, and the sidecar must report this.
 #[test(Libtdb)]
 fn a_durable_open_without_a_tree_connect_is_counted_as_not_protected() {
     let site = Site::with_scripted_samba();
@@ -206,7 +206,8 @@ fn a_durable_open_without_a_tree_connect_is_counted_as_not_protected() {
     assert_serves(&mut sidecar, &site);
 }
 
-/// The value of an open's own record, as a real `smbd` has stored it.
+/// Extracts the value of the `smbXsrv_open_global.tdb` record from test data that was captured from a real
+/// `smbd`.
 fn open_global(situation: &str) -> Vec<u8> {
     let line = situation.lines().find_map(|line| line.strip_prefix("smbXsrv_open_global.tdb "));
     let (_, value) = line.and_then(|line| line.split_once(' ')).expect("a key and a value");
@@ -214,8 +215,8 @@ fn open_global(situation: &str) -> Vec<u8> {
     digits.map(|pair| u8::from_str_radix(pair, 16).expect("hexadecimal")).collect()
 }
 
-/// The permissions of the directory keep other users out. If they are changed, the sidecar refuses other
-/// users.
+/// The permissions of the socket's directory keep other users out. Even if those permissions are loosened,
+/// the sidecar itself rejects other users.
 #[test(Libtdb, Root)]
 fn other_users_are_refused() {
     match std::env::var(STRANGER_EXPECTS).as_deref() {
@@ -229,7 +230,8 @@ fn other_users_are_refused() {
     let private = site.run_dir.join(shim_protocol::PRIVATE_DIR);
     as_nobody(&site, "no connection");
 
-    // The permissions of the directory protect all files in it that contain the instance.
+    // Normally the directory's permissions protect all files in it. Loosen them, so that the other user can
+    // reach the socket.
     fs::set_permissions(&private, Permissions::from_mode(0o755)).expect("it is ours");
     fs::set_permissions(site.run_dir.join(shim_protocol::SOCKET_FILE), Permissions::from_mode(0o777))
         .expect("ours");
@@ -243,10 +245,11 @@ fn other_users_are_refused() {
     as_nobody(&site, "no connection");
 }
 
-/// Runs this test again as another user. The child inherits the variable that names the test.
+/// Runs this test again as the user `nobody`. The child inherits the environment variable that selects the
+/// test.
 #[track_caller]
 fn as_nobody(site: &Site, expects: &str) {
-    // The other user must be able to read the test binary.
+    // Copy the test binary to a place where the other user can read it.
     let program = site.path("stranger");
     if !program.exists() {
         fs::copy(std::env::current_exe().expect("this program"), &program).expect("a copy");
@@ -285,7 +288,7 @@ fn another_user_who_can_connect_is_not_answered() {
 #[test(Libtdb)]
 fn silent_connections_do_not_block_others() {
     let site = Site::with_scripted_samba();
-    // Fewer file descriptors than connections.
+    // Give the sidecar fewer file descriptors than there will be connections.
     let mut sidecar = Sidecar::spawn_until(site.run_after("ulimit -n 512"), "waiting for smbd");
 
     let began = Instant::now();
@@ -302,7 +305,7 @@ fn silent_connections_do_not_block_others() {
     let waited = began.elapsed();
     assert!(waited < WELCOME_TIMEOUT, "served after {waited:?}");
     assert_eq!(site.status()["role"], "leader");
-    // The sidecar has closed the first ones, or soon will.
+    // The sidecar has closed the oldest silent connections by now, or soon will.
     assert_closed(&mut silent[0], "silence");
     drop(silent);
     sidecar.stop();

@@ -15,10 +15,12 @@ use tonic::{Code, Status};
 
 use crate::sidecar::{CLUSTER, Sidecar, Site, assert_says};
 
-/// The first bytes of a peer stream. Repeated here, so that a change of the protocol is noticed.
+/// The first bytes of a peer stream. The value is duplicated here on purpose, so that the tests fail if the
+/// protocol changes.
 const PREFACE: &[u8; 8] = b"HOLDFAST";
 
-/// The only running node of a cluster of three. It believes that the cluster is formed, and takes part.
+/// The only running node of a three-node cluster. The test tells it that the cluster has formed, so that it
+/// handles Raft messages.
 pub(crate) struct Lonely {
     pub(crate) site: Site,
     sidecar: Sidecar,
@@ -68,12 +70,12 @@ fn envelope() -> pb::Envelope {
     pb::Envelope { cluster: checksum(CLUSTER).into(), from: 2, to: 1, ..pb::Envelope::default() }
 }
 
-/// A connection for frames.
+/// A TCP connection to the node that carries length-prefixed messages.
 struct PeerStream(TcpStream);
 
 impl PeerStream {
     fn send(&mut self, bytes: &[u8]) {
-        // Fails if the node has closed the connection.
+        // An error is ignored, because the node may have closed the connection.
         let _ = self.0.write_all(bytes);
     }
 
@@ -118,7 +120,8 @@ async fn connections_with_another_protocol_are_closed() {
         let mut stream = node.connect();
         // The node may close the connection before everything is sent.
         let _ = stream.write_all(&bytes);
-        // If the bytes look like the beginning of a known protocol, the node waits for more.
+        // Close the sending side. Otherwise the node would wait for more data if the bytes look like the
+        // beginning of a known protocol.
         let _ = stream.shutdown(std::net::Shutdown::Write);
         if let Err(error) = stream.read_to_end(&mut Vec::new()) {
             assert_eq!(error.kind(), ConnectionReset, "{what}: {error}");
@@ -195,8 +198,8 @@ async fn errors_for_invalid_messages_name_the_field() {
     node.assert_well();
 }
 
-/// Terms only grow, and each node stores the newest one. After the last term, no leader could be elected
-/// again.
+/// Raft terms only grow, and each node stores the highest that it has seen. If a node accepted the term
+/// `u64::MAX`, no leader could ever be elected again.
 #[test]
 async fn a_term_that_no_cluster_can_have_reached_is_refused() {
     let node = Lonely::start().await;
@@ -212,7 +215,7 @@ async fn a_term_that_no_cluster_can_have_reached_is_refused() {
     node.sidecar.wait_for_log("AppendRequest.vote: term 18446744073709551615 is too large");
     assert!(term() < 1000, "it has come to term {}", term());
 
-    // The same message with a term that a cluster can have reached is accepted.
+    // The same message is accepted if its term is plausible.
     let sound = pb::Vote { term: 1_000_000, voted_for: 2, committed: true };
     let mut peer_stream = node.peer_stream(pb::PeerStream::Entries);
     peer_stream.say(&pb::AppendRequest { vote: Some(sound), ..pb::AppendRequest::default() });
@@ -379,7 +382,7 @@ async fn an_invalid_frame_only_ends_its_peer_stream() {
             assert_eq!(peer_stream.hear::<pb::ProposeResponse>(), None, "{what} on {purpose:?}");
         }
     }
-    // A wrong preface, and an incomplete one.
+    // Finally, send a wrong preface, and close streams right after the hello and in the middle of a frame.
     let mut other = PeerStream(node.connect());
     other.send(b"HTTP/1.1");
     assert_eq!(other.hear::<pb::HelloResponse>(), None);

@@ -54,7 +54,7 @@ fn dropped_lines_are_reported_when_the_log_works_again() {
     wait_for_leader(&site);
 
     let reader = BufReader::new(File::open(&fifo).unwrap());
-    // The sidecar logs this signal.
+    // Send SIGHUP to make the sidecar write a log line.
     kill(sidecar.pid(), Signal::SIGHUP).unwrap();
     assert!(reader.lines().any(|line| line.unwrap().contains("dropped log lines")));
 }

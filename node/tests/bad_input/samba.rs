@@ -20,7 +20,7 @@ fn assert_warns(site: &Site, command: Command, texts: &[&str]) -> Sidecar {
     sidecar
 }
 
-/// Like [`assert_warns`], beside an `smbd` that is this script.
+/// Like [`assert_warns`], but replaces `smbd` with a shell script that has the given body.
 fn assert_warns_of_smbd(body: &str, texts: &[&str]) -> (Site, Sidecar) {
     let site = Site::with_scripted_samba();
     site.script("smbd", body);
@@ -48,7 +48,7 @@ fn an_smbd_that_hangs_is_reported_after_a_timeout() {
     assert_warns_of_smbd("exec sleep 15", &["smbd -V", "has not ended within 10s"]);
 }
 
-/// A database of this `smbd` is a pipe, from which nothing can be read.
+/// The test replaces one of Samba's databases with a FIFO, so that reading the database hangs.
 #[test(Libtdb)]
 fn a_node_answers_while_its_search_for_opens_hangs() {
     let site = Site::with_scripted_samba();
@@ -77,7 +77,8 @@ fn a_missing_testparm_is_reported() {
     let site = Site::with_scripted_samba();
     fs::remove_file(site.path("testparm")).expect("the script exists");
     let mut command = site.run();
-    // The script is called by its path, and only uses a builtin of the shell.
+    // Set PATH so that the real `testparm` is not found either. The `smbd` script still works, because it is
+    // called by its full path and uses only a shell builtin.
     command.env("PATH", site.path("nothing-here"));
     assert_warns(&site, command, &["testparm", "No such file"]);
 }

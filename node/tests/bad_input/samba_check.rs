@@ -1,4 +1,4 @@
-//! `holdfast samba check`: its findings for a correct Samba and for a wrong one.
+//! Tests what `holdfast samba check` reports for correct and for misconfigured Samba installations.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -93,7 +93,7 @@ fn all_problems_are_reported_with_advice() {
     assert_says(&findings(&report, "shim").concat(), &["problem", "no-shim.so", "--shim"]);
     assert_says(
         &findings(&report, "smb.conf").concat(),
-        // `posix locking` has its default.
+        // `posix locking` is reported too, because it defaults to yes.
         &["kernel oplocks = Yes", "posix locking = Yes", "durable handles = No", "unprotected_shares"],
     );
     assert_says(&findings(&report, "topology").concat(), &["no-ctdbd", "start ctdbd"]);
@@ -104,7 +104,8 @@ fn sleeping_smbd(site: &Site, environment: &[(&str, &Path)]) -> Sidecar {
     let program = site.path("bin/smbd");
     if !program.exists() {
         fs::create_dir(site.path("bin")).expect("a directory");
-        // Copied by another process, because a file that this process has open for writing cannot be run.
+        // Copy the file with `cp`, so that this process never has it open for writing. Otherwise running it
+        // could fail with ETXTBSY.
         let copied = Command::new("cp").arg("/bin/sleep").arg(&program).status();
         assert!(copied.expect("cp").success());
     }
@@ -121,7 +122,7 @@ fn an_unprotected_smbd_is_reported() {
     let found = || findings(&report(&check(&site, &library())), "running smbd").concat();
     let found_with = |environment: &[(&str, &Path)], expected: &[&str]| {
         let _running = sleeping_smbd(&site, environment);
-        // The loader may still be working.
+        // Poll, because the dynamic loader may not have loaded the library yet.
         let is_found = || expected.iter().all(|expected| found().contains(expected));
         wait::blocking_until!(is_found(), "{expected:?} in {}", found());
     };
@@ -138,8 +139,8 @@ fn an_unprotected_smbd_is_reported() {
     assert_says(&found(), &["ok", "none"]);
 }
 
-/// As long as a node was never protected, its `smbd` may continue without Holdfast. After that, an
-/// unprotected `smbd` is ended, unless the configuration forbids it.
+/// On a node that has never been protected, `smbd` may keep running without the shim. Once the node has been
+/// protected, the sidecar ends such an `smbd`, unless `end_unprotected_smbd` is false.
 #[test(Samba, Ci)]
 fn an_unprotected_smbd_is_ended_only_if_the_node_was_protected_before() {
     let mut site = sound_site();

@@ -1,4 +1,4 @@
-//! Runs the binary, either to its end or in the background of a test.
+//! Helpers that run the `holdfast` binary, either to completion or in the background.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -32,7 +32,7 @@ pub(crate) struct Site {
     pub(crate) data_dir: PathBuf,
     pub(crate) run_dir: PathBuf,
     pub(crate) handle_socket: Option<PathBuf>,
-    /// The Samba beside the node. Its `smb.conf` is in this site's directory.
+    /// The path of the node's `smbd`, if it has Samba. `smb.conf` is in this site's directory.
     pub(crate) smbd: Option<PathBuf>,
     pub(crate) end_unprotected_smbd: bool,
 }
@@ -67,8 +67,8 @@ impl Site {
     pub(crate) fn with_scripted_samba() -> Self {
         let mut site = Self::alone();
         site.smbd = Some(site.script("smbd", "echo Version 4.17.12-Test"));
-        // Only the options that are read before smbd is served: the directory of the databases, and the
-        // shares.
+        // The fake `testparm` prints only what the sidecar needs in order to start: the directory of the
+        // databases.
         let lock_directory = site.path("");
         let printed = format!("printf '[global]\\n\\tlock directory = {}\\n'", lock_directory.display());
         site.script("testparm", &printed);
@@ -126,7 +126,7 @@ impl Site {
         self.write_config(&text)
     }
 
-    /// Writes another configuration.
+    /// Writes `text` to the node's configuration file, and returns the file's path.
     pub(crate) fn write_config(&self, text: &str) -> PathBuf {
         let path = self.path("holdfast.toml");
         fs::write(&path, text).expect("a configuration");
@@ -161,12 +161,12 @@ impl Site {
         command.env("PATH", format!("{}:{path}", self.dir.path().display()));
     }
 
-    /// Runs this node until it serves the Samba beside it.
+    /// Starts this node, and waits until it is ready for connections from `smbd`.
     pub(crate) fn start(&self) -> Sidecar {
         Sidecar::spawn_until(self.run(), "waiting for smbd")
     }
 
-    /// Runs this node until it has formed its cluster.
+    /// Starts this node, and waits until it has formed its cluster.
     pub(crate) fn form_cluster(&self) -> Sidecar {
         Sidecar::spawn_until(self.run(), "a new cluster is formed")
     }
@@ -233,7 +233,7 @@ pub(crate) fn assert_says(text: &str, expected: &[&str]) {
 #[derive(Debug)]
 pub(crate) struct Ended {
     pub(crate) success: bool,
-    /// `None` if a signal has ended it.
+    /// The exit code, or `None` if the command was killed by a signal.
     pub(crate) exit_code: Option<i32>,
     pub(crate) stdout: String,
     pub(crate) stderr: String,
@@ -273,12 +273,12 @@ impl Sidecar {
         Pid::from_raw(i32::try_from(self.child.id()).expect("a process id"))
     }
 
-    /// What it has logged so far.
+    /// What the command has written to standard error so far.
     pub(crate) fn log(&self) -> String {
         self.read("stderr")
     }
 
-    /// What it has printed so far.
+    /// What the command has written to standard output so far.
     pub(crate) fn output(&self) -> String {
         self.read("stdout")
     }
@@ -288,7 +288,7 @@ impl Sidecar {
         wait::blocking_until!(self.log().contains(text), "{text:?} in {}", self.log());
     }
 
-    /// Waits until it ends by itself. It must not have panicked.
+    /// Waits for the command to exit, and asserts that it has not panicked.
     #[track_caller]
     pub(crate) fn wait_for_end(mut self) -> Ended {
         let status =
@@ -299,7 +299,7 @@ impl Sidecar {
         Ended { success: status.success(), exit_code: status.code(), stdout, stderr }
     }
 
-    /// Waits until it fails, and returns its standard error.
+    /// Waits for the command to fail, and returns its standard error.
     #[track_caller]
     pub(crate) fn wait_for_failure(self) -> String {
         let ended = self.wait_for_end();
@@ -311,7 +311,7 @@ impl Sidecar {
         self.child.try_wait().expect("it is our child").is_some()
     }
 
-    /// Ends it with SIGTERM, as systemd does.
+    /// Stops the command with SIGTERM, as systemd does, and asserts that it exits cleanly.
     #[track_caller]
     pub(crate) fn stop(self) {
         kill(self.pid(), Signal::SIGTERM).expect("it is our child");
@@ -319,7 +319,7 @@ impl Sidecar {
         assert!(ended.success, "it does not end cleanly: {}", ended.stderr);
     }
 
-    /// Asserts that it is still running and has not panicked.
+    /// Asserts that the command is still running and has not panicked.
     #[track_caller]
     pub(crate) fn assert_lives(&mut self) {
         let ended = self.child.try_wait().expect("it is our child");
@@ -335,7 +335,7 @@ impl Sidecar {
 
 impl Drop for Sidecar {
     fn drop(&mut self) {
-        // Fails if it has already ended.
+        // Errors are ignored, because the process may already have exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

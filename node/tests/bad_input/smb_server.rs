@@ -47,7 +47,7 @@ fn request(incarnation: u64, request_id: u64, request: Option<Request>) -> pb::H
     pb::HandleRequest { incarnation, request_id, request }
 }
 
-// Two threads: waiting for the log blocks one, and the connection needs the other.
+// This test needs a runtime with a second thread, which drives the connection while `wait_for_log` blocks.
 #[test(Ci)]
 async fn an_smb_server_that_may_not_attach_or_ask_is_told_why() {
     let site = Site::alone();

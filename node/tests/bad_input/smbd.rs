@@ -17,7 +17,7 @@ pub(crate) struct Smbd {
     request_id: u32,
 }
 
-/// The request to store the own record of open 1.
+/// Builds the request that stores the `smbXsrv_open_global.tdb` record of the open with id 1.
 pub(crate) fn store_open(intent: Intent, tree_id: u32, value: Vec<u8>) -> Request {
     let file_state = shim_protocol::FileState::default();
     Request::StoreOpen {
@@ -51,9 +51,9 @@ impl Smbd {
         smbd
     }
 
-    /// Makes a tree connect. The first one to a share makes a log entry.
+    /// Performs a tree connect. The first tree connect to each share adds an entry to the Raft log.
     pub(crate) fn tree_connect(&mut self, share: &str) -> io::Result<Option<Reply>> {
-        // Different for each tree connect.
+        // Use the request counter as the tree id, so that each tree connect gets a different id.
         let tree_id = self.request_id;
         match self.ask(&Request::TreeConnect {
             tree_id,
@@ -100,7 +100,7 @@ impl Smbd {
             match self.stream.read(&mut bytes) {
                 Ok(0) => return Ok(None),
                 Ok(read) => self.received.push(&bytes[..read]).map_err(invalid)?,
-                // A close becomes a reset if the sidecar has not read everything.
+                // If the sidecar closes the connection with unread data, the close shows up as a reset.
                 Err(error) if error.kind() == io::ErrorKind::ConnectionReset => return Ok(None),
                 Err(error) => return Err(error),
             }

@@ -38,7 +38,8 @@ impl Checks {
             (Some(_), Some(number @ 1..)) => {
                 warnings.push(format!("{number} of its handles are not durable: their clients lose them"));
             }
-            // A node is often drained because it is slow, so its slowness must not prevent the drain.
+            // If the node has not answered in time, add only a note. Nodes are often drained because they are
+            // slow, and a warning would prevent the drain.
             (Some(node), None) if node.report.as_ref().is_none_or(|report| report.has_samba) => notes.push(format!(
                 "node {drained} has not said in time which of its handles are not durable: their clients lose them"
             )),

@@ -1,8 +1,8 @@
 //! Compares the facts that must be equal on the nodes.
 //!
-//! A report describes each kind of fact, including the cost of a difference and the remedy. So adding a kind
-//! needs no change here, only a [`Kind`] in the module that collects the values. A node that does not report
-//! a kind is left out of the comparison of that kind.
+//! Reports describe each kind of fact themselves, including how severe a difference is and how to fix it. To
+//! add a kind, define a [`Kind`] in the module that collects the values; no change is needed here. Nodes that
+//! do not report a kind are left out when it is compared.
 //!
 //! [`Kind`]: support::health_warning::Kind
 
@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use proto::pb::ops::v1::{Cost, Facts, Finding};
 use support::health_warning::Topic;
 
-/// The prefix of the line in an account's facts that is derived from the password. Messages never show this
-/// line.
+/// The prefix of the line that holds the password checksum in an account's facts. Messages must never show
+/// this line.
 const PASSWORD_LINE: &str = "password checksum";
 
 /// A fact that is not equal on the nodes.
@@ -45,8 +45,8 @@ pub fn compare<'a>(nodes: impl IntoIterator<Item = (u64, &'a [Facts])>) -> Vec<D
 }
 
 fn compare_kind(of_nodes: &BTreeMap<u64, &Facts>) -> Vec<Difference> {
-    // Prefer a description that has an id. An older release sends none, and does not know which differences
-    // are harmless.
+    // Take the description of the kind from a node that sends an `id`. Older releases send no `id`, and do
+    // not know which differences are harmless.
     let Some(kind) = of_nodes.values().max_by_key(|facts| &facts.id) else { return Vec::new() };
     let subjects: BTreeSet<_> = of_nodes.values().flat_map(|facts| facts.values.keys()).collect();
     let mut absences = Vec::new();
@@ -57,7 +57,7 @@ fn compare_kind(of_nodes: &BTreeMap<u64, &Facts>) -> Vec<Difference> {
     for subject in shared {
         let groups = groups_by_value(of_nodes, subject, kind.is_complete);
         let [reference, runner_up, ..] = &groups[..] else { continue };
-        // In a tie, nothing shows which value is the right one.
+        // In a tie, blame all groups, because nothing shows which value is right.
         let blamed = if reference.weight() == runner_up.weight() { &groups[..] } else { &groups[1..] };
         for (are_empty, found) in [(true, &mut absences), (false, &mut others)] {
             let blamed = || blamed.iter().filter(|group| group.is_empty == are_empty);
@@ -129,16 +129,18 @@ fn groups_by_value<'a>(
 
 /// Whether each node has its own directory for a share, on a local disk with the same mount point.
 ///
-/// This rules out two similar cases. A volume that moves between nodes has its mount point on only one of
-/// them. And if one node has failed to mount the shared storage, the others are not on a local disk.
+/// Two similar cases do not count as local. If a volume moves between nodes, the mount points differ, because
+/// only one node has it mounted. If one node has failed to mount the shared storage, the share is not on a
+/// local disk on the other nodes.
 fn is_local(of_nodes: &BTreeMap<u64, &Facts>, share: &str) -> bool {
     let having = of_nodes.values().filter(|facts| facts.values.contains_key(share));
     let Some(all) = having.map(|facts| facts.local.get(share)).collect::<Option<Vec<_>>>() else {
         return false;
     };
     let directories = BTreeSet::from_iter(all.iter().map(|directory| directory.id)).len();
-    // Nodes that are containers on one machine may share a directory. The comparison of the roots normally
-    // reports such a mix, but not if the disks of different machines have the same device and inode numbers.
+    // Some nodes may be containers on one machine that share a directory, while other nodes have their own.
+    // That normally shows up as a difference between the share roots. But disks in different machines can
+    // have the same device and inode numbers, so catch that case here.
     let look_equal =
         BTreeSet::from_iter(of_nodes.values().filter_map(|facts| facts.values.get(share))).len() == 1;
     directories > 1
@@ -146,8 +148,8 @@ fn is_local(of_nodes: &BTreeMap<u64, &Facts>, share: &str) -> bool {
         && all.iter().all(|directory| directory.mount_point == all[0].mount_point)
 }
 
-/// Reports the shares that are on local disks, and therefore unprotected. The cluster as a whole loses its
-/// protection only if it has no other share (`are_all`).
+/// Reports the shares that are on local disks, and therefore unprotected. `are_all` says that the cluster has
+/// no other shares; only then does the whole cluster count as unprotected.
 fn about_local_shares(
     of_nodes: &BTreeMap<u64, &Facts>,
     shares: &[&String],

@@ -44,7 +44,8 @@ const SLOW_RESPONSE_MS: u64 = 250;
 /// may fail to notice that another program has modified the file.
 const CLOCKS_APART_MAX_MS: u64 = 2_000;
 
-/// A standby causes no warning for this long (30 days) after it has successfully taken over clients.
+/// For this long (30 days) after a standby has successfully taken over clients, the status does not warn that
+/// its takeover is unverified.
 const DRILL_COUNTS_FOR_MS: u64 = 30 * 24 * 3_600_000;
 
 /// What one node knows of the cluster.
@@ -98,14 +99,17 @@ impl Verdict {
         let Evidence { has_quorum, observes, .. } = evidence;
         let moves_addresses =
             !evidence.free_addresses.is_empty() || nodes.iter().any(|node| !node.public_addresses.is_empty());
-        // In any other setup, a cluster manager such as Pacemaker may start `smbd` on a standby.
+        // A node without a running `smbd` cannot take over if Holdfast moves the addresses, if all nodes are
+        // active, or if no `smbd` runs anywhere. Otherwise a cluster manager such as Pacemaker may start
+        // `smbd` on a standby.
         let needs_smbd = moves_addresses || evidence.are_all_active || !nodes.iter().any(|node| node.up);
         let mut all = draft::merged(gather(&mut nodes, &evidence, needs_smbd));
         for node in &mut nodes {
             judge_node(node, has_quorum, &all);
             node.can_take_over &= (node.up || !needs_smbd) && !node.is_sick;
         }
-        // A node without a report may serve, but its handles cannot be assumed to be protected.
+        // A node that is up but has sent no report may still be serving clients. It counts as serving, but
+        // keeps the cluster from counting as protected.
         let is_silent = |node: &NodeStatus| node.up && !has_reported(node);
         let serves =
             nodes.iter().any(|node| node.up && node.drain.is_none() && (node.is_ready || is_silent(node)));
@@ -153,8 +157,8 @@ impl Verdict {
         verdict
     }
 
-    /// Whether a node could serve clients. This ignores a drain, and the probes that remediation evaluates
-    /// itself.
+    /// Whether a node could serve clients. The result ignores whether the node is drained, and ignores the
+    /// probes that remediation evaluates itself.
     pub fn could_serve(&self, node: &NodeStatus) -> bool {
         let is_obstacle = |found: &Finding| {
             let is_compared =
@@ -201,7 +205,8 @@ impl Verdict {
         self.condition == Condition::Protected && self.relaxed_shares.is_empty() && !self.has_exceptions()
     }
 
-    /// Whether single shares or handles would not survive a failover, although the cluster works.
+    /// Whether individual shares or handles would not survive a failover, even if the rest of the cluster is
+    /// protected.
     fn has_exceptions(&self) -> bool {
         self.findings.iter().any(|found| Topic::LocalShare.is_of(found) || Topic::Handle.is_of(found))
     }
@@ -245,8 +250,8 @@ impl Verdict {
 
     /// Explains why no new clients should be sent to a node. The text contains no names of shares or files.
     ///
-    /// This differs from the ability to take over: a spare node can take over, but refuses clients until it
-    /// has.
+    /// This differs from the ability to take over: a spare node can take over, but refuses clients while
+    /// other nodes serve the shares.
     pub fn admits_no_clients_because(&self, node_id: u64) -> Option<&'static str> {
         let Some(node) = self.nodes.iter().find(|node| node.node_id == node_id) else {
             return Some("this node is not a member of the cluster");
@@ -274,8 +279,9 @@ pub fn condition_name(condition: Condition) -> String {
     condition.as_str_name().trim_start_matches("CONDITION_").to_lowercase().replace('_', "-")
 }
 
-/// Whether a node has no clients, and will get none because it is drained or cordoned. Remediation can keep
-/// clients away only if Holdfast moves the addresses. After a manual drain, the operator is trusted to do so.
+/// Whether a node has no clients, and will get none because it is drained or cordoned. An unhealthy node
+/// qualifies only if Holdfast moves the addresses, because remediation cannot keep clients away otherwise.
+/// After a manual drain, the operator is trusted to keep them away.
 fn is_out_of_service(node: &NodeStatus, moves_addresses: bool) -> bool {
     let is_empty = node.opens == 0 && (node.drain.is_some() || node.public_addresses.is_empty());
     is_empty && if node.is_sick { moves_addresses } else { node.drain.is_some() }
@@ -322,8 +328,8 @@ fn gather(nodes: &mut [NodeStatus], evidence: &Evidence<'_>, needs_smbd: bool) -
         all.extend(why_drained(node).map(|found| Draft::naming(node.node_id, found)));
         all.extend(about_remediation(node));
     }
-    // If every file server is a standby, perhaps no node has the storage. That needs attention even after a
-    // recent drill.
+    // If every file server is a standby, it is possible that no node has the storage. Warn about this even
+    // after a recent drill.
     let standbys = Vec::from_iter(all.iter_mut().filter(|draft| Topic::Standby.is_of(&draft.finding)));
     if standbys.len() == nodes.iter().filter(|node| is_file_server(node)).count() {
         standbys.into_iter().for_each(|draft| draft.finding.set_cost(Cost::Attention));
@@ -345,7 +351,8 @@ fn has_failed(node: &NodeStatus, step: TakeoverStep) -> bool {
     node.steps.iter().any(|proof| proof.step() == step && StepResult::of(proof) == StepResult::Failed)
 }
 
-/// The cost of a finding. An unknown cost, sent by a newer release, counts as a loss of protection.
+/// The severity of a finding. An unknown value from a newer release is treated as `Cost::Protection`, which
+/// means that handles are not protected.
 fn cost(finding: &Finding) -> Cost {
     match finding.cost() {
         Cost::Unspecified => Cost::Protection,
@@ -357,7 +364,7 @@ fn has_reported(node: &NodeStatus) -> bool {
     node.is_reachable && node.refusal_reason.is_none() && node.report.is_some()
 }
 
-/// Whether the node has an SMB service, running or not, and may have clients.
+/// Whether the node has an SMB service, running or not, and is not drained.
 fn is_file_server(node: &NodeStatus) -> bool {
     node.drain.is_none() && (node.up || node.report.as_ref().is_some_and(|report| report.has_samba))
 }
@@ -369,8 +376,8 @@ fn judge_node(node: &mut NodeStatus, has_quorum: bool, all: &[Finding]) {
     let can_commit = has_reported(node) && !costs(Cost::Vote);
     node.votes =
         can_commit && !node.is_joining && node.report.as_ref().is_some_and(|report| !report.is_learner);
-    // A node stays ready when the cluster has no spare. Otherwise a load balancer would take all remaining
-    // nodes out of service.
+    // Readiness does not depend on whether the cluster has a spare node. If it did, one failure could make a
+    // load balancer take all remaining nodes out of service.
     node.is_ready = has_quorum && can_commit && !costs(Cost::Service);
     node.can_take_over = node.is_ready && obstacles.is_empty() && is_file_server(node);
 }
@@ -412,8 +419,8 @@ fn without_quorum(nodes: &[NodeStatus]) -> Finding {
     Topic::Quorum.finding(Cost::Service, text)
 }
 
-/// Explains why a file server has an unverified step. If the node is a standby, `standby` says which storage
-/// it lacks.
+/// Explains why a takeover step is unverified on a file server. If the node is a standby, `standby` says
+/// which storage it lacks.
 fn why_unproved(
     node: &NodeStatus,
     standby: Option<String>,
@@ -483,7 +490,8 @@ fn findings_about(node: &NodeStatus, newest: u64, disk_sync_max: Duration) -> Ve
         return vec![Draft::naming(id, Topic::Sidecar.finding(cost, why_unreported(node)))];
     };
     let mut reported = Vec::from_iter(report.findings.iter().map(|found| Topic::Sidecar.mark(found.clone())));
-    // If a drain has stopped the node's Samba, winbindd and the registry are not expected to answer.
+    // If a drain has stopped the node's Samba, winbindd and Samba's registry are not expected to answer, so
+    // drop the findings about them.
     if !node.up && reported.iter().any(|found| Topic::Clusterd.is_of(found) && cost(found) == Cost::Nothing) {
         reported.retain(|found| !Topic::SmbConf.is_of(found) && !Topic::Winbindd.is_of(found));
     }

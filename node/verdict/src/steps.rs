@@ -55,8 +55,8 @@ pub(crate) fn results(node: &NodeStatus, drafts: &[Draft]) -> Vec<Proof> {
     let result = |step: Step| {
         let is_rehearsed = has_samba && step != Step::Logon && step <= Step::Reclaim;
         let has_failed = own().any(|found| found.step() == step && cost(found) >= Cost::Protection);
-        // `Durable` has no attempt of its own: a share's options are checked when the rehearsal enters the
-        // share.
+        // The step `Durable` is not tried separately. Use the attempt for `Share`, because the rehearsal
+        // checks a share's options when it connects to the share.
         let tried = proof(node, if step == Step::Durable { Step::Share } else { step });
         let is_recent = tried.is_some_and(|proof| proof.tried_ms_ago < COUNTS_FOR_MS);
         is_blocked |= is_standby && step >= Step::Share;
@@ -127,11 +127,11 @@ fn rank(found: &Finding) -> Option<usize> {
     Topic::ALL.iter().position(|topic| topic.is_of(found))
 }
 
-/// Puts failures before what only needs attention, and in each group causes before their consequences,
-/// whichever node has reported them.
+/// Sorts the findings so that failures come before mere warnings and notes. Within each group, causes come
+/// before their consequences, regardless of which node reported them.
 pub(crate) fn sort_by_cause(all: &mut [Finding]) {
-    // Within a topic, a lost vote comes last, because it is usually caused by another finding such as a
-    // broken link.
+    // Within a topic, a finding that a node cannot vote comes last, because it is usually caused by another
+    // finding, such as a broken link.
     all.sort_by_key(|found| (cost(found) < Cost::Protection, rank(found), cost(found) == Cost::Vote));
 }
 
@@ -142,8 +142,9 @@ fn is_in_chain(found: &Finding) -> bool {
 
 /// Removes the findings that merely follow from a failure of an earlier step on the same node.
 ///
-/// There are two exceptions. A failure for which `counts` is true is never dropped in favour of a harmless
-/// one. And a share that fails on many nodes does not hide another share that fails on fewer nodes.
+/// There are two exceptions. First, a failure that endangers handles, according to `counts`, is never dropped
+/// in favour of a harmless failure. Second, a share that fails on many nodes does not hide another share that
+/// fails on fewer nodes.
 pub(crate) fn drop_consequences(all: &mut Vec<Finding>, counts: impl Fn(&&Finding) -> bool) {
     let causes = all.clone();
     let cause = |node: &u64| {
@@ -162,10 +163,11 @@ pub(crate) fn drop_consequences(all: &mut Vec<Finding>, counts: impl Fn(&&Findin
     });
 }
 
-/// Appends each difference in settings to a failure that it may explain.
+/// Appends each difference between the nodes' settings to the text of a failure that it may have caused.
 ///
-/// Without such a failure, the difference is only a note. If a standby is involved, however, it costs
-/// protection, because a standby cannot show by a rehearsal that the difference is harmless.
+/// If there is no such failure, the difference normally becomes a note. If a standby is involved, however,
+/// handles count as unprotected, because a standby cannot run a rehearsal to show that the difference is
+/// harmless.
 pub(crate) fn explain(differences: &[Difference], all: &mut Vec<Finding>) {
     for Difference { finding, nodes, .. } in
         differences.iter().filter(|difference| cost(&difference.finding) == Cost::Nothing)

@@ -69,8 +69,8 @@ fn a_healthy_cluster_survives_the_failure_of_a_minority() {
 
 #[test]
 fn a_finding_impairs_exactly_what_its_cost_says() {
-    // Each row has the failure tolerance with three and with five nodes, and then whether node 2 votes, is
-    // ready and can take over.
+    // Each row has the cost of a finding on node 2, the expected failure tolerance with three and with five
+    // nodes, and whether node 2 votes, is ready and can take over.
     for (cost, tolerances, node_2) in [
         (Cost::Nothing, [1, 2], [true, true, true]),
         (Cost::Attention, [1, 2], [true, true, true]),

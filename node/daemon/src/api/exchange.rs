@@ -1,7 +1,7 @@
 //! Periodically collects the reports of all nodes, and passes them to [`verdict`].
 //!
-//! The exchange runs on the request thread, not on the heartbeat thread. So a node whose requests hang sends
-//! no report, and does not count as healthy.
+//! The exchange deliberately runs on the request thread, not on the heartbeat thread. A node whose requests
+//! hang therefore sends no report, and does not count as healthy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -86,8 +86,8 @@ impl Parts {
     /// Periodically connects to the other file servers over the client network, because no node can test its
     /// own reachability from outside.
     ///
-    /// A firewall may separate the servers on purpose. A failed connection therefore counts only if it has
-    /// worked before, or if other connections within the same site work.
+    /// A firewall may separate the servers on purpose. A failure is therefore reported only if that peer has
+    /// been reached before, or if other connections within the same site work.
     ///
     /// All peers are tried at once, so a report also shows whether this node's own link has worked.
     async fn reach_peers(&self) {
@@ -125,8 +125,8 @@ impl Parts {
             let reaches = results.map(|(peer, works)| (peer.node_id, works)).collect();
             self.note_network(began_at, &reaches);
             self.smbd.rehearsals.own.send_modify(|own| own.reaches = reaches);
-            // End the pause early if a peer reports a new failure, because it counts only once all peers have
-            // confirmed it.
+            // End the pause early if a peer reports a new failure. The failure counts only once all peers
+            // have confirmed it, so this node should repeat its own test soon.
             let due_at = Instant::now() + pause;
             loop {
                 sleep(INTERVAL).await;
@@ -181,7 +181,8 @@ impl Parts {
             .collect()
     }
 
-    /// Tells the other parts of this sidecar what they need to know of the reports.
+    /// Passes the relevant results from the nodes' reports to the public addresses, the rehearsals and
+    /// `clusterd`.
     fn pass_on_verdict(&self, verdict: &Verdict) {
         let here = self.raft.id().0;
         let Some(own) = verdict.nodes.iter().find(|node| node.node_id == here) else { return };
@@ -223,8 +224,8 @@ impl Parts {
         }
     }
 
-    /// Whether any node is configured with `clusterd`. A node without a report is assumed to be if the
-    /// cluster has ever used it.
+    /// Whether any node is configured with `clusterd`. If the cluster has ever used `clusterd`, a node that
+    /// has sent no report is assumed to have it.
     pub(super) fn has_clusterd(&self) -> bool {
         let verdict = self.verdict();
         let was_used = self.raft.read(|state| state.databases().cluster().view > 0);

@@ -34,7 +34,7 @@ use super::readiness;
 /// Timeout for reading a request header. Also the idle timeout of a connection.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Maximum lifetime of a connection, so that a stalled client cannot keep its permit.
+/// Maximum lifetime of a connection, so that a stalled client cannot occupy a connection slot forever.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Backoff after a failed `accept`.

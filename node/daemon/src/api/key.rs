@@ -1,8 +1,8 @@
-//! Gives the file servers' key to this node's [`Authenticator`], and reports what is wrong with it.
+//! Loads the file servers' key into this node's [`Authenticator`], and reports any problems with the key.
 //!
 //! A cluster that was upgraded from release 0.2.0 has records without authentication tags, and may have no
-//! key. Each file server starts to require tags as soon as no handle would be lost by it, and records this in
-//! a local marker file. A cluster setting would not be safe, because a voter could change it.
+//! key. Each file server starts to require tags as soon as it can do so without losing a handle, and records
+//! this in a local marker file. A cluster setting would not be safe, because a voter could change it.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -22,12 +22,12 @@ use crate::config::Config;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long to wait after the last untagged record has gone before tags are required. Another untagged record
-/// may still be on its way into the log.
+/// How long all records must have been tagged before this node starts to require tags. The delay allows for
+/// an untagged record that is still on its way into the log.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
 
-/// After a search for untagged opens, the next search waits this long for each open in the cluster. This
-/// keeps the searches cheap when there are very many opens.
+/// The pause between two scans for untagged opens is this value times the number of opens. This limits the
+/// cost of scanning in a cluster with very many opens.
 const SCAN_PAUSE_PER_OPEN: Duration = Duration::from_micros(100);
 
 const HOW_TO_GET_KEY: &str = "run `holdfast token create file-server` on the machine with the certificate authority, and `holdfast join` on each other file server";
@@ -36,7 +36,7 @@ const HOW_TO_GET_KEY: &str = "run `holdfast token create file-server` on the mac
 pub(crate) fn authenticator(config: &Config) -> Arc<Authenticator> {
     let authenticator = Arc::<Authenticator>::default();
     if config.samba.is_some() {
-        // The probe reports the error.
+        // An error can be ignored here, because `KeyProbe` loads the key again and reports it.
         let _ = load(config, &authenticator);
     }
     authenticator
@@ -52,7 +52,7 @@ fn load(config: &Config, authenticator: &Authenticator) -> anyhow::Result<()> {
     key
 }
 
-/// On a file server, starts the probe of the key.
+/// Starts the periodic check of the file servers' key. Does nothing on a node without Samba.
 pub(crate) fn watch(parts: &Arc<Parts>, stop: &CancellationToken) {
     if parts.config.samba.is_some() {
         let mut probe = KeyProbe { parts: Arc::clone(parts), ready_since: None, last_scan: None };
@@ -117,7 +117,8 @@ impl KeyProbe {
         self.last_scan.as_ref()?.finding.clone()
     }
 
-    /// Requires tags if that is possible now. Otherwise returns the finding that says why it is not.
+    /// Starts to require authentication tags if that is now safe. Otherwise returns a finding that names the
+    /// obstacle.
     fn continue_upgrade(&mut self) -> Option<Finding> {
         let obstacle = match self.obstacle() {
             Some(obstacle) => {
@@ -178,8 +179,8 @@ impl KeyProbe {
     }
 }
 
-/// Reports the opens that a node which requires tags would refuse to take over. Such opens exist if an
-/// administrator has ended the upgrade early by creating the marker file.
+/// Returns a finding if any open lacks its authentication tag, because this node would refuse to take it
+/// over. Such opens exist if an administrator has ended the upgrade early by creating the marker file.
 fn about_untagged<'a>(mut opens: impl Iterator<Item = &'a OpenDescription>) -> Option<Finding> {
     let text = "it cannot take over the handles that are older than the file servers' key, because it accepts only authenticated records: let the clients close those files and open them again; see docs/operating/security.md";
     // An open without an image needs no tag: see `Authenticator::verified`.
@@ -195,7 +196,8 @@ fn has_untagged_records(state: &State) -> bool {
         client.state == statedb::StorageState::Attached || client.awaits_fence()
     };
     let would_fence_fail = |target: &statedb::FenceTarget| {
-        // A session that is recorded again with a tag also keeps its old record.
+        // A session can have both an old untagged record and a new tagged record. One tagged record is
+        // enough.
         let sessions = Vec::from_iter(&target.sessions);
         let mut by_id = sessions.chunk_by(|one, next| one.id == next.id);
         target.machine.as_ref().is_none_or(|machine| machine.tag.is_empty())

@@ -82,7 +82,8 @@ impl Parts {
             let age = if id == self.raft.id() { Duration::ZERO } else { self.reports.age(id) };
             let report = Report {
                 checks: report.checks.iter().filter_map(|check| Check::of_report(check, age)).collect(),
-                // A server without a shim does not count its clients.
+                // A server without a shim does not report its number of clients, so use the number of opens
+                // instead.
                 clients: if report.has_samba { report.clients } else { node.opens },
                 has_connections: report.has_connections || !report.has_samba,
                 has_stuck_processes: report.has_stuck_processes,

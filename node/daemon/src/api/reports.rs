@@ -1,6 +1,6 @@
 //! The newest reports of all nodes, and the differences between their facts.
 //!
-//! Facts are values that must be equal on the nodes. They can be large, and seldom change. So a report
+//! Facts are values that must be equal on all nodes. Because they can be large and seldom change, a report
 //! includes them only if the requester lacks their current version. They are compared only after a change.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -16,7 +16,8 @@ use verdict::facts::{self, Difference};
 /// A report expires at this age. The next report is due within 1 s, and may take 1 s to arrive.
 const AGE_MAX: Duration = Duration::from_secs(3);
 
-/// How many response times of each peer are kept. Their median ignores a single pause.
+/// How many response times are kept for each peer. The median is reported, so a single slow response has no
+/// effect.
 const RESPONSE_TIMES: usize = 9;
 
 /// How long a difference between shares is tolerated while the nodes read `smb.conf` again.
@@ -73,7 +74,8 @@ impl Reports {
             let same = before.get(&node).filter(|old| old.report.facts_version == report.facts_version);
             is_changed |= same.is_none();
             let facts = same.map_or_else(|| facts.into(), |old| Arc::clone(&old.facts));
-            // Any time within the round trip counts as correct, so that latency is not taken for skew.
+            // The peer's clock counts as correct if its timestamp lies between our request and the response.
+            // This keeps latency from being mistaken for clock skew.
             let nearest_ms = report.unix_ms.clamp(asked_ms, now_ms);
             let clock_ahead_ms = report.unix_ms.wrapping_sub(nearest_ms).cast_signed();
             (node, Received { report, clock_ahead_ms, asked_at, facts })

@@ -1,6 +1,7 @@
 //! The sidecar's part of the setup: it admits machines that have a token, and keeps `node.toml` current.
 //!
-//! The leader may be a hostile voter. So the CA's own records decide whether an id gets a certificate.
+//! The leader may be a hostile voter, so the Raft membership alone is not trusted. The CA's own records
+//! decide whether a node id gets a certificate.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -85,7 +86,8 @@ pub(crate) async fn run(parts: Arc<Parts>, mut calls: mpsc::Receiver<Call>) {
 }
 
 impl Admission {
-    /// Writes the id of the cluster and its nodes to `node.toml`, in the place of the initial settings.
+    /// Writes the cluster id and the current members to `node.toml`, and removes the initial settings from
+    /// that file.
     async fn record(&mut self) -> anyhow::Result<()> {
         let Some(at_start) = &self.config.node_file else { return Ok(()) };
         if self.raft.members().cluster_id == 0 || !self.raft.liveness().has_quorum() {
@@ -109,7 +111,8 @@ impl Admission {
             return Ok(());
         }
         self.blocking(move |config| {
-            // An administrator may have given this node another address for its next start.
+            // Read the file again and keep this node's own entry, because an administrator may have changed
+            // its address for the next start.
             let old = NodeFile::load(&config.path)?.context("the file is missing")?;
             let own = old.nodes.iter().find(|node| node.id == old.id).context("it lacks this node")?;
             let new = NodeFile {
@@ -164,8 +167,8 @@ impl Admission {
         let certificate = self.blocking(move |config| {
             let authority = Authority::beside(&config.node.tls);
             let certificate = authority.certify(&node_certificate(node_id), public_key)?;
-            // Spend the token last, because a repeated request relies on the CA's record of the certificate.
-            // If this fails, the certificate is not sent.
+            // Mark the token as spent only after the CA has recorded the certificate, because a repeated
+            // request relies on that record. If the token cannot be marked, the certificate is not sent.
             Tokens::of(config)?.spend(&request, Some(node_id), &key)?;
             Ok(certificate)
         });
@@ -246,8 +249,8 @@ impl Admission {
     }
 }
 
-/// Whether all initial settings have reached the replicated state. This includes the cluster version, which
-/// can no longer be raised once an absent node has been added as expected.
+/// Whether all initial settings, including the cluster version, have reached the replicated state. The
+/// expected nodes must not be added earlier, because the version cannot be raised while a member is absent.
 fn has_initial_settings(state: &State, config: &Config) -> bool {
     let proposes_addresses = config.samba.is_some() && !config.cluster.public_addresses.is_empty();
     state.has_remediation() && (!proposes_addresses || state.address_list().is_some())
@@ -281,7 +284,7 @@ fn grant_with_key(config: &Config) -> anyhow::Result<Grant> {
     })
 }
 
-/// The part of a welcome that is the same for all machines of a role.
+/// Builds the part of the `Welcome` message that depends only on the role of the joining machine.
 fn common_welcome(config: &Config, mut site: Site, is_file_server: bool) -> anyhow::Result<Welcome> {
     if let Some(samba) = config.samba.as_ref().filter(|samba| is_file_server && samba.clusterd.is_some()) {
         let conf = samba::config::SambaConfig::read_quickly(&samba.testparm, &samba.smb_conf)?

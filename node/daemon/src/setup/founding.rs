@@ -51,7 +51,7 @@ pub struct Template {
     /// The lines of the `[storage]` section, including its header. The list is empty if no storage is
     /// declared.
     pub storage: Vec<String>,
-    /// The shares on local disks.
+    /// The shares that Holdfast should not protect, because they are on local disks.
     pub unprotected_shares: Vec<String>,
 }
 
@@ -62,7 +62,8 @@ impl Template {
             text = text.replace("\nname = \"files\"", &format!("\nname = {}", toml::Value::from(&**name)));
         }
         if self.topology == Topology::Grpc {
-            // The sections for Samba are the last ones. Cut at the blank line before their first comment.
+            // Drop the Samba sections, which come last in the sample. Cut at the blank line before the
+            // comment that introduces them.
             let end = text.find("\n[samba]").and_then(|samba| text[..samba].rfind("\n\n"));
             text.truncate(end.map_or(text.len(), |end| end + 1));
             return text.replace("# handle_socket = ", "handle_socket = ");
@@ -198,8 +199,8 @@ pub fn begin(path: &Path, site: &Site) -> anyhow::Result<()> {
     write(&note(path), site.encode_to_vec(), Readers::Owner)
 }
 
-/// Returns the site that was passed to [`begin`], if the node's files are written but [`finish`] has not been
-/// called.
+/// Returns the site that was passed to [`begin`] if the setup was interrupted, that is, if the node's files
+/// are written but [`finish`] has not been called.
 ///
 /// # Errors
 ///

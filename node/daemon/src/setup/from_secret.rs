@@ -1,7 +1,7 @@
 //! Creates the files of a node that is given only the cluster's secret and a volume, as in a container.
 //!
-//! The key of the CA and the key of the file servers are derived from the secret. So each node issues and
-//! renews its own certificate, and needs no other node for that. The functions block.
+//! The CA's key and the file servers' key are both derived from the secret, so each node can issue and renew
+//! its own certificate without help from another node. All functions in this module block.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -23,8 +23,8 @@ use crate::config::Config;
 use crate::files::{Readers, read_if_there, write};
 use crate::node_file::NodeFile;
 
-/// The minimum length of a secret, in characters. Anybody who can reach a node's port can test guesses
-/// offline.
+/// The minimum length of a secret, in characters. A secret has to be long, because anybody who can reach a
+/// node's port can test guesses offline.
 const SECRET_LEN_MIN: usize = 32;
 
 /// The inputs of HKDF (RFC 5869). Existing clusters depend on them, so they must never change.
@@ -106,8 +106,8 @@ impl Volume {
                 authority.has_seed(&seed)?,
                 "{name} belongs to a cluster with another secret: set the earlier secret again, or empty the volume if that cluster is gone"
             );
-            // Kubernetes' `fsGroup` makes all files of a volume accessible to the group, and the sidecar
-            // refuses a key with such permissions.
+            // Reset the permissions of the key. Kubernetes' `fsGroup` makes all files of a volume accessible
+            // to the group, and the sidecar would refuse such a key.
             fs::set_permissions(this.key_file(), fs::Permissions::from_mode(0o600))
                 .with_context(|| format!("cannot protect {}", this.key_file().display()))?;
         } else {
@@ -155,7 +155,8 @@ impl Volume {
         let text =
             self.configuration(settings).with_context(|| format!("cannot update {}", path.display()))?;
         let config = Config::parse(&path, &text, Some(node.clone()))?;
-        // The node was waiting to found a cluster under a different id, so its old data is useless.
+        // If the node was waiting to form a new cluster under a different id, discard the data from that
+        // attempt.
         if NodeFile::load(&path)?.is_some_and(|old| old.cluster_id.is_none() && old.id != node.id) {
             remove_dir(&config.node.data_dir)?;
         }
@@ -203,7 +204,8 @@ impl Volume {
         Ok(toml::to_string(&all)?)
     }
 
-    /// The drain that this node started when it was last stopped, unless it has been undone since.
+    /// Returns the drain that this node requested for itself when it last shut down, or `None` if that drain
+    /// has been undone.
     ///
     /// # Errors
     ///
@@ -244,7 +246,7 @@ impl Volume {
     }
 }
 
-/// A drain that a stopping node has begun itself.
+/// A drain that a node requests for itself when it shuts down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OwnDrain {
     /// The request may or may not have been committed.

@@ -68,7 +68,8 @@ fn pending_key(path: &Path) -> PathBuf {
     path.with_file_name("join.key")
 }
 
-/// The address from which this machine reaches the token's cluster. Sends nothing there.
+/// Returns the local IP address from which this machine would reach the cluster that issued the token. No
+/// packet is sent.
 ///
 /// # Errors
 ///
@@ -86,8 +87,8 @@ pub fn own_address(token: &Token) -> anyhow::Result<IpAddr> {
     resolved.find_map(source).with_context(|| format!("this machine has no route to {server}"))
 }
 
-/// Joins under this name and address (`host:port`), and writes all files of the node. A configuration that
-/// exists at `path` is kept. Idempotent until [`finish`].
+/// Joins the cluster with this name and address (`host:port`), and writes all of the node's files. An
+/// existing configuration at `path` is kept. The call can be repeated safely until [`finish`] is called.
 ///
 /// # Errors
 ///
@@ -145,7 +146,7 @@ pub async fn join(path: &Path, token: &Token, name: String, address: String) -> 
 ///
 /// # Errors
 ///
-/// Fails if the token is of another cluster or for another role, or if the cluster refuses it.
+/// Fails if the token is for another cluster or another role, or if the cluster refuses it.
 pub async fn fetch_missing_key(config: &Config, token: &Token) -> anyhow::Result<bool> {
     require_own_cluster(config, token)?;
     let role = config.role();
@@ -195,7 +196,8 @@ fn store_key(config: &Config, grant: &Grant) -> anyhow::Result<()> {
         "{} is not the key of this cluster: move it away, and repeat the command",
         path.display()
     );
-    // The key comes last, because a member that has it does not ask again.
+    // Write the marker before the key. A member that has the key does not ask again, so in the opposite order
+    // an interruption could leave it without the marker.
     if grant.is_key_required {
         write(&config.key_required_file(), "", Readers::All)?;
     }

@@ -6,7 +6,8 @@ use proto::pb::join::v1::Site;
 use samba::config::DATABASES_OF_OPENS;
 use smb_service::config::SambaConfig;
 
-/// The options without which Samba grants no durable handle, or loses it.
+/// The options that Samba needs in order to grant and keep durable handles. Each row has the option, its
+/// value, and a description of its side effect.
 const FOR_DURABLE_HANDLES: [[&str; 3]; 4] = [
     ["durable handles", "yes", "A file stays open for a while after its client is gone."],
     ["kernel oplocks", "no", "Local programs and NFS no longer make SMB clients write back their caches."],
@@ -55,7 +56,8 @@ pub fn missing(
     let mut lines = Vec::new();
     let unprotected = samba.unprotected();
     let protected = Vec::from_iter(conf.shares.iter().filter(|share| !unprotected.contains(&share.name)));
-    // An administrator may have set the options in each protected share instead.
+    // The global lines are not needed if the administrator has already set these options in each protected
+    // share.
     if protected.is_empty() || protected.iter().any(|share| !share.problems.is_empty()) {
         lines.extend(FOR_DURABLE_HANDLES.map(|[option, value, cost]| Line::new(option, value, cost)));
     }

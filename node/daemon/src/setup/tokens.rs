@@ -34,7 +34,7 @@ const ID_LEN: usize = 12;
 
 pub(super) const ADVICE: &str = "make a new one with `holdfast token create`";
 
-/// The tokens at the node with the CA. All methods block.
+/// Access to the join tokens, which are stored on the node that has the CA. All methods block.
 #[derive(Debug)]
 pub struct Tokens<'a> {
     config: &'a Config,
@@ -144,8 +144,8 @@ impl<'a> Tokens<'a> {
         Ok(Self { config, authority })
     }
 
-    /// Makes a token. For a file server, also makes the key of the file servers if the cluster has none yet,
-    /// as after an upgrade of separate servers from 0.2.0.
+    /// Creates a token. If the token is for a file server, this also generates the file servers' key unless
+    /// it exists. Separate servers that were upgraded from 0.2.0 have no such key yet.
     ///
     /// # Errors
     ///
@@ -180,8 +180,8 @@ impl<'a> Tokens<'a> {
             "this node only votes, so it cannot give out the key of the file servers: move {} to a file server",
             self.authority.dir().display()
         );
-        // Generate a key only if there has never been one. A replacement for a lost key would differ from
-        // that of the other file servers.
+        // Generate a key only if there has never been one. A lost key must not be regenerated, because the
+        // other file servers still use the original.
         let had_key = config.clusterd().is_ok() || config.key_required_file().exists();
         if !had_key && !config.key_file().exists() {
             make_key(&config.key_file())?;
@@ -239,7 +239,8 @@ impl<'a> Tokens<'a> {
         Ok(record)
     }
 
-    /// Verifies a request, and counts it against its token. Idempotent. Calls must not overlap.
+    /// Verifies a request, and records it as one use of its token. A repeated request is counted only once.
+    /// Calls must not run concurrently.
     pub(super) fn spend(&self, request: &Request, node_id: Option<u64>, key: &[u8]) -> anyhow::Result<()> {
         let mut record = self.verify(request)?;
         record.granted.insert(hash_of_request(request), Granted { node_id, key_hash: hash(key) });

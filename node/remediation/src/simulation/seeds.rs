@@ -1,4 +1,4 @@
-//! Random faults of one node, of all nodes, and of whichever node has the clients.
+//! Tests with random faults that affect one node, all nodes, or whichever node has the clients.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

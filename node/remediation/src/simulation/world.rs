@@ -45,9 +45,9 @@ pub(super) struct Machine {
     /// The machine's actual faults, whether or not a probe has noticed them.
     pub(super) faults: BTreeMap<Probe, CheckResult>,
     pub(super) clients: u64,
-    /// Whether only a cluster manager would start its `smbd`.
+    /// Whether the machine is a standby, whose `smbd` stays stopped until a cluster manager starts it.
     pub(super) is_standby: bool,
-    /// Whether the writes of its `smbd` do not end, although its probes work.
+    /// Whether the writes of this machine's `smbd` never complete, even though the probes succeed.
     pub(super) has_slow_writes: bool,
     /// The pause between two attempts of a probe that is not suspected of a fault.
     pub(super) probe_interval: Duration,
@@ -180,7 +180,7 @@ impl World {
         }
     }
 
-    /// Lets time pass. `watch` sees each remedy before it is committed.
+    /// Advances the simulation by one tick. `watch` is called with each remedy before it is committed.
     pub(super) fn tick(&mut self, mut watch: impl FnMut(&Self, &Remedy)) {
         self.now += TICK;
         if self.state.has_service() && !self.state.clients_wait() {
@@ -292,13 +292,14 @@ impl World {
             unused_share(),
         ]);
         probes.extend((self.fence != Fence::None).then(mount));
-        // A share that has a fault anywhere is configured on all nodes.
+        // Also probe every share that has a fault on any machine, because all nodes are configured with the
+        // same shares.
         probes.extend(self.machines.values().flat_map(|machine| machine.faults.keys().cloned()));
         probes.extend(self.machines[&id].tried_at.keys().cloned());
         for probe in probes {
             let machine = &self.machines[&id];
-            // This mirrors a real sidecar, whose rounds are at most two seconds apart while any node has a
-            // fault.
+            // Run suspect probes more often. A real sidecar also probes at least every two seconds while any
+            // node has a fault.
             let interval = match &*machine.checks.suspects.borrow() {
                 suspects if suspects.new.contains(&probe) => Duration::ZERO,
                 suspects if suspects.all.contains(&probe) => machine.probe_interval.min(4 * TICK),

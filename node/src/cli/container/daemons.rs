@@ -17,8 +17,8 @@ use super::image::{Image, check_smb_conf, read_smb_conf};
 use super::processes::Processes;
 use super::{local_status, own_entry, retry};
 
-/// A daemon that exits within this time has had a short run. After [`SHORT_RUNS_MAX`] short runs in a row,
-/// its starts are spaced this far apart.
+/// If a daemon exits within this time [`SHORT_RUNS_MAX`] times in a row, it is from then on restarted at most
+/// once per this interval.
 const SHORT_RUN: Duration = Duration::from_secs(1);
 const SHORT_RUNS_MAX: u32 = 3;
 
@@ -29,7 +29,8 @@ const SAMBA_GRACE: Duration = Duration::from_secs(25);
 /// How long a stopping sidecar may take to release the storage and its vote.
 const HOLDFAST_GRACE: Duration = Duration::from_secs(20);
 
-/// How long the children of a dead sidecar may take to exit. The lease of `smbd` runs out meanwhile.
+/// How long the children of a dead sidecar may take to exit. The time is short, because nothing renews the
+/// service lease of `smbd` until the sidecar is restarted.
 const RESTART_GRACE: Duration = Duration::from_millis(100);
 
 /// The pause after a failure of `HOLDFAST_PREPARE`.

@@ -21,15 +21,16 @@ use crate::cli::{nodes, status};
 /// earlier would lose its dirty opens.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How long a node without clients waits for the next reclaim before it stops. Later reclaims do not need
-/// this node.
+/// Once its clients have left, the node stops if no handle has been reclaimed for this long. Clients can
+/// still reclaim handles afterwards, because that does not involve this node.
 const QUIET_FOR: Duration = Duration::from_secs(1);
 
 /// How long a drain continues without a quorum or a node to take the clients. A short gap is normal, because
 /// draining the leader causes an election.
 const NO_TARGET_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Moves the clients away, if that is possible in time. Otherwise they fail over when `smbd` stops.
+/// Tries to drain this node before it stops. If the drain fails or times out, the clients fail over when
+/// `smbd` stops.
 pub(super) async fn before_stop(config: &Config, volume: &Volume) {
     match timeout(DRAIN_TIMEOUT, drain(config, volume)).await.context("the drain has timed out").flatten() {
         Ok(()) => info!("this node is drained"),
@@ -78,7 +79,8 @@ fn require_target(status: &StatusResponse) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Ends the drain early if all nodes are stopped at once.
+/// Returns once no other node can take the clients, for example because all nodes are being stopped together.
+/// The caller then gives up the drain.
 async fn until_without_target(node: &Connection) -> anyhow::Error {
     let mut seen_at = Instant::now();
     loop {
@@ -91,8 +93,9 @@ async fn until_without_target(node: &Connection) -> anyhow::Error {
     }
 }
 
-/// Undoes the drain that this node requested when it last stopped. A new leader may commit that request late,
-/// or never. So the caller keeps this running until the node serves, and then calls [`forget`].
+/// Undoes the drain that this node requested when it last stopped. A new leader may commit that request late
+/// or never, so this function keeps watching for it. Once the node serves clients, the caller drops the
+/// future and calls [`forget`].
 pub(super) async fn undo(config: &Config, volume: &Volume) -> Infallible {
     retry("the end of the last stop's drain", async || try_undo(config, volume).await).await;
     forget(volume);
@@ -115,7 +118,8 @@ async fn try_undo(config: &Config, volume: &Volume) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A status that includes what operators have done while this node was stopped.
+/// Fetches the status, and fails unless this node has caught up with the leader. The result therefore
+/// includes any changes that operators made while this node was stopped.
 async fn current_status(node: &Connection) -> anyhow::Result<StatusResponse> {
     let before = status::fetch_from(node).await?;
     let leader = before.nodes.iter().find(|node| Some(node.node_id) == before.leader);

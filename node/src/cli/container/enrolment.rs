@@ -24,13 +24,14 @@ use super::environment::{Environment, clash};
 use super::retry;
 use crate::cli::connect::{Connection, connect_to_address};
 
-/// How long a founder may take to respond, with the lookup of its name.
+/// How long a founding node may take to respond, including the DNS lookup of its name.
 const ASK_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// How often a founder that waits for a new cluster looks for an existing one.
+/// While a founding node waits for a new cluster to form, it checks this often whether a cluster already
+/// exists.
 const ASK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A founder that is a member of a cluster.
+/// A connection to a founding node that already belongs to a cluster, and that node's status.
 struct Contact {
     connection: Connection,
     status: StatusResponse,
@@ -64,7 +65,8 @@ pub(super) async fn find_id(environment: &Environment, volume: &Volume) -> anyho
     Ok(retry("a cluster to join", attempt).await)
 }
 
-/// Returns when this founder discovers an existing cluster in which it does not have the given `id`.
+/// Returns if this founding node discovers that the cluster already exists and has no member with the `id`
+/// that the node has assumed. Otherwise it waits forever.
 pub(super) async fn until_id_is_refuted(
     environment: &Environment,
     volume: &Volume,

@@ -180,7 +180,7 @@ fn first_label(host: &str) -> &str {
     host.split(['.', ':']).next().unwrap_or(host)
 }
 
-/// Whether two entries conflict, so that they cannot describe two different nodes.
+/// Whether two entries have the same name or the same address.
 pub(super) fn clash(one: &Peer, other: &Peer) -> bool {
     one.name.eq_ignore_ascii_case(&other.name) || one.address == other.address
 }
@@ -197,8 +197,8 @@ fn of_host(founders: &[Peer], host: &str) -> anyhow::Result<Peer> {
 /// Returns the founder that matches `own`, or `own` itself if no founder matches.
 fn among(founders: &[Peer], own: Peer) -> anyhow::Result<Peer> {
     let Some(founder) = founders.iter().find(|founder| clash(founder, &own)) else {
-        // Refuse a single founder. After losing its volume, it would have no peer to ask whether the cluster
-        // already exists.
+        // A cluster with a single founding node must not grow. If that node lost its volume, it would have no
+        // peer to ask whether the cluster already exists, and would form a second one.
         ensure!(
             founders.len() > 1,
             "{} is not in HOLDFAST_PEERS, and a cluster with one founder cannot grow: found it with three",

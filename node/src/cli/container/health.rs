@@ -30,8 +30,9 @@ pub(super) const SIDECAR: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCA
 const SIDECAR_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How long the container waits while no node at all can take over. After this time, the cause cannot be that
-/// this node is starting. Clients are then better off with unprotected handles than without a server.
+/// If no node at all can take over for this long, the container reports itself as ready anyway. By then the
+/// problem cannot be due to its own startup, and clients are better off with unprotected handles than without
+/// a server.
 const UNPROTECTED_AFTER: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Copy, Default)]
@@ -89,7 +90,7 @@ async fn get(path: &str) -> Option<(StatusCode, String)> {
     Some((head.split(' ').nth(1)?.parse().ok()?, body.to_owned()))
 }
 
-/// Waits until a rolling restart may stop the next node.
+/// Waits until this node can take over clients, so that a rolling restart can safely stop the next node.
 pub(super) async fn until_able_to_take_over(config: &Config) {
     let mut unprotected_since = None;
     let is_able = async || {

@@ -1,4 +1,5 @@
-//! Checks the Samba of the image, and arranges the files outside the volume.
+//! Checks the Samba installation in the container image, and creates the directories and links that are
+//! needed outside the volume.
 
 use std::io::ErrorKind;
 use std::os::unix::fs::symlink;
@@ -27,7 +28,7 @@ use crate::cli::machine::PACKAGED_CONFIG;
 /// Samba's default directory for CTDB's socket. The `ctdb` command looks only there.
 const CTDB_DIR: &str = "/run/ctdb";
 
-/// The programs of a usable image.
+/// The paths of the programs in a container image that has passed the checks.
 pub(super) struct Image {
     pub(super) holdfast: PathBuf,
     pub(super) shim: PathBuf,
@@ -66,7 +67,8 @@ impl Image {
             clusterd: has_clusterd.then(ClusterdConfig::default),
             ..sample
         };
-        // A configuration in the registry cannot be read yet. It is checked before Samba starts.
+        // Ignore a read error, because a configuration in Samba's registry cannot be read yet. It is checked
+        // again before Samba starts.
         let conf = read_smb_conf(&samba).ok();
         // Skip this check if there is a `HOLDFAST_PREPARE` command, which may still write `smb.conf`.
         if environment.prepare.is_none() {
@@ -115,7 +117,8 @@ pub(super) fn check_smb_conf(samba: &SambaConfig, conf: &SmbConf, topology: Topo
     let file = samba.smb_conf.display();
     let site = Site { shares_opens: topology != Topology::ActivePassive, ..Site::default() };
     let mut lines = smb_conf::missing(samba, conf, &site, false);
-    // Some distributions reach the link through /var/run.
+    // Also accept Samba's default socket path, which `arrange` links to the socket of `clusterd`. Compare
+    // only the end of the path, because some distributions use /var/run.
     if conf
         .clustering
         .as_ref()
@@ -149,8 +152,8 @@ pub(super) fn arrange(config: &Config) -> anyhow::Result<()> {
         io::Result::Ok(())
     };
     in_run().context("cannot write below /run; mount a tmpfs there")?;
-    // An empty volume may hide the image's directory. Errors are ignored, because Samba reports a missing
-    // directory itself.
+    // Create Samba's private directory, because an empty volume may hide the one in the image. An error is
+    // ignored, because Samba reports a missing directory itself.
     let _ = fs::create_dir_all("/var/lib/samba/private");
 
     let usual = Path::new(PACKAGED_CONFIG);

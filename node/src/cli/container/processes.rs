@@ -1,7 +1,7 @@
 //! Starts, ends and reaps the processes of the container.
 //!
-//! Each program gets a session of its own, in the place of systemd's control group. A process group would not
-//! do, because the sidecar starts its hooks in groups of their own.
+//! Each program runs in its own session, so that its descendants can be found, much as systemd uses a cgroup.
+//! A process group would not do, because the sidecar starts each hook in a separate group.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -24,7 +24,8 @@ use super::environment::SECRET;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How long killed processes may take to exit. One that hangs in the storage must not prevent a restart.
+/// How long to wait for killed processes to exit. A process that hangs on the storage must not prevent a
+/// restart.
 const KILL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The programs that have been started, and are not reaped yet.
@@ -43,10 +44,11 @@ impl Processes {
         Ok(Self(RefCell::default()))
     }
 
-    /// Starts a program that writes to standard output.
+    /// Starts a program in a new session, with its standard error redirected to standard output.
     pub(super) fn start(&self, mut command: Command) -> anyhow::Result<Session> {
         command.stdin(Stdio::null()).stderr(io::stdout());
-        // An engine may pass systemd's variables on. The sidecar would then believe that it is a unit.
+        // Hide the secret, and remove systemd's variables. A container engine may pass them through, and the
+        // sidecar would then believe that it runs as a systemd unit.
         for variable in [SECRET, "NOTIFY_SOCKET", "INVOCATION_ID"] {
             command.env_remove(variable);
         }
@@ -64,8 +66,8 @@ impl Processes {
         Ok(Session { leader, ended })
     }
 
-    /// Reaps at each SIGCHLD. Children in this process's own session, such as `testparm`, are left to the
-    /// code that waits for them.
+    /// Reaps exited children after each SIGCHLD. Children in this process's own session, such as `testparm`,
+    /// are skipped, because the code that started them waits for them.
     pub(super) async fn reap(&self, mut ended_children: unix::Signal) {
         let own = getsid(None);
         while ended_children.recv().await.is_some() {
@@ -104,7 +106,7 @@ impl Session {
         }
     }
 
-    /// Sends SIGTERM to all its processes, and SIGKILL to those that are left after `grace`.
+    /// Sends SIGTERM to all processes in the session, and SIGKILL to any that remain after `grace`.
     pub(super) async fn end(self, grace: Duration) {
         self.signal(Signal::SIGTERM);
         self.signal(Signal::SIGCONT);
@@ -125,7 +127,7 @@ impl Session {
     }
 
     fn signal(&self, signal: Signal) {
-        // A process may have exited meanwhile.
+        // Errors are ignored, because a process may have exited in the meantime.
         self.members().for_each(|pid| _ = kill(pid, signal));
     }
 

@@ -1,4 +1,4 @@
-//! Copies syslog messages to standard output. The library in `smbd` logs in no other way.
+//! Copies syslog messages to standard output, because the shim in `smbd` logs only to syslog.
 
 use std::fs::{self, Permissions};
 use std::io::{self, ErrorKind};
@@ -12,7 +12,7 @@ use crate::cli::output::printable;
 
 const SOCKET: &str = "/dev/log";
 
-/// Longer messages are cut.
+/// The maximum length of a syslog message, in bytes. Longer messages are truncated.
 const MESSAGE_LEN_MAX: usize = 8192;
 
 /// Copies syslog messages to standard output. Returns at once if the container has its own syslog daemon.
@@ -29,7 +29,7 @@ async fn try_forward() -> io::Result<()> {
     {
         return Ok(());
     }
-    // There may be a stale socket or link. If it stays, the next call fails.
+    // Remove any stale socket or link. If that fails, `bind` reports the error.
     let _ = fs::remove_file(SOCKET);
     let socket = UnixDatagram::bind(SOCKET)?;
     // Every user must be able to log, because an `smbd` process runs with its client's uid.

@@ -12,8 +12,8 @@ use steering::public_addresses::interface::Interface;
 use super::column;
 use crate::cli::findings::Findings;
 
-/// The public addresses of all nodes. No `ctdb` command prints a prefix, so an address has its prefix and its
-/// interface only if this node's file lists it.
+/// Lists the public addresses of all CTDB nodes. No `ctdb` command prints the prefix length, so the prefix
+/// and the interface are known only for the addresses in this node's `public_addresses` file.
 pub(in crate::cli) fn public_addresses() -> anyhow::Result<Vec<PublicAddressConfig>> {
     let local = of_this_node()?;
     let with_options = |text: &String| {
@@ -61,7 +61,8 @@ impl Findings {
             Ok(local) => local,
             Err(error) => return self.problem("addresses", format!("{error:#}"), "correct that file"),
         };
-        // A node that has just joined does not know the cluster's list yet.
+        // A node that has just joined does not know the cluster's address list yet, so check CTDB's local
+        // list instead.
         let list = if list.is_empty() { &local } else { list };
         for entry in list {
             let address = entry.address;

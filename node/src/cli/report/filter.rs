@@ -14,7 +14,7 @@ const OMITTED: &str = "…";
 /// The fixed parts of Holdfast's own messages, one on each line. `node/build.rs` collects them.
 const PHRASES: &str = include_str!(concat!(env!("OUT_DIR"), "/phrases.txt"));
 
-/// The messages of systemd and Rust about the end of a process.
+/// The messages that systemd and the Rust runtime print when a process dies. They are allowed too.
 const OTHER_PHRASES: [&str; 6] = [
     "Main process exited, code=exited",
     "Main process exited, code=killed",
@@ -27,19 +27,21 @@ const OTHER_PHRASES: [&str; 6] = [
 /// The highest error number of Linux.
 const ERRNO_MAX: i32 = 133;
 
-/// The numeric log fields. GUIDs and lease keys are left out, because they could be used to reclaim a handle.
+/// The log fields whose numeric values are kept. GUIDs and lease keys are not listed, because they could be
+/// used to reclaim a handle.
 const NUMBER_FIELDS: &str = "barrier durable_file_id failover incarnation log_index newest node_id nodes \
     opens pid pnn process status term version view";
 
-/// The fields of documents whose value Holdfast chooses.
+/// The JSON fields whose values Holdfast generates itself, and which are therefore safe to keep.
 const OWN_FIELDS: &str = "cause close_reason cluster_id condition id kind level log_format reason \
     remediation remedy result role sidecar smb_service step time took_over_at verdict version what";
 
-/// The fields of documents and of the log that name a user, a file, a share or a machine.
+/// The JSON and log fields that name a user, a file, a share or a machine. They are kept only with
+/// `--with-names`.
 const NAME_FIELDS: &str = "address client client_address host mounts name node_name path program \
     public_addresses relaxed_shares share unprotected_shares user user_sid";
 
-/// The options of `smb.conf` whose value is shown, besides those that are yes or no.
+/// The `smb.conf` options whose values are always shown. The values `Yes` and `No` are shown for any option.
 const OWN_OPTIONS: [&str; 12] = [
     "deadtime",
     "fileid:algorithm",
@@ -90,14 +92,15 @@ impl Filter {
             Value::Array(values) => values.iter_mut().for_each(|value| self.document(field, value)),
             Value::String(name) if has(NAME_FIELDS, field) && self.with_names => self.admit(name),
             Value::String(name) if has(NAME_FIELDS, field) => OMITTED.clone_into(name),
-            // Some of these fields can also have a sentence.
+            // Keep only versions and single words as they are. Some of these fields can also hold a sentence,
+            // which has to be filtered.
             Value::String(text) if has(OWN_FIELDS, field) && (field == "version" || !text.contains(' ')) => {}
             Value::String(text) => *text = self.text(text),
             Value::Null | Value::Bool(_) | Value::Number(_) => {}
         }
     }
 
-    /// Filters sentences.
+    /// Filters free text, keeping only allowed phrases and numbers that have a label or a unit.
     pub(super) fn text(&self, text: &str) -> String {
         let mut kept = String::new();
         let mut is_omitting = false;
@@ -105,7 +108,7 @@ impl Filter {
         while let Some(gap_len) = text[at..].find(is_of_word) {
             let (before, rest) = text.split_at(at + gap_len);
             let admitted = self.phrase_at(rest).or_else(|| number_at(before, rest));
-            // Even the punctuation within a name is omitted.
+            // Drop the punctuation between two omitted words, because it may be part of a private name.
             if admitted.is_some() || !is_omitting {
                 kept.extend(before[at..].chars().filter(is_punctuation));
                 kept += admitted.unwrap_or(OMITTED);
@@ -117,7 +120,7 @@ impl Filter {
         kept
     }
 
-    /// The longest phrase with which `rest` begins.
+    /// Returns the longest allowed phrase at the start of `rest`.
     fn phrase_at<'a>(&self, rest: &'a str) -> Option<&'a str> {
         self.phrases.get(first_word(rest))?.iter().find_map(|Reverse(phrase)| {
             let after = rest.strip_prefix(phrase)?;
@@ -134,7 +137,7 @@ impl Filter {
             |word| DateTime::parse_from_rfc3339(word).is_ok(),
             |word| ["TRACE", "DEBUG", "INFO", "WARN", "ERROR"].contains(&word),
             is_target,
-            // "starting" is the only log message that consists of a single word.
+            // Allow "starting" explicitly, because it is the only log message that consists of a single word.
             |word| word == "starting",
         ];
         for is_expected in head {
@@ -154,7 +157,8 @@ impl Filter {
         let words = Vec::from_iter(line.split(' '));
         for field in words.chunk_by(|_, next| !next.contains('=')) {
             match field[0].split_once('=') {
-                // What follows may be from another program.
+                // Stop here, because the rest of the line may be another program's output, which can contain
+                // secrets.
                 Some(("output" | "error", _)) => return,
                 Some((key, value)) if has(NAME_FIELDS, key) && !value.contains('=') => {
                     self.admit(&field.join(" "));
@@ -195,11 +199,12 @@ fn first_word(text: &str) -> &str {
     text.split(|character| !is_of_word(character)).next().unwrap_or_default()
 }
 
-/// Whether a word is the module that has logged a message.
+/// Whether a word is the `tracing` target of a log line, such as `smb_service::opens:`.
 fn is_target(word: &str) -> bool {
     let is_path = word.chars().all(|character| is_of_word(character) || character == ':');
     let name = word.split(':').next().unwrap_or_default();
-    // The crates of release 0.2.0 have a prefix, and its messages may still be in the journal.
+    // Also accept the prefix `node_`, which crate names had in release 0.2.0. Messages from that release may
+    // still be in the journal.
     let is_of_sidecar = daemon::telemetry::SIDECAR_CRATES.contains(&name) || name.starts_with("node_");
     let is_known = is_of_sidecar || ["clusterd", "openraft", "audit"].contains(&name);
     is_path && is_known && word.ends_with(':')
@@ -230,7 +235,7 @@ fn number_at<'a>(before: &str, rest: &'a str) -> Option<&'a str> {
     [token, word].into_iter().find(|number| is_labelled && is_number(number, 10))
 }
 
-/// A line of a JSON log in the text format.
+/// Converts a line of a JSON log to the text log format.
 fn as_text(mut fields: Map<String, Value>) -> String {
     let plain = |value: Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     let mut take = |field| fields.remove(field).map(plain).unwrap_or_default();

@@ -25,7 +25,7 @@ const STATES_WITH_SESSIONS: [&str; 5] =
 
 const UNKNOWN_FORMAT: &str = "a response of Ceph has an unknown format";
 
-/// A connection as `client.holdfast`. Dropping it kills the helper.
+/// A connection to Ceph as the user `client.holdfast`. Dropping it kills the Python helper process.
 pub(super) struct Connection {
     _helper: Child,
     requests: ChildStdin,
@@ -40,7 +40,7 @@ pub(super) struct Listed {
     pub(super) address: String,
     /// The client's process id, as seen in its own PID namespace. It is `None` for the kernel client.
     pub(super) process: Option<u32>,
-    /// The mount point of ceph-fuse.
+    /// The client's mount point, if the client is ceph-fuse.
     pub(super) mount_point: Option<String>,
 }
 
@@ -59,7 +59,7 @@ struct Output {
 }
 
 impl Connection {
-    /// Starts the helper. A failure to connect shows at the first command.
+    /// Starts the helper process. If the helper cannot connect to Ceph, the first command returns the error.
     pub(super) fn open() -> Result<Self> {
         let mut command = Command::new(PYTHON);
         command.args(["-I", "-c", include_str!("commands.py")]).kill_on_drop(true);
@@ -76,8 +76,8 @@ impl Connection {
         Ok(self.ask(json!({"prefix": "fsid"})).await?["fsid"].as_str().context(UNKNOWN_FORMAT)?.to_owned())
     }
 
-    /// Returns the global id of the MDS that holds each rank of each file system. Addressing an MDS by this
-    /// id ensures that no successor answers before it has loaded the sessions.
+    /// Returns the global id of the MDS for each rank of each file system. Commands use this id instead of
+    /// the rank, so that they cannot reach a replacement MDS that has not loaded the sessions yet.
     pub(super) async fn servers(&mut self) -> Result<Vec<String>> {
         let dump = self.ask(json!({"prefix": "fs dump"})).await?;
         let mut servers = Vec::new();

@@ -32,7 +32,7 @@ pub struct EventService {
 type Responses = mpsc::Sender<Result<pb::WatchResponse, Status>>;
 
 impl EventService {
-    /// The service for a gRPC server. `stop` ends the streams.
+    /// Builds the service for registration with a gRPC server. Cancelling `stop` ends all event streams.
     #[must_use]
     pub fn server(raft: Arc<RaftNode>, stop: CancellationToken) -> EventServiceServer<Self> {
         EventServiceServer::new(Self { raft, stop }).max_decoding_message_size(REQUEST_LEN_MAX)

@@ -33,8 +33,8 @@ use super::share_listing;
 /// Maximum message size in bytes: the largest command plus framing. A larger message ends the stream.
 const MESSAGE_LEN_MAX: usize = COMMAND_LEN_MAX + 64 * 1024;
 
-/// Capacity of the response queue of an SMB server. When it is full, decided requests keep their permits,
-/// which applies backpressure.
+/// Capacity of the response queue of an SMB server. While the queue is full, completed requests keep their
+/// permits, so the sidecar eventually stops reading new requests.
 const RESPONSES_LEN: usize = 256;
 
 /// The service for SMB servers. Cheap to clone.
@@ -45,7 +45,7 @@ pub struct HandleService {
 }
 
 impl HandleService {
-    /// The service for a gRPC server. SMB servers attach at `point`.
+    /// Builds the service for registration with a gRPC server. SMB servers attach at `point`.
     #[must_use]
     pub fn server(raft: Arc<RaftNode>, point: AttachPoint) -> HandleServiceServer<Self> {
         HandleServiceServer::new(Self { raft, point }).max_decoding_message_size(MESSAGE_LEN_MAX)

@@ -47,7 +47,8 @@ pub(crate) struct OpsService {
 }
 
 impl OpsService {
-    /// The service for a gRPC server. `process_nonce` is a random number that identifies this process.
+    /// Builds the service for registration with a gRPC server. `process_nonce` is a random number that
+    /// identifies this process.
     #[must_use]
     pub(crate) fn server(parts: Arc<Parts>, process_nonce: u64) -> OpsServer<Self> {
         let raft = Arc::clone(&parts.raft);
@@ -140,7 +141,8 @@ impl OpsService {
         }
     }
 
-    /// Whether a node has clients, or may get some. In observe mode, clients do not depend on the node.
+    /// Whether a node has clients, or may get some. This is always false in observe mode, where clients do
+    /// not depend on the sidecar.
     fn may_have_clients(&self, id: u64) -> bool {
         let has_shares = self.raft.read(|state| state.shares().any(|(_, serving)| serving.node.0 == id));
         let is_in_use =
@@ -321,7 +323,8 @@ impl Ops for OpsService {
         // Finding the non-durable opens takes seconds on a busy node, so a forced drain skips it.
         let looks_for_opens = !force && !opens_are_checked;
         let search = async { if looks_for_opens { self.non_durable_opens(id).await } else { None } };
-        // Run both requests concurrently, because a slow node makes each of them wait for its full timeout.
+        // Search for opens and fetch the reports concurrently. Otherwise a slow node would make the caller
+        // wait for two timeouts in a row.
         let (non_durable_opens, ()) = tokio::join!(search, self.parts.exchange_reports());
         let nodes = self.parts.verdict().nodes;
         let checked_opens =

@@ -28,8 +28,8 @@ const NON_DURABLE_OPENS_MAX: usize = 100;
 /// Maximum number of findings of one kind in a report. Thousands of shares could each cause a finding.
 const FINDINGS_MAX: usize = 16;
 
-/// A new share or user is reported as not rehearsed only after this time. Otherwise every logon would cause a
-/// brief warning.
+/// How long a new share or user may go without a failover rehearsal before that is reported. Without this
+/// delay, every logon would cause a brief warning.
 const TRIED_WITHIN: Duration = Duration::from_secs(1);
 
 /// How often the free space of the data directory is measured.
@@ -54,7 +54,8 @@ impl Parts {
         let survey = Arc::clone(&self.smbd.survey);
         tasks::spawn_until(stop, "address-facts", async move {
             loop {
-                // Only lists from the nodes' own files need to be compared.
+                // Publish the address list for comparison only if it comes from this node's configuration
+                // file. The replicated list is the same on all nodes anyway.
                 let known = changes.borrow_and_update().clone();
                 let text = (!known.is_of_cluster).then(|| public_addresses::config::text(&known.entries));
                 let facts = Vec::from_iter(text.map(|text| PUBLIC_ADDRESSES.facts([("", text)])));
@@ -76,8 +77,8 @@ impl Parts {
         });
     }
 
-    /// Builds this node's report without blocking. The report includes the facts only if `known_facts`, the
-    /// version that the requester has, is given and out of date.
+    /// Builds this node's report without blocking. `known_facts` is the version of the facts that the
+    /// requester already has. The facts are omitted if that version is current, or is `None`.
     pub(crate) fn report(&self, known_facts: Option<u64>) -> NodeReport {
         // Read the age before the facts, so that the facts are never older than the report claims.
         let smb_conf_age = self.smbd.survey.input_age(Topic::SmbConf).unwrap_or_default();
@@ -148,7 +149,8 @@ impl Parts {
         topics.filter_map(|topic| self.smbd.survey.proof(topic)).chain(canary).collect()
     }
 
-    /// The findings of all components, each with its cost. [`verdict`] evaluates them.
+    /// Collects the findings of all components, and assigns each its severity (`Cost`). [`verdict`] evaluates
+    /// them.
     fn findings(&self) -> Vec<Finding> {
         use Cost::{Attention, Protection, Service};
 
@@ -213,7 +215,8 @@ impl Parts {
                 unknown.id
             ));
         }
-        // The listed nodes form a new cluster if none of them has any data, and removed nodes may have none.
+        // Without a cluster id, the listed nodes form a new cluster if none of them has any data. Removed
+        // nodes may have no data, so warn unless the list includes a majority of the current members.
         let listed = cluster.nodes.iter().filter(|node| members.get(node.id).is_some()).count();
         (cluster.id.is_none() && listed <= members.regular().len() / 2).then(|| {
             format!(

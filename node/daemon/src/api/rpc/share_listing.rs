@@ -1,5 +1,5 @@
-//! Lists a share for the SMB server that serves it: the opens that clients may reclaim there, and the files
-//! that it has to delete.
+//! Tells the SMB server that serves a share which opens clients may reclaim there, and which files the server
+//! has to delete.
 
 use cluster::attach::AttachPoint;
 use cluster::replica::Replica;

@@ -99,7 +99,7 @@ impl Sidecar {
         Self { raft, point, _stop: stop.drop_guard(), dir }
     }
 
-    /// A connection of a caller with this role.
+    /// Connects to the sidecar as a caller with the given role.
     async fn channel(&self, role: Role) -> Channel {
         let socket = self.dir.path().join(role.to_string());
         let endpoint = Endpoint::from_shared(format!("unix:{}", socket.display())).expect("a path");
@@ -120,7 +120,7 @@ impl Sidecar {
         Watch(caller.watch(request).await.expect("a stream").into_inner())
     }
 
-    /// Registers the SMB service of another node, which makes one event.
+    /// Registers the SMB service of another node, which produces exactly one event.
     async fn register(&self, node: u8) {
         let instance = Instance([node; 16]);
         let arbiter = Arbiter::SmbServer;
@@ -228,7 +228,7 @@ async fn a_stream_is_only_read_while_there_is_room_for_requests() {
         taken.push(attached.room(0).await);
     }
     let Requests { incarnation, sender, mut responses } = server.handle().await;
-    // Overfill the connection's buffers, first by count and then by size.
+    // Send more than the connection can buffer: first many small requests, then a few large ones.
     let large = OpenDescription { image: vec![0; 64 * 1024].into(), ..description(1) };
     let small = 6_000;
     let asked = 6_032;
@@ -333,7 +333,7 @@ async fn a_server_attaches_again_and_keeps_its_incarnation() {
     while let Ok(Some(event)) = within(server.stream.message()).await {
         assert!(matches!(event.event, Some(Event::LeaseExtended(_))), "{event:?}");
     }
-    // The stream is closed, and the sidecar notices that first.
+    // This time, close the stream before attaching again, so that the sidecar notices the disconnect first.
     drop(stream);
     let (again, stream) = attach(client, 1).await.expect("it is the same");
     assert_eq!(again, incarnation);
@@ -343,7 +343,8 @@ async fn a_server_attaches_again_and_keeps_its_incarnation() {
     drop(stream);
 }
 
-/// The previous run of the sidecar may have extended the lease, so the server may still serve.
+/// The sidecar may have extended the service lease just before its restart, so the SMB server may still be
+/// serving clients.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_that_is_lost_right_after_a_restart_is_not_declared_down_at_once() {
     let sidecar = Sidecar::start(Limits::DEFAULT).await;
@@ -417,7 +418,8 @@ async fn a_listing_reads_opens_when_the_caller_needs_them() {
     let first = within(messages.recv()).await.expect("there are opens").expect("a message");
     assert!((first.opens.len() as u64) < OPENS / 3);
     listed.extend(first.opens);
-    // This open would be in the last message, which does not exist yet.
+    // Close an open that belongs in the last message. That message has not been built yet, so the listing
+    // must omit the open.
     let closed = expected.pop().expect("there are opens");
     assert_eq!(server.ask(Wanted::Close(closed)).await.ntstatus, 0);
     while let Some(message) = within(messages.recv()).await {
@@ -451,7 +453,8 @@ async fn a_listing_reads_opens_when_the_caller_needs_them() {
     assert_eq!(error.code(), tonic::Code::Aborted);
 }
 
-/// A database has thousands of byte-range locks in each of its files.
+/// This case is realistic: a database application can hold thousands of byte-range locks in each of its
+/// files.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn opens_with_many_locks_are_listed_in_messages_that_clients_accept() {
     const OPENS: u64 = 12;
