@@ -11,7 +11,8 @@ use tokio::sync::mpsc;
 use tokio_util::codec::{Framed, LengthDelimitedCodec};
 use tokio_util::task::AbortOnDropHandle;
 
-/// The maximum length of a frame, in bytes. It must fit an update that contains all persistent databases.
+/// The maximum length of a frame, in bytes. It must be large enough for an update that contains all
+/// persistent databases.
 pub(crate) const FRAME_MAX: usize = 2 * statedb::DATABASE_BYTES_MAX as usize;
 
 /// A stream of bytes in both directions.
@@ -42,7 +43,8 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    /// Sends `event(id, Some(frame))` for each received frame, and `event(id, None)` at the end.
+    /// Starts a task that serves the connection. The task sends `event(id, Some(frame))` to `events` for each
+    /// received frame, and `event(id, None)` when the connection closes.
     pub(crate) fn new<E: Send + 'static>(
         id: u64,
         frames: Frames,

@@ -89,8 +89,8 @@ impl Identity {
     }
 }
 
-/// The text that a hello signs. It depends on the numbering, so that members with different numberings cannot
-/// connect. Each would consider the other's processes dead.
+/// Returns the text that is signed in a hello. The text depends on the node numbering, so that members with
+/// different numberings cannot connect. If they did, each would consider the other's processes dead.
 fn signed(numbering: Numbering, node: NodeId, from: Instance, to: Instance) -> Vec<u8> {
     let greeting = match numbering {
         Numbering::FromZero => "hello from 0",

@@ -109,7 +109,8 @@ impl Key {
         hmac::verify(&self.versions[self.current].mac, text, tag).is_ok()
     }
 
-    /// Encrypts a record, including its key: keys contain user names. An empty value deletes the record.
+    /// Encrypts a record. The record's key is encrypted too, because keys can contain user names. An empty
+    /// value marks the row as deleted.
     pub(crate) fn seal(&self, database: &str, RawRecord { key, value }: &RawRecord) -> SealedRow {
         let id = self.versions[0].sign(&[b"row", database.as_bytes(), &[0], key].concat());
         let nonce: [u8; NONCE_LEN] = rand::random();

@@ -46,8 +46,9 @@ pub use server::Server;
 /// The highest node id. Samba's node number follows from the id, and higher numbers are reserved.
 pub const NODE_ID_MAX: u64 = 0xEFFF_FFFF;
 
-/// The free space that a transaction may need, for a database of this size in bytes. libtdb enlarges a file
-/// by a quarter or by a hundred records, and keeps the old contents until the commit.
+/// Returns the free space that a transaction may need in a database of `database_len` bytes. The estimate is
+/// generous because libtdb grows a file by a quarter or by a hundred records at a time, and keeps the old
+/// contents until the commit.
 fn space_for(database_len: u64) -> u64 {
     3 * database_len + (16 << 20)
 }

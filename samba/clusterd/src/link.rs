@@ -42,8 +42,9 @@ impl Link {
     /// Returns the next batch, if one is due. `revision` is the revision in this member's files, and
     /// `is_idle` says that this member has no transaction in progress.
     ///
-    /// A new revision is sent at once only to a peer that has a transaction in progress, and so waits for it.
-    /// Otherwise each transaction would cost a batch for every pair of members.
+    /// A new revision triggers a batch only if the peer has a transaction in progress, because only then is
+    /// the peer waiting for the revision. Otherwise each transaction would cost a batch for every pair of
+    /// members.
     pub(crate) fn next_batch(&mut self, revision: u64, is_idle: bool) -> Option<Batch> {
         let first = self.acknowledged + self.sent as u64;
         let mut len = 0;

@@ -27,7 +27,7 @@ impl Numbering {
         RawRecord { key: NOTE.into(), value: vec![1] }
     }
 
-    /// The numbering of a cluster with these records in `holdfast_restored.tdb`.
+    /// Determines the cluster's numbering from the records of `holdfast_restored.tdb`.
     pub(crate) fn noted_in(mut records: impl Iterator<Item = RawRecord>) -> Self {
         if records.any(|record| record.key == NOTE) { Self::FromZero } else { Self::FromOne }
     }

@@ -12,7 +12,7 @@ use samba::tdb::RawRecord;
 const MAGIC: u32 = 0x4354_4442;
 const VERSION: u32 = 1;
 
-/// The destination that means the sender's own node. Higher ones, except [`NO_NODE`], mean all nodes.
+/// The destination that means the sender's own node. Higher values, except [`NO_NODE`], mean all nodes.
 pub(crate) const CURRENT_NODE: u32 = 0xF000_0001;
 pub(crate) const NO_NODE: u32 = u32::MAX;
 
@@ -62,8 +62,9 @@ pub(crate) struct Packet<'a> {
 
 /// The kind of a call, which determines what the reply contains.
 ///
-/// Every call brings the record to this node, even a read. `smbd` trusts its cached locks until the local
-/// file changes, and that file changes only if another node has to take the record from here.
+/// Every call brings the record to this node, even a read. This is necessary because `smbd` trusts its cached
+/// locks until the local database file changes. With the record here, another node has to pull it before
+/// changing it, and that pull changes the local file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Call {
     Migrate,
@@ -113,7 +114,7 @@ pub(crate) enum Query<'a> {
 }
 
 impl Query<'_> {
-    /// Whether only the node to which it is addressed knows the answer.
+    /// Whether the query is about one particular node, so that only that node can answer it.
     pub(crate) fn is_about_node(self) -> bool {
         use Query::*;
         matches!(self, Path(_) | Name(_) | OpenFlags(_) | Health(_) | Databases | Pnn | Pid | Ping | Uptime)
@@ -211,7 +212,8 @@ fn take<'a>(bytes: &mut &'a [u8], len: u32) -> anyhow::Result<&'a [u8]> {
     bytes.split_off(..len as usize).context("the packet is truncated")
 }
 
-/// The records of a transaction. Samba sends each value that a key has had, and only the last one counts.
+/// Decodes the records of a transaction. Samba sends every value that a key has had during the transaction,
+/// so only the last value of each key is kept.
 pub(crate) fn last_values(mut bytes: &[u8]) -> anyhow::Result<Vec<RawRecord>> {
     let mut records = BTreeMap::new();
     for _ in 0..bytes.try_get_u32_ne()? {
@@ -221,7 +223,8 @@ pub(crate) fn last_values(mut bytes: &[u8]) -> anyhow::Result<Vec<RawRecord>> {
     Ok(records.into_iter().map(|(key, value)| RawRecord { key: key.into(), value: value.into() }).collect())
 }
 
-/// A record in a traverse or a transaction. `stored` begins with the record's header.
+/// Encodes one record for a traverse or a transaction. `stored` is the record's CTDB header followed by its
+/// value.
 pub(crate) fn record(id: u32, key: &[u8], stored: &[u8]) -> Vec<u8> {
     let [key_len, value_len] = [key.len() as u32, stored.len() as u32];
     joined(&[16 + key_len + value_len, id, key_len, value_len], &[key, stored])

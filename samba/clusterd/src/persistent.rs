@@ -78,8 +78,8 @@ impl Contents {
         self.records.iter().chain([&sequence]).map(stored).collect()
     }
 
-    /// Reads a file. Returns the name of its database too. A name like `passdb.tdb.0` means that the records
-    /// have headers.
+    /// Reads a database file, and returns the database's name and contents. If the file name ends in a node
+    /// number, as in `passdb.tdb.0`, the records are expected to have CTDB headers.
     pub(crate) fn read(libtdb: &Tdb, path: &Path) -> anyhow::Result<(String, Self)> {
         let file = path.file_name().unwrap_or_default().to_string_lossy();
         let records = TdbFile::read_persistent(libtdb, path)?;
@@ -114,7 +114,8 @@ pub(crate) fn read_current(libtdb: &Tdb, paths: &Paths) -> anyhow::Result<BTreeM
     let mut databases = BTreeMap::new();
     for file in fs::read_dir(&current).with_context(cannot_read)? {
         let file = file?;
-        // A crash can leave an empty file, because a file is not synced until its first transaction.
+        // Skip empty files. A crash can leave one behind, because a file is not synced until its first
+        // transaction.
         if file.metadata()?.len() != 0 {
             databases.extend([Contents::read(libtdb, &file.path())?]);
         }
@@ -240,8 +241,8 @@ fn remove_all_but_current(paths: &Paths, directory: &Path) -> std::io::Result<()
     Ok(())
 }
 
-/// Kills the process that holds a file lock for which `clusterd` is waiting. An example is `net idmap dump`
-/// with its output blocked.
+/// Kills the process that holds a file lock for which `clusterd` is waiting. For example, `net idmap dump`
+/// keeps its lock for as long as its output is blocked.
 pub(crate) fn kill_blocking_reader() {
     let locks = fs::read_to_string("/proc/locks").unwrap_or_default();
     let own = std::process::id().to_string();
@@ -280,8 +281,8 @@ impl LocalCopy {
     }
 }
 
-/// The metadata that reveal a write to a file. The change time is left out, because a backup or a
-/// relabelling may set it.
+/// The metadata that reveal a write to a file. The change time is left out, because a backup or SELinux
+/// relabelling can update it without changing the contents.
 #[derive(PartialEq, Eq)]
 struct Stamp {
     inode: u64,

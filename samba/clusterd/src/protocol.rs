@@ -1,4 +1,5 @@
-//! The ownership of one volatile record, as one member sees it. No clock, no I/O and no timeouts.
+//! The state machine that decides which member owns a volatile record. Each member runs one for each record.
+//! It does no I/O, and uses neither real time nor timeouts.
 //!
 //! A member that lacks a record *pulls* it from all others. Each gives up its ownership, keeps its copy, and
 //! returns it. The requester stores the newest copy as its own. Competing pulls are ordered as in Ricart and
@@ -41,7 +42,8 @@ pub(crate) struct Record<V> {
     pub(crate) value: V,
 }
 
-/// Whether this member owns a record, and what other members had when it pulled the record.
+/// Whether this member owns a record. For an owner, the role also says which copies the other members had
+/// when the record was pulled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Role {
     Copy,
@@ -59,7 +61,8 @@ pub(crate) enum Role {
 /// A request to all peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Request {
-    /// Give up the record. Pulls are ordered by view, clock and member.
+    /// Asks the peer to give up its ownership and return its copy. Competing pulls are ordered by view, then
+    /// clock, then member id.
     Pull { view: u64, clock: u64, is_shared: bool },
     /// The first round of vacuuming: empty a copy that is older than this number.
     Clear(u64),
@@ -148,8 +151,9 @@ impl<V: Clone + Default + PartialEq> Machine<V> {
         self.round.is_none() && self.deferred.is_empty()
     }
 
-    /// Takes one step. If it completes a pull, returns the sequence number of the newest copy, or 0. The
-    /// caller then lets its process use the record, and follows with [`Input::Poll`].
+    /// Handles one input. If that completes a pull, returns the sequence number of the newest copy found, or
+    /// 0 if there was no copy. The caller must then let the requesting process use the record, and afterwards
+    /// pass [`Input::Poll`].
     pub(crate) fn step(&mut self, input: Input<V>, step: &mut Step<'_, V>) -> Option<u64> {
         // After a change of view, ask all peers again. A peer that has already responded may since have taken
         // the record from a member that is now dead.

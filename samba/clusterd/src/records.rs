@@ -20,13 +20,15 @@ use crate::numbering::Numbering;
 use crate::packet::{Call, DatabaseId, NO_NODE};
 use crate::protocol::{CLOCK_BITS, Input, Machine, MemberId, Message, Record, Role, Step, View};
 
-/// How long an empty record is kept, because its file may be opened again.
+/// How long an empty record is kept before it is vacuumed. The delay saves a pull if a client opens the same
+/// file again soon.
 const VACUUM_AFTER: Duration = Duration::from_secs(5);
 
 /// With more records than this to vacuum, the oldest are vacuumed early, so that the hash chains stay short.
 const VACUUM_BACKLOG_MAX: usize = 30_000;
 
-/// How many records are vacuumed or scanned between two other events.
+/// The maximum number of records that one background step vacuums or scans, so that other events are not
+/// delayed for long.
 const STEP_LEN: usize = 256;
 
 /// The longest time for which a record is held for a process. The limit matters if the process hangs, or has
@@ -63,7 +65,8 @@ pub(crate) enum Hold {
 
 pub(crate) enum Output {
     Send(MemberId, RecordKey, Message<Value>),
-    /// The data of the reply to a call. `None` if an empty record does not fit into the file.
+    /// Reply to a call with this data. `None` produces an error reply, which is sent if there is no space to
+    /// store an empty record.
     Reply(Waiter, Option<Vec<u8>>),
     /// There is no space to store a record that contains data. The requesting process must be ended.
     NoSpace(Waiter),
@@ -154,8 +157,8 @@ struct Active {
     /// Keeps the record on this node until the requesting process has used it. Without a hold, two members
     /// could take the record from each other for ever, and neither's process would get to use it.
     hold: Option<ActiveHold>,
-    /// The sequence number of the pulled copy, while the record is marked as being written to its backup. It
-    /// is kept so that the record can be restored if the writer's member is removed.
+    /// The sequence number of the pulled copy, while the record is marked as being written to its backup. If
+    /// the writer's member is removed, `restore` needs this number to repair the record.
     in_progress: Option<u64>,
 }
 
@@ -396,8 +399,9 @@ impl Records {
                 file.tdb.invalidate_caches();
                 let is_empty = record.value.bytes.is_empty();
                 for output in self.outputs.range_mut(outputs..) {
-                    // After an error reply, `smbd` continues as if the file had no locks and no leases. That
-                    // is safe only if the record is empty.
+                    // Replace the replies that reported a successful migration. After an error reply, `smbd`
+                    // continues as if the file had no locks and no leases, which is safe only if the record
+                    // is empty. Otherwise the process must be ended.
                     if let Output::Reply(waiter @ Waiter { call: Call::Migrate, .. }, _) = *output {
                         *output =
                             if is_empty { Output::Reply(waiter, None) } else { Output::NoSpace(waiter) };
@@ -468,8 +472,9 @@ impl Records {
             .extend(outgoing.into_iter().map(|(peer, message)| Output::Send(peer, key.clone(), message)));
     }
 
-    /// Makes a pulled record agree with its backup. `newest` is the sequence number of the pulled copy. A
-    /// copy that is not empty is current, because the changes of persistent handles are mirrored.
+    /// Makes a pulled record agree with its backup. `newest` is the sequence number of the pulled copy. The
+    /// backup replaces only an empty value: any other value is up to date, because changes to persistent
+    /// handles are mirrored.
     fn restore(&self, key: &RecordKey, newest: u64, value: &mut Value) {
         let writer = value.bytes.first_chunk().filter(|_| value.is_in_progress());
         let writer = writer.map(|id| self.numbering.node(ServerId::from_bytes(*id).vnn).0);

@@ -29,11 +29,14 @@ pub(crate) fn proc_file(pid: Pid, name: &str) -> String {
     String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned()
 }
 
-/// Closes a connection that has had no reply yet.
+/// Closes a connection before any reply has been sent, and prints `reason` on the connecting process's
+/// standard error.
 pub(crate) async fn close(stream: UnixStream, reason: String) {
-    // Wait for the first request. A process that wrote it to a closed socket would be killed by SIGPIPE.
+    // Wait for the first request before closing the socket. Otherwise the process would be killed by SIGPIPE
+    // when it sends that request.
     let ready = timeout(TIMEOUT, stream.ready(Interest::READABLE)).await;
-    // If the process has already exited, its pid may belong to another process by now.
+    // Print the reason only if the process is still connected. If it has exited, its pid may belong to
+    // another process by now.
     let still_waits = matches!(ready, Ok(Ok(ready)) if !ready.is_read_closed());
     // Do not write to Holdfast's own processes, because a sidecar's standard error is its structured log.
     let is_other_program =

@@ -209,8 +209,8 @@ struct Caller {
     client: u64,
     pid: u32,
     request: Option<u32>,
-    /// The database whose transaction lock `clusterd` keeps from changing hands until this caller's commit
-    /// has ended.
+    /// The database whose transaction lock is pinned for this caller. `clusterd` holds the chain lock of the
+    /// lock's record until the commit has ended, so that no other process can take the transaction lock.
     locked: Option<DatabaseId>,
 }
 

@@ -49,8 +49,8 @@ pub(crate) fn why_refused(pid: Pid) -> Option<String> {
 }
 
 /// Returns the advice for a refused command line, or `None` if the command works. The first known word is
-/// taken as the command. It cannot be the value of an option, because those are numbers, separators and log
-/// levels.
+/// taken as the command. An option's value cannot be mistaken for a command, because the values are only
+/// numbers, separators and log levels.
 fn advice<'a>(arguments: impl Iterator<Item = &'a str>) -> Option<&'static str> {
     for argument in arguments {
         let is_among = |names: &str| names.split(' ').any(|name| name == argument);

@@ -25,10 +25,10 @@ const TIMEOUT: Duration = Duration::from_secs(150);
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long it takes until each member has read its key file, and has told the others.
+/// How long to wait for every member to reload its key file and report its newest key to the other members.
 const KEY_KNOWN_WITHIN: Duration = Duration::from_millis(500);
 
-/// The prefix of the origin of an imported copy.
+/// The prefix of the directory name of an imported copy.
 pub(crate) const IMPORTED: &str = "import-";
 
 const NOT_SERVING: &str = "clusterd does not serve: start holdfast-clusterd, and see `holdfast status`";
@@ -277,8 +277,8 @@ pub fn export_to_ctdb(paths: &Paths, directory: &Path) -> anyhow::Result<Vec<Tra
     );
     let other = directory.join(format!("before-{}", std::time::UNIX_EPOCH.elapsed()?.as_secs()));
     let (libtdb, mut databases) = to_export(paths)?;
-    // CTDB's recovery uses the copy with the highest sequence number. Add the old number, so that the
-    // exported copy wins over any node that still has the old files.
+    // CTDB's recovery uses the copy with the highest sequence number. Add the old file's sequence number to
+    // the new one, so that the exported copy wins over any node that still has the old files.
     for (name, old) in files.iter().filter_map(|file| Contents::read(&libtdb, file).ok()) {
         databases.entry(name).and_modify(|new| new.sequence += old.sequence);
     }

@@ -2,8 +2,8 @@
 //!
 //! All times are those of the file system, in nanoseconds since 1970.
 
-/// A field at the end of a frame that was added after release 0.2.0. `None` is encoded as no bytes, so such a
-/// frame is also valid in the older protocol.
+/// A field that was added to the end of a frame after release 0.2.0. `None` takes up no bytes, so a frame
+/// without the field is also valid in the older protocol.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Appended<T>(pub Option<T>);
 
@@ -18,12 +18,13 @@ pub struct FileStamp {
     pub change_time_ns: i64,
 }
 
-/// The file state: which versions of a file the client of an open may have seen.
+/// Describes which versions of a file the client may have seen through its open.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FileState {
     /// The newest state that is known to be on stable storage.
     pub synced: FileStamp,
-    /// Changes are announced up to this time. 0 if no change was announced since `synced`.
+    /// The time until which `smbd` has announced that it may change the file. It is 0 if no change has been
+    /// announced since `synced`.
     pub changing_until_ns: i64,
     /// Whether the client may have seen changes that are not on stable storage.
     pub is_dirty: bool,
@@ -31,7 +32,8 @@ pub struct FileState {
     pub root_device: u64,
 }
 
-/// What a client has set on its handle. Samba keeps it only in memory until the connection is lost.
+/// The state that a client has set on its handle. Samba keeps this state in memory, and does not write it to
+/// the open's record until the connection is lost.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HandleState {
     /// FilePositionInformation (MS-FSCC 2.4.40), in bytes.
@@ -50,7 +52,7 @@ pub struct HandleState {
 pub enum Refusal {
     /// The file has changed since the last state that the client may have seen.
     FileChanged = 0,
-    /// The file is older than a state that was on stable storage.
+    /// The file is older than the version that was last reported as synced.
     FileRolledBack = 1,
     /// There is no such file, or another file has its name.
     FileMissing = 2,
@@ -62,7 +64,7 @@ pub enum Refusal {
     NotOpened = 5,
     /// Samba rejected the request, or found conflicting share modes, before it opened the file.
     NotTried = 6,
-    /// Like `NotTried`, in a share that the client may only read.
+    /// Like `NotTried`, but the share is read-only for this client.
     NotTriedReadOnly = 7,
 }
 
@@ -95,7 +97,7 @@ pub struct Deletion {
     pub state: FileState,
     /// The user of the client, as a SID in string form.
     pub owner: Vec<u8>,
-    /// The Unix user as which `smbd` acted for the client.
+    /// The Unix user that `smbd` impersonated for the client.
     pub uid: u32,
     /// The groups of the user's logon, from [`crate::Request::StoreOpen`]. `None` if they are unknown.
     pub groups: Appended<Vec<u8>>,
@@ -105,7 +107,7 @@ pub struct Deletion {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Deleted {
-    /// The file is deleted, or has Samba's own mark for deletion.
+    /// The file has been deleted, or Samba has marked it for deletion on its last close.
     Done = 0,
     /// The file no longer exists, but another file may have its name.
     Missing = 1,
@@ -131,7 +133,8 @@ impl Deleted {
 pub struct Rehearsal {
     /// The name of the share.
     pub share: Vec<u8>,
-    /// Whether the share has the same path for all clients. If not, `directory` is entered.
+    /// Whether the share has the same path for all clients. If it does not, `smbd` uses `directory` as the
+    /// share's root.
     pub has_fixed_path: bool,
     /// The SID of the handle's user, in string form. It is empty if only the share is rehearsed.
     pub owner: Vec<u8>,
@@ -139,11 +142,12 @@ pub struct Rehearsal {
     pub client: Vec<u8>,
     /// The absolute path of the share's root, as resolved for the client.
     pub directory: Vec<u8>,
-    /// The path of the file, relative to `directory`. If it is empty, only the user's access is tried.
+    /// The path of the file, relative to `directory`. If it is empty, `smbd` checks only that the user can
+    /// access the share.
     pub path: Vec<u8>,
     /// Samba's id of the file.
     pub file: [u8; 24],
-    /// The states that the file may have.
+    /// The file state against which `smbd` compares the file, as it would in a reclaim.
     pub state: FileState,
     /// The granted access (MS-SMB2 2.2.13.1.1).
     pub access: u32,
@@ -167,7 +171,8 @@ pub struct Rehearsed {
     pub root: Vec<u8>,
     /// Whether the root is missing or has no entries, as if its storage were not mounted.
     pub is_empty: bool,
-    /// Whether the root is read-only or unreadable. That counts as a fault only if the nodes differ.
+    /// Whether the root is read-only or unreadable. This is a fault only if the root is not restricted on the
+    /// other nodes.
     pub is_restricted: bool,
     /// The processor time that the rehearsal has taken, in ns.
     pub cpu_ns: u64,
@@ -180,7 +185,7 @@ pub struct Rehearsed {
 pub struct RootDetails {
     /// The `errno` if the root could not be entered or listed, and otherwise 0.
     pub errno: u32,
-    /// The root's path without symbolic links. Empty if it was not entered.
+    /// The root's path with symbolic links resolved. It is empty if `smbd` could not enter the root.
     pub resolved: Vec<u8>,
     /// Whether the share's path in the configuration of `smbd` differs from [`Rehearsal::directory`].
     pub has_other_path: bool,

@@ -50,16 +50,17 @@ pub const PROTOCOL: u16 = 11;
 /// The oldest version that the sidecar serves: that of release 0.2.0. It lacks the [`Appended`] fields.
 pub const PROTOCOL_MIN: u16 = 10;
 
-/// A wildcard key that no real file has. The page marks it as due for deletion whenever any file is due.
+/// A wildcard key that no real file has. The shared page marks this key as due for deletion while any file is
+/// waiting to be deleted.
 pub const ANY_FILE: [u8; 24] = [0; 24];
 
 /// Bytes before the payload.
 pub const HEADER_LEN: usize = 12;
 
-/// The largest frame. A `locking.tdb` record has 132 bytes for each open of the file, so 8 MiB hold 63,000
-/// opens of one file. A lock has 72 bytes. The largest change of locks happens when an open loses its client:
-/// all its locks are released and taken again. So 8 MiB hold such a change of 58,000 locks. A larger store is
-/// reported by [`Request::Unreported`].
+/// The maximum length of a frame. A `locking.tdb` record takes 132 bytes per open, so 8 MiB is enough for
+/// 63,000 opens of one file. It is also enough for 58,000 locks of 72 bytes each, even at a disconnect, when
+/// each lock is sent twice (as released and as taken). If a change does not fit, the shim sends
+/// [`Request::Unreported`] instead.
 pub const MAX_FRAME: usize = 8 << 20;
 
 /// A record that the sidecar needs.
@@ -88,12 +89,12 @@ pub struct Record {
 pub enum Intent {
     /// A CREATE has made its open durable.
     New = 0,
-    /// The process does not have the open, and begins a reclaim. The reply is [`Reply::Claimed`], or
+    /// The process begins to reclaim an open that it does not own yet. The reply is [`Reply::Claimed`], or
     /// [`Reply::Proceed`] in an unprotected share.
     Claim = 1,
     /// Samba has opened the file of a claimed open, and gives the open to its client.
     Grant = 2,
-    /// The process changes an open that it has.
+    /// The process changes an open that it already owns.
     Change = 3,
     /// The process gives an open up and leaves it reclaimable: its client is lost, or its reclaim has failed.
     Disconnect = 4,
@@ -131,7 +132,7 @@ pub enum Request {
         /// How Samba's structures differ from those of its version, as a list for operators. Usually empty.
         differences: Vec<u8>,
     },
-    /// Asks for permission to store a record other than an open's. `smbd` stores it only after
+    /// Asks for permission to store a record that is not the record of an open. `smbd` stores it only after
     /// [`Reply::Proceed`].
     Store {
         /// The database.
@@ -146,7 +147,7 @@ pub enum Request {
     StoreOpen {
         /// The open: the low half of its persistent id.
         open: u32,
-        /// What the store means, if the open is durable.
+        /// Why `smbd` stores the record. This matters only for a durable open.
         intent: Intent,
         /// The complete new value.
         value: Vec<u8>,
@@ -183,12 +184,13 @@ pub enum Request {
         directory: Vec<u8>,
         /// The device of the directory, as in Samba's file ids; zero if it is unknown.
         device: u64,
-        /// Whether clients can follow links out of the directory without a further request.
+        /// Whether clients can follow symbolic links out of the directory without the shim sending another
+        /// `EnterShare`.
         follows_wide_links: bool,
     },
-    /// Reports that a tree connect has `holdfast:durability = relaxed`. It keeps that mode, whatever
-    /// `smb.conf` says later. Sent before its first CREATE. Unless the reply is [`Reply::Proceed`], the tree
-    /// connect is `strict`.
+    /// Reports that a tree connect has `holdfast:durability = relaxed`, before its first CREATE. The tree
+    /// connect keeps that mode even if `smb.conf` changes later. If the reply is not [`Reply::Proceed`], the
+    /// tree connect uses `strict` instead.
     Relaxed {
         /// The TreeId.
         tree_id: u32,
@@ -231,9 +233,10 @@ pub enum Request {
         /// The key.
         key: Vec<u8>,
     },
-    /// Reports a message that asks another process to break an oplock or a lease of a tracked file. No record
-    /// shows that the break is in flight, and the sender does not always wait for its result. `smbd` sends
-    /// the message regardless of the reply.
+    /// Reports a message that asks another process to break an oplock or a lease of a tracked file. The
+    /// sidecar needs this report because Samba's records do not show that a break is in flight, and the
+    /// sender does not always wait for the break to complete. `smbd` sends the message regardless of the
+    /// reply.
     Break {
         /// The receiver: its server id in Samba's format.
         receiver: [u8; 24],
@@ -289,7 +292,7 @@ pub enum Request {
         /// The reason for the refusal.
         refusal: Refusal,
     },
-    /// Reports that `smbd` has refused a reclaim before its claim.
+    /// Reports that `smbd` has refused a reclaim before the open was claimed from the cluster.
     OpenNotFound {
         /// The open that the client has asked for.
         open: u32,
@@ -308,9 +311,10 @@ pub enum Request {
     /// Asks whether a client may open a file that is possibly due for deletion
     /// ([`crate::PageReader::may_delete_file`]). After [`Reply::Refuse`], the client gets DELETE_PENDING.
     Opening {
-        /// The key of the file in `locking.tdb`. With [`ANY_FILE`], the reply waits for a share's deletions.
+        /// The key of the file in `locking.tdb`. If it is [`ANY_FILE`], the sidecar delays its reply while
+        /// deletions are pending in the share.
         file: [u8; 24],
-        /// The path by which the client opens it. With [`ANY_FILE`], the name of the share.
+        /// The path by which the client opens the file, or the name of the share if `file` is [`ANY_FILE`].
         path: Vec<u8>,
         /// Whether the client may change its data.
         may_write: bool,
@@ -332,7 +336,7 @@ pub enum Request {
     Rehearse {
         /// The port of the process's client: see [`crate::PageWriter::set_rehearsal_port`].
         port: u16,
-        /// `None` asks for the next rehearsal.
+        /// The result of the last rehearsal, or `None` to ask for the next rehearsal.
         result: Option<Rehearsed>,
     },
     /// Reports that Samba has not granted a durable handle for a newly created file, although the client
@@ -341,8 +345,9 @@ pub enum Request {
         /// The TreeId.
         tree_id: u32,
     },
-    /// Reports a session through which the process is about to use a share. The reply comes when the cluster
-    /// has recorded it. Sent only with [`crate::StorageTraits::has_sessions`].
+    /// Reports the storage session through which the process is about to access a share. The sidecar replies
+    /// once the cluster has recorded the session. This request is sent only if
+    /// [`crate::StorageTraits::has_sessions`] is set.
     UsesStorage {
         /// The name of the share.
         share: Vec<u8>,
@@ -351,8 +356,8 @@ pub enum Request {
         /// The session.
         session: StorageSession,
     },
-    /// Waits until no write of a killed process can reach a file that a client opens. Sent without a chain
-    /// lock, and only with [`crate::StorageTraits::has_late_writes`].
+    /// Delays the opening of a file until no write from a killed process can still reach that file. This
+    /// request is sent without a chain lock, and only if [`crate::StorageTraits::has_late_writes`] is set.
     AwaitWrites {
         /// The key of the file in `locking.tdb`.
         file: [u8; 24],
@@ -375,8 +380,8 @@ pub enum Request {
         /// The new value, with CTDB's header.
         stored: Vec<u8>,
     },
-    /// The reply to [`Reply::Need`], with the same keys in the same order. Or, ahead of a request, the
-    /// records that the sidecar will probably need.
+    /// Answers [`Reply::Need`], with the same keys in the same order. A process may also send this message
+    /// ahead of a request, with the records that the sidecar will probably need.
     Records {
         /// The records as they are stored now.
         records: Vec<Record>,
@@ -422,8 +427,9 @@ pub enum Reply {
         /// The keys of the records.
         keys: Vec<RecordKey>,
     },
-    /// The process must exit at once, without another store or response. Its instance was superseded, or any
-    /// response to its client would be wrong. The client reconnects.
+    /// The process must exit at once, without another store or response. Either a newer instance of `smbd`
+    /// has replaced its own, or there is no correct response that it could give its client. The client
+    /// reconnects.
     Fence,
     /// The process should repeat its request, which may succeed now. For example, the storage of a share may
     /// have been mounted in the meantime.
@@ -464,7 +470,7 @@ pub enum Reply {
 }
 
 impl Reply {
-    /// The same reply for a shim that speaks [`PROTOCOL_MIN`].
+    /// Converts this reply into one that a shim with protocol version [`PROTOCOL_MIN`] understands.
     #[must_use]
     pub fn without_appended_fields(mut self) -> Self {
         match &mut self {
@@ -781,7 +787,8 @@ fields!(structures:
     RootDetails { errno, resolved, has_other_path }
 );
 
-/// Encodes a length or count. It fits into 32 bits if the whole frame does.
+/// Encodes a length or count. The fallback value is never sent, because a frame with such a large count would
+/// be rejected as too long.
 fn encode_count(count: usize, put: &mut dyn FnMut(&[u8])) {
     u32::try_from(count).unwrap_or(u32::MAX).encode(put);
 }
@@ -819,7 +826,7 @@ impl<T: Field> Field for Vec<T> {
     }
 
     fn decode(decoder: &mut Decoder<'_>, field: &'static str) -> Result<Self, FrameError> {
-        // The list grows while its items are decoded, so that an invalid count does not allocate memory.
+        // Do not reserve space for the items in advance: an invalid count could force a huge allocation.
         let mut items = Vec::new();
         for _ in 0..u32::decode(decoder, field)? {
             items.push(T::decode(decoder, field)?);

@@ -65,16 +65,17 @@ pub const PRINT_FIELDS_ENV: &str = "HOLDFAST_PRINT_FIELDS";
 /// The usual data directory of the sidecar.
 pub const DEFAULT_DATA_DIR: &str = "/var/lib/holdfast";
 
-/// A symbolic link to the run directory, in the data directory. If this link exists, the mode defaults to
-/// [`Mode::Observe`] until a page sets the mode. So `smbd` knows the mode after a boot, without a sidecar.
+/// The name of a symbolic link in the data directory that points to the run directory. If the link exists,
+/// `smbd` assumes [`Mode::Observe`] until the shared page sets a mode. This tells `smbd` the mode after a
+/// reboot, before the sidecar has started.
 pub const OBSERVE_LINK: &str = "observe";
 
 /// The name of the shim's thread in `ps -T`. An `smbd` with this thread is controlled by a sidecar.
 pub const THREAD_NAME: &std::ffi::CStr = c"holdfast-fence";
 
-/// How long after the end of the service lease the self-fence timer kills the listening `smbd` process, if
-/// that is stopped or hung. A hung listener affects only new clients, so the delay matches the time for which
-/// remediation tolerates failing connects.
+/// The delay between the end of the service lease and the self-fence timer killing a stopped or hung
+/// listening process. A hung listener affects only new clients, so it gets as much time as remediation allows
+/// for failing connection attempts.
 pub const LISTENER_TIMER_DELAY: std::time::Duration = std::time::Duration::from_secs(60);
 
 /// The name of the threads in `smbd` that run the syncs for which no client waits.
@@ -89,6 +90,7 @@ pub const SOCKET_FILE: &str = "private/shim.sock";
 /// The shared page in the run directory.
 pub const PAGE_FILE: &str = "private/page";
 
-/// The mode (`st_ex_mode`) in the record of an orphan that the sidecar has placed. No file has this mode. So
-/// Samba's own comparison refuses the reclaim, unless the shim has already verified the file.
+/// The file mode (`st_ex_mode`) that the sidecar writes into an orphan's record when it places the orphan. No
+/// real file has this mode, so Samba refuses the reclaim unless the shim has verified the file and replaced
+/// the value.
 pub const MODE_TO_BE_READ: u64 = u64::from_le_bytes(*b"HOLDFAST");

@@ -171,7 +171,7 @@ pub struct Limits {
 }
 
 /// The first part of a value in `locking.tdb`. It lists the processes that wait for the record or hold its
-/// lock, so it matters only within one node. It begins with the number of items, a u32.
+/// lock, so it is not replicated. The prelude begins with the number of items in that list, as a u32.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Prelude {
     /// Length without items, including the count.
@@ -181,7 +181,8 @@ pub struct Prelude {
 }
 
 impl Prelude {
-    /// The part after the prelude, which describes the opens. Empty if the value is too short.
+    /// Returns the part of `value` that follows the prelude and describes the opens. The result is empty if
+    /// `value` is too short.
     pub fn rest_of(self, value: &[u8]) -> &[u8] {
         let count = value.first_chunk().map_or(0, |count| u64::from(u32::from_le_bytes(*count)));
         let len = u64::from(self.fixed_len) + count * u64::from(self.item_len);
@@ -268,8 +269,8 @@ pub fn key_hash(key: &[u8]) -> u64 {
 /// A key in the page's Bloom filter, which tells `smbd` when it has to ask the sidecar.
 #[derive(Clone, Copy, Debug)]
 pub enum FilterKey<'a> {
-    /// A tracked persistent id: processes ask before they store or delete its record, and no new open on this
-    /// node gets the id.
+    /// A tracked persistent id. Processes ask the sidecar before they store or delete the record with this
+    /// id, and never allocate the id for a new open.
     Open(u32),
     /// An open that may belong to another node, now or earlier. Under CTDB, processes ask before they read
     /// its record ([`PageReader::must_ask_before_read`]).
@@ -373,8 +374,8 @@ impl PageWriter {
 
     /// Sets the slot of this node. `in_use_record` is the value that the shim returns to Samba's allocator
     /// for an id that this node must not use. The installed Samba must be able to decode it as the record of
-    /// an open in use. (An invalid value is worse than none: Samba 4.17 dereferences a null pointer when a
-    /// client asks for such an id.)
+    /// an open in use. (Samba 4.17 dereferences a null pointer if a client asks for an id whose record is
+    /// invalid.)
     ///
     /// # Panics
     ///
@@ -403,7 +404,8 @@ impl PageWriter {
         self.mapping.layout().deleters_wanted.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Makes the process that accepts a local connection from this port ask for rehearsals.
+    /// Sets the source port of the sidecar's SMB connection. The `smbd` process that accepts a local
+    /// connection from this port asks the sidecar for rehearsals to run.
     pub fn set_rehearsal_port(&mut self, port: u16) {
         self.mapping.layout().rehearsal_port.store(port.into(), Ordering::SeqCst);
     }
@@ -440,18 +442,18 @@ impl PageWriter {
     }
 
     /// Sets whether processes must ask before they lock the share modes of a tracked file. This is needed
-    /// while orphans may be missing there.
+    /// while some orphans may not have been placed in the share modes yet.
     pub fn set_ask_before_share_modes(&mut self, asks: bool) {
         self.set_look_at(ALL_FILES, asks);
     }
 
     /// Sets whether processes must ask before they open any file. This is needed while a dead node's writes
-    /// may still arrive, because its share modes may be lost.
+    /// may still arrive. That node's share modes may be lost, so it is not known which files it was writing.
     pub fn set_ask_before_opens(&mut self, asks: bool) {
         self.set_look_at(NEW_OPENS, asks);
     }
 
-    /// Describes the storage.
+    /// Tells the `smbd` processes the traits of the storage.
     pub fn set_storage(&mut self, traits: StorageTraits) {
         let flag = |is_set, flag| if is_set { flag } else { 0 };
         let flags = flag(traits.is_fenced, IS_FENCED)
@@ -511,7 +513,8 @@ pub struct BoundService {
     pub incarnation: u64,
     /// The process id of its main process.
     pub main_process: u32,
-    /// The start time of that process from `/proc/PID/stat`, because process ids are reused.
+    /// The start time of the main process, from `/proc/PID/stat`. It distinguishes the process from a later
+    /// one with the same id.
     pub main_process_started_at: u64,
 }
 
@@ -674,7 +677,7 @@ impl PageReader {
         self.mapping.layout().mode()
     }
 
-    /// The incarnation that was bound last.
+    /// The incarnation that most recently got the service lease.
     pub fn incarnation(&self) -> u64 {
         self.mapping.layout().incarnation.load(Ordering::SeqCst)
     }
@@ -737,7 +740,8 @@ impl PageReader {
             || layout.look_at_all.load(Ordering::SeqCst) & ALL_OPENS != 0
     }
 
-    /// Whether orphans may be missing in the share modes of this file.
+    /// Whether a process must ask the sidecar before it locks this file's share modes, because orphans may
+    /// not have been placed in them yet.
     pub fn must_ask_before_share_modes(&self, file_id: &[u8]) -> bool {
         self.mapping.layout().look_at_all.load(Ordering::SeqCst) & ALL_FILES != 0
             && self.may_track_file(file_id)
@@ -824,7 +828,8 @@ impl Mapping {
     fn open_or_create(path: &Path, mode: u32, opens_max: usize) -> Result<Self, PageError> {
         match Self::open(&c_path(path)?, libc::O_RDWR) {
             Ok(mapping) => Ok(mapping),
-            // With these two errors, there is no page to keep. Any other error may be temporary.
+            // The page is missing or invalid, so create a new one. Any other error may be temporary, and must
+            // not cause a page in use to be replaced.
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidData) => {
                 Self::create(path, mode, HEADER_LEN + 8 * opens_max.clamp(FILTER_WORDS_MIN, FILTER_WORDS_MAX))
             }
@@ -1038,7 +1043,8 @@ mod tests {
         let ids = others.clone().filter(|number| reader.may_track_id(number * NODE_SLOTS)).count();
         let files = others.filter(|number| reader.may_track_file(&number.to_le_bytes())).count();
         assert!(ids < 200 && files < 200, "{ids} and {files} of 10,000");
-        // Many bits belong to several keys.
+        // Many bits are shared by several keys. Removing the opens must not clear bits that the files still
+        // need.
         opens
             .clone()
             .chain(opens.clone())

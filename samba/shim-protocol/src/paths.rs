@@ -4,11 +4,11 @@ use std::ffi::{CStr, CString, OsStr};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path};
 
-/// The NTSTATUS for a deletion that would leave its share (`STATUS_OBJECT_PATH_INVALID`).
+/// The NTSTATUS for a deletion whose path leads outside its share (`STATUS_OBJECT_PATH_INVALID`).
 pub const OUTSIDE_SHARE: u32 = 0xC000_0039;
 
-/// A relative path without `..`. So it stays below the directory to which it is appended, apart from
-/// symbolic links.
+/// A relative path without `..`. When it is appended to a directory, only a symbolic link can lead outside
+/// that directory.
 #[derive(Debug)]
 pub struct RelativePath(CString);
 
@@ -50,8 +50,9 @@ impl ShareRoot {
     #[must_use]
     pub fn new(recorded: &[u8], configured: ConfiguredPath<'_>) -> Option<Self> {
         let root = path(recorded);
-        // Try twice. Substituting the user's name finds a symbolic link with that name. Leaving the variable
-        // in place accepts a user name that Samba has mapped to another name.
+        // Match the template twice: with the user's name substituted, so that a symbolic link with that name
+        // is resolved, and with the variable left as a wildcard, in case Samba has mapped the user to another
+        // name.
         let fits = |user| {
             let template = ConfiguredPath { user, ..configured }.expanded();
             matches(root, path(&template)) || matches_behind_links(root, path(&template))

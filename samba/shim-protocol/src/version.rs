@@ -47,11 +47,11 @@ pub struct Layout {
     pub entry_has_private_options: bool,
     /// Whether a mark for deletion has the lease key of the parent directory.
     pub marks_have_lease_keys: bool,
-    /// Whether `smbd` delays updates of the write time. Then the share modes, the cookie and `fsp_flags` have
-    /// members for that.
+    /// Whether `smbd` delays updates of the write time. If so, the share modes, the cookie and `fsp_flags`
+    /// have extra members that track the pending update.
     pub delays_write_time: bool,
-    /// Whether the structures have Samba's version 1: persistent handles, references to inner structures, and
-    /// time stamps only once.
+    /// Whether Samba stores version 1 of its structures. That version adds persistent handles, refers to
+    /// inner structures by pointer, and no longer duplicates timestamps.
     pub has_version_1: bool,
     /// Whether the flags of the share modes summarise write and handle caching, besides read caching.
     pub summarises_all_caching: bool,
@@ -86,8 +86,8 @@ impl Layout {
         summarises_all_caching: true,
         ..Self::V4_17
     };
-    /// Samba 4.20 and 4.21. The two rules that differ from 4.19 changed in 4.20.6 and 4.21.1, but are applied
-    /// to the earlier patch releases too.
+    /// Samba 4.20 and 4.21. Samba changed the two rules below only in 4.20.6 and 4.21.1, but Holdfast assumes
+    /// the new rules for earlier patch releases too.
     pub const V4_21: Self = Self {
         number: 421,
         keeps_locks_without_write_caching: false,
@@ -166,11 +166,12 @@ impl Release {
     /// The known versions, the oldest first.
     pub const ALL: &[Self] = &[V4_17, V4_19, V4_20, V4_21, V4_22, V4_23, V4_24, V4_25];
 
-    /// In the input of [`Self::differences`], the prefix of a line that names a structure member at an
-    /// unexpected offset.
+    /// The prefix that marks a line as naming a structure member at an unexpected offset. Such lines are
+    /// input to [`Self::differences`].
     pub const MOVED: &str = "moved ";
 
-    /// In the input of [`Self::differences`], the prefix of a line that names a symbol which Samba lacks.
+    /// The prefix that marks a line as naming a symbol that Samba lacks. Such lines are input to
+    /// [`Self::differences`].
     pub const MISSING: &str = "missing ";
 
     /// The row for a version in Samba's format, such as `4.17.12-Debian`. Returns `None` if it is unknown.
@@ -180,7 +181,8 @@ impl Release {
         Self::ALL.iter().find(|release| minor.parse() == Ok(release.minor))
     }
 
-    /// How a Samba differs from this version: one phrase for each symbol or structure.
+    /// Describes how an installed Samba differs from this version, with one phrase for each symbol or
+    /// structure.
     ///
     /// `fields` has a line `STRUCTURE: FIELD FIELD …` for each structure. A field is its name, followed by
     /// `/` and its length if Samba shows one. The shim gets them from Samba's `ndr_print_*` functions.

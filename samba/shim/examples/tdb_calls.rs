@@ -55,7 +55,7 @@ type OpenEx = unsafe extern "C" fn(
 ) -> *mut c_void;
 type Store = unsafe extern "C" fn(*mut c_void, Data, Data, c_int) -> c_int;
 type Storev = unsafe extern "C" fn(*mut c_void, Data, *const Data, c_int, c_int) -> c_int;
-/// `tdb_delete`, `tdb_chainlock`, `tdb_chainunlock`.
+/// The signature of `tdb_delete`, `tdb_chainlock` and `tdb_chainunlock`.
 type OfKey = unsafe extern "C" fn(*mut c_void, Data) -> c_int;
 type Error = unsafe extern "C" fn(*mut c_void) -> c_int;
 type Fetch = unsafe extern "C" fn(*mut c_void, Data) -> Data;
@@ -212,7 +212,8 @@ fn fork() -> Option<String> {
 }
 
 unsafe extern "C" fn keep(_key: Data, value: Data, kept: *mut c_void) -> c_int {
-    // SAFETY: libtdb passes a value that lives during the call, and the pointer of `parse` above.
+    // SAFETY: `value` is valid during this call, and `kept` points to the `String` that the `parse` command
+    // passed.
     unsafe {
         let bytes = if value.dsize == 0 { &[] } else { std::slice::from_raw_parts(value.dptr, value.dsize) };
         *kept.cast::<String>() = to_hex(bytes);

@@ -52,8 +52,8 @@ const UNBOUND_WAIT_MAX_NS: u64 = 15_000_000_000;
 /// How long to wait for a connection before the self-fence thread is woken again.
 const RECONNECT_INTERVAL_NS: u64 = 20_000_000;
 
-/// The backoff after a refused hello. The refusal may be temporary, so processes retry, but hundreds of them
-/// must not do so constantly.
+/// How long a process waits before it retries a refused hello. The refusal may be temporary, but hundreds of
+/// processes must not flood the sidecar with retries.
 const REFUSAL_BACKOFF_NS: u64 = 1_000_000_000;
 
 /// The longest sleep between two checks of the self-fence.
@@ -82,8 +82,8 @@ pub(crate) fn ask(request: &Request) -> Option<Reply> {
     if deferred::before_request(request) { Some(Reply::Proceed) } else { ask_now(request, Vec::new()) }
 }
 
-/// Sends a request without regard to deferred reports. The records in `expected` are sent along, because the
-/// sidecar will probably need them.
+/// Sends a request without first sending any deferred reports. The records in `expected` are sent with it,
+/// because the sidecar will probably need them.
 fn ask_now(request: &Request, expected: Vec<Record>) -> Option<Reply> {
     if !self_fence::is_passive() {
         let reply = ask_sidecar(request, expected);
@@ -108,7 +108,8 @@ fn frame_of(request: &Request, records: Vec<Record>, request_id: u32) -> Option<
 }
 
 fn ask_sidecar(request: &Request, expected: Vec<Record>) -> Option<Reply> {
-    // `smbd` should be protected, but the run directory is unusable, so there is no sidecar to ask.
+    // Give up if there is no instance. That happens if the run directory is unusable, and there is then no
+    // sidecar to ask.
     instance::current()?;
     if !self_fence::is_armed() {
         Problem::NoSelfFence.log_once();
@@ -146,7 +147,7 @@ fn reply_to(request: &Request, expected: Vec<Record>) -> Option<Reply> {
     }
 }
 
-/// Connects if there is no connection, and closes a broken one. So all live processes reconnect to a
+/// Closes a broken connection and connects if there is none, so that even idle processes reconnect to a
 /// restarted sidecar. Only the [`self_fence`] thread calls this function, which neither blocks nor allocates
 /// memory.
 ///
@@ -157,7 +158,7 @@ pub(crate) fn keep_connected() {
     if self_fence::is_without_service() {
         client::reset();
     }
-    // If another thread uses the connection, that thread notices when it breaks.
+    // Skip the check if another thread is using the connection: that thread will notice a failure itself.
     let is_new = CONNECTION.try_with(|connection| {
         if connection.is_broken() {
             connection.disconnect();
@@ -274,7 +275,8 @@ impl Connection {
             return Ok(Reply::Refuse { tdb_error });
         }
         let conversed = self.exchange(request_id, frame, wait);
-        // After a timeout during the hello, a partial reply may be left in the connection.
+        // Also disconnect after a timeout during the hello, because part of its reply may be left in the
+        // socket.
         if conversed.as_ref().is_err_and(|failure| matches!(failure, Failure::Lost) || !self.welcomed) {
             self.disconnect();
         }

@@ -289,8 +289,8 @@ unsafe extern "C" fn tdb_fetch(tdb: *mut Context, key: Data) -> Data {
     let Some(record) = in_use_record(unsafe { key.as_slice() }, &mut copy) else {
         return fetched;
     };
-    // SAFETY: the caller frees the value with free(), so it comes from malloc. It is written only if the
-    // allocation has succeeded, and does not overlap the copy.
+    // SAFETY: the value must be allocated with `malloc`, because the caller will pass it to `free`. The new
+    // buffer is checked for null, has room for `record`, and cannot overlap it.
     unsafe {
         let value = libc::malloc(record.len()).cast::<u8>();
         if value.is_null() {
@@ -301,8 +301,8 @@ unsafe extern "C" fn tdb_fetch(tdb: *mut Context, key: Data) -> Data {
     }
 }
 
-/// The fake record for an id that this node must not allocate. `None` during a reclaim, in which
-/// newer versions of Samba would check the owner of the fake record, and answer ACCESS_DENIED.
+/// Returns the fake record for an id that this node must not allocate. During a reclaim it returns `None`,
+/// because newer versions of Samba would check the owner of the fake record and answer ACCESS_DENIED.
 fn in_use_record<'a>(key: &[u8], copy: &'a mut [u8; IN_USE_RECORD_MAX]) -> Option<&'a [u8]> {
     concern::in_use_record(self_fence::page().filter(|_| !module::is_reclaim()), key, copy)
 }
@@ -318,7 +318,8 @@ unsafe extern "C" fn call_watched(key: Data, data: Data, watched: *mut c_void) -
     // SAFETY: `tdb_parse_record` above passes a `WatchedParser` that outlives the call.
     let watched = unsafe { &mut *watched.cast::<WatchedParser>() };
     watched.called = true;
-    // SAFETY: the arguments are libtdb's, and the pointer is the caller's.
+    // SAFETY: `key` and `data` come from libtdb, and `private_data` is the pointer that was passed in with
+    // this parser.
     unsafe { (watched.parser)(key, data, watched.private_data) }
 }
 
@@ -412,7 +413,7 @@ fn is_postponed(database: Database, key: &[u8], value: impl FnOnce() -> Option<V
     })
 }
 
-/// The open whose own record has this key.
+/// Returns the id of the open if `database` and `key` identify an open's record.
 fn open_of(database: Database, key: &[u8]) -> Option<u32> {
     concern::global_id(key).filter(|_| database == Database::OpenGlobal)
 }
@@ -454,7 +455,8 @@ unsafe fn refuses_read(tdb: *mut Context, key: Data) -> bool {
         if database == Database::Locking && module::is_reclaim() {
             return false;
         }
-        // Without CTDB, a missing record means that no open has this id, as with a newly drawn id.
+        // Without CTDB, there is no need to ask about a missing record, because no open has this id. This is
+        // the usual case when Samba allocates a new id.
         if !file.is_clustered && databases::stored(database, key) == Ok(None) {
             return false;
         }
@@ -469,8 +471,8 @@ unsafe fn refuses_read(tdb: *mut Context, key: Data) -> bool {
     })
 }
 
-/// Delays an open while a write of a killed process may still reach its file. Samba locks the share modes
-/// again when it has fetched them from another node, so this also sees that node's opens.
+/// Delays an open while a write of a killed process may still reach its file. The check also covers the opens
+/// of other nodes, because Samba locks the share modes again after fetching them from another node.
 fn wait_for_late_writes(key: &[u8]) -> Option<Reply> {
     let page = self_fence::page().filter(|page| page.storage().has_late_writes)?;
     let stored = databases::stored(Database::Locking, key).ok()?.unwrap_or_default();
@@ -510,8 +512,8 @@ fn instead_of(
             Ok(None) => return None,
             Err(tdb_error) => Some(Reply::Refuse { tdb_error }),
         };
-        // A change that is too large to send must not fail: `smbd` panics if it cannot store share modes or
-        // locks. So the shim sends only the record's key.
+        // `Oom` means that the change was too large to send. The store must not fail, because `smbd` panics
+        // if it cannot store share modes or locks, so ask again with only the record's key.
         let reply = match reply == Some(Reply::Refuse { tdb_error: TdbError::Oom }) {
             true => connection::ask(&Request::Unreported { database, key: key.to_vec() }),
             false => reply,
@@ -531,8 +533,9 @@ fn instead_of(
                 return None;
             }
             (Some(Reply::Skip), _, _) => return Some(DONE),
-            // The record of a tree connect that was never admitted may be deleted after a timeout. If the
-            // delete failed, `smbd` would close the connection instead of sending its client an error.
+            // Let `smbd` delete the record of a tree connect even if the request to the sidecar has timed
+            // out. If the delete failed, `smbd` would close the connection instead of sending its client an
+            // error.
             (None, Database::TconGlobal, TdbWrite::Delete) => return None,
             (Some(Reply::Refuse { tdb_error }), _, _) => tdb_error,
             _ => TdbError::Io,
@@ -574,7 +577,8 @@ fn refuse(database: Database, error: TdbError) {
 /// The records that the sidecar will need for a new open.
 fn records_of_new_open() -> Vec<Record> {
     let mut keys = recent::keys();
-    // A module such as `fruit` takes locks before the open becomes durable.
+    // Include the byte-range locks, because a module such as `fruit` takes locks before the open becomes
+    // durable.
     keys.extend(recent::take_locks());
     connection::records_of(keys).unwrap_or_default()
 }
@@ -585,7 +589,7 @@ fn records_of_new_open() -> Vec<Record> {
 /// and then deletes the record of the open. The sidecar has to know only of the last step, unless the file
 /// has other opens.
 fn is_part_of_close(database: Database, key: &[u8]) -> bool {
-    // Other nodes of a CTDB cluster use the same records.
+    // In a CTDB cluster, report every step, because other nodes use the same records.
     if databases::context_of(database).is_some_and(|(_, file)| file.is_clustered) {
         return false;
     }
@@ -597,9 +601,9 @@ fn is_part_of_close(database: Database, key: &[u8]) -> bool {
     }
 }
 
-/// The part of a change that the sidecar has to know; `None` if nothing in it concerns opens. The new value
-/// is compared with the stored value. The cluster knows the stored value, because it approves every store,
-/// except those of a CLOSE that concerns no other open.
+/// Reduces a request to the part that the sidecar needs, or to `None` if the change does not concern any
+/// open. It is enough to compare the new value with the stored value, which the cluster already knows: the
+/// cluster approves every store, except during the CLOSE of a file's only open.
 ///
 /// The old and the new share modes often differ only in the processes that wait for the record or hold its
 /// lock. For byte-range locks, only the added and removed locks are sent. Under CTDB the whole value is sent,

@@ -149,7 +149,8 @@ pub(crate) fn begin(after_check: fn()) {
     mode::refresh(page());
     let is_armed = create_timer().is_some_and(|timer| {
         TIMER.store(timer, Ordering::Relaxed);
-        // A child of a bound process is bound too, and must always have a deadline.
+        // Set the timer before the thread starts: the child of a bound process is bound too, and must never
+        // run without a deadline.
         follow_lease();
         start_thread(after_check)
     });
@@ -200,15 +201,16 @@ pub(crate) fn serves_passively() {
     check();
 }
 
-/// Call this before a tree connect. With `smbd --interactive`, the main process serves the client itself, and
-/// then needs the exact timer.
+/// Call this before a tree connect. With `smbd --interactive`, the main process serves the client itself, so
+/// its timer must no longer have the listener's delay.
 pub(crate) fn before_tree_connect() {
     if listener::resign() && is_armed() {
         follow_lease();
     }
 }
 
-/// Makes this process permanently passive. A no-op in a bound process, which has protected opens.
+/// Makes this process permanently passive. This does nothing in a bound process, which may have protected
+/// opens.
 pub(crate) fn become_stranger() {
     if !is_bound() {
         mode::set_stranger();
@@ -253,7 +255,8 @@ pub(crate) fn follow_page(path: &CStr) -> bool {
     }
     let Ok(page) = PageReader::open(path) else { return false };
     DEADLINE_NS.with(|_| {
-        // The new page has to name this instance too. Until then, the old deadline stays set.
+        // The process is unbound until the new page names this instance. Meanwhile, the timer keeps its old
+        // deadline.
         BOUND.store(false, Ordering::Relaxed);
         PAGES.add(page)
     })

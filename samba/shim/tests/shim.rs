@@ -69,7 +69,8 @@ fn a_value_in_pieces_is_asked_about_as_one() {
 #[test(Libtdb)]
 fn a_refused_store_is_not_made_and_tdb_error_says_why() {
     let (rig, mut program) = Rig::bound(LONG);
-    // The sidecar never refuses with `Oom`, which stands for a change that does not fit into a frame.
+    // Skip `Oom`, which a real sidecar never sends. The shim uses that error internally for a change that
+    // does not fit into a frame, and then sends `Unreported` instead of failing the store.
     for tdb_error in TdbError::ALL.into_iter().filter(|error| *error != TdbError::Oom) {
         let asked = rig.sidecar.request_of(&mut program, &store_durable_open("00000009"));
         asked.reply(Reply::Refuse { tdb_error });
@@ -80,7 +81,7 @@ fn a_refused_store_is_not_made_and_tdb_error_says_why() {
 }
 
 /// Samba stores locks, leases and share modes in the middle of a request, when it is too late to return an
-/// error.
+/// error. So the shim has to end the process if such a store is refused.
 #[test(Libtdb)]
 fn a_refused_store_of_a_shared_record_ends_the_process() {
     let (rig, mut program) = Rig::bound(LONG);
@@ -172,7 +173,7 @@ fn share_modes_that_stay_the_same_are_stored_without_a_question() {
     rig.sidecar.proceed(&mut program, &locking(changed));
     rig.sidecar.proceed(&mut program, &locking(empty));
     assert_eq!(program.call(&format!("delete {} {FILE_ID}", Database::Locking)), "ok");
-    // For byte-range locks, every byte counts.
+    // Byte-range locks have no prelude, so in `brlock.tdb` the same value does cause a request.
     rig.sidecar.proceed(&mut program, &store(Database::Brlock, FILE_ID, empty));
 }
 
@@ -594,7 +595,8 @@ fn a_refused_read_takes_no_lock_and_an_order_to_exit_ends_the_process() {
     rig.sidecar.page.set_ask_before_all_reads(true);
     rig.sidecar.request_of(&mut program, &lock).reply(Reply::Refuse { tdb_error: TdbError::Lock });
     assert_eq!(program.answer(), format!("error {}", TdbError::Lock as u8));
-    // The process holds no lock, so it asks again.
+    // A process never asks while it holds a chain lock, so this second request proves that the refused call
+    // took no lock.
     rig.sidecar.request_of(&mut program, &lock).reply(Reply::Fence);
     assert_eq!(program.ended_by(), Some(SIGKILL));
 }
@@ -665,12 +667,13 @@ fn with_an_unusable_run_directory_no_client_is_served() {
     }
 }
 
-/// The store of an open that concerns the cluster.
+/// Returns the command that stores an open's record with a value long enough to count as durable.
 fn store_durable_open(key: &str) -> String {
     store(OPEN, key, &"ab".repeat(support::DURABLE_LEN as usize))
 }
 
-/// Waits until a process has ended that is not a child of this test. Init may or may not reap it.
+/// Waits for a process that is not a child of this test to exit. A zombie counts as exited, because init may
+/// not reap it.
 fn wait_until_ended(pid: &str) {
     wait::blocking_until!(!shim_protocol::proc_stat::lives(pid.parse().unwrap()), "the end of process {pid}");
 }

@@ -74,9 +74,9 @@ impl Client {
         if key == locks {
             self.locks = Some(locks);
         } else if key.0 == locking && records.is_attached(brlock) && needs_locks {
-            // After the share modes, a first open or a LOCK needs the byte-range locks, so prefetch them in
-            // the same round trip. A LOCK changes the share modes twice, and no other node could use them in
-            // between, so hold them until they are released.
+            // Samba will need the byte-range locks next if this is a first open or a LOCK, so prefetch them
+            // together with the share modes. Hold the share modes until the process releases them: a LOCK
+            // changes them twice, and no other node could use them in between.
             waiter.hold = waiter.hold.and(Some(Hold::UntilReleased));
             // Do not hold the byte-range locks. Two nodes could otherwise each hold one of the two records
             // and wait for the other.
@@ -103,7 +103,8 @@ pub(super) struct EarlyClient {
 
 impl Clients {
     pub(super) fn accept(&mut self, stream: UnixStream, is_serving: bool, events: &mut Events) {
-        // Without its pid, the process would count as dead, and other nodes would remove its locks.
+        // Refuse a process whose pid is unknown. It would count as dead, and other nodes would remove its
+        // locks.
         let Some(pid @ 1..) = stream.peer_cred().ok().and_then(|process| process.pid()) else {
             return error!("refusing a process of another PID namespace: run clusterd in that of Samba");
         };
@@ -145,7 +146,8 @@ impl Clients {
         self.remove(records, id);
     }
 
-    /// Refuses the connections that have waited this long for this `clusterd` to join.
+    /// Refuses the connections that have been waiting at least `waited` for this `clusterd` to join the
+    /// cluster.
     pub(super) fn refuse_early(&mut self, waited: Duration, reason: &str) {
         while let Some(EarlyClient { stream, .. }) =
             self.early.pop_front_if(|early| early.connected_at.elapsed() >= waited)
@@ -201,8 +203,9 @@ impl Clients {
             if connection.queued() < QUEUED_MAX {
                 connection.send(packet::message(source, srvid, data));
             } else {
-                // The message cannot be dropped, because it may be a lease break. Only disconnecting the
-                // process would make it count as dead while it still runs. So kill it.
+                // The process has stopped reading, so kill it. Dropping the message is not safe, because it
+                // may be a lease break. Nor is disconnecting the process, which would then count as dead
+                // while it still runs.
                 let result = Pid::from_raw(pid.cast_signed()).map(|pid| kill_process(pid, Signal::KILL));
                 error!(pid, ?result, "killing a process of Samba that does not read its messages");
             }
@@ -297,8 +300,8 @@ impl Server {
             let reply = self.reply_to(query, id, self.clients.connected[&caller.client].is_command);
             return self.clients.respond(caller.client, reply);
         }
-        // Forward the query only if all members have reported their resources. A member that has not may run
-        // release 0.1.0, which exits when it gets an unknown message.
+        // Forward the query only if all members have reported their resources. A member without such a report
+        // may be running release 0.1.0, which exits when it gets an unknown message.
         let is_known = self
             .members
             .resources_of_all(&self.databases.paths)

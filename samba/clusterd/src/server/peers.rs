@@ -120,8 +120,8 @@ impl Members {
         self.cluster.members.iter().filter_map(|member| Some((member, self.peers.get(&member.instance)?)))
     }
 
-    /// Whether this process has a working connection to every member. If it joined without one, that member's
-    /// pulls would block.
+    /// Whether this process has a working connection to every member. The process must not join before then,
+    /// because a member that cannot reach it would block on every pull.
     pub(super) fn reaches_all(&self) -> bool {
         self.others().all(|(_, peer)| peer.connection.is_some() && peer.silent <= 2 * TICK)
     }
@@ -318,8 +318,8 @@ impl Server {
                 let (rsn, value) = numbered(copy);
                 receive(Message::Overwrite { rsn, value })?;
                 // Answer at once, even if the change is only queued. The writer holds a chain lock, so
-                // waiting for a chain lock here could deadlock. This is safe because no later input can
-                // overtake the queued change.
+                // waiting for a chain lock here could deadlock. Answering early is safe because no later
+                // input can overtake the queued change.
                 self.members.answer(from, id, Kind::Answer(true));
             }
             Some(Kind::Deliver(pb::Delivery { srvid, data })) => {

@@ -29,7 +29,8 @@ const IPREALLOCATED: u64 = 0xF302 << 48;
 const STARTUP: u32 = 4;
 const RUNNING: u32 = 5;
 
-/// `ctdb` uses the number of a node as an index. So unused numbers below this limit are listed as deleted.
+/// Unused node numbers below this limit are listed as deleted nodes, because `ctdb` uses a node's number as
+/// an index into the list.
 const DELETED_MAX: u32 = 1024;
 
 const NOWHERE: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
@@ -53,7 +54,8 @@ impl Overview {
                 (true, true) => DISABLED,
                 (true, false) if node.is_healthy => 0,
                 (true, false) => UNHEALTHY,
-                // Without DISABLED, `ctdb enable` would find nothing to do, and succeed.
+                // Set DISABLED too. Otherwise `ctdb enable` would find nothing to do, and report success for
+                // a drained node.
                 (false, true) if node.is_reachable => DISABLED | STOPPED,
                 (false, _) => DISCONNECTED | UNHEALTHY,
             };
@@ -78,9 +80,9 @@ impl Overview {
 impl Server {
     pub(super) fn on_overview(&mut self, overview: pb::Overview) {
         self.overview.reported = overview;
-        // Do not send RELEASE_IP, as ctdbd would. That message fails the request for which an `smbd` is
-        // waiting, so a live process could be taken for dead. Instead, the sidecar resets the clients of an
-        // address that has moved.
+        // Unlike ctdbd, do not send RELEASE_IP. That message aborts any request for which an `smbd` is
+        // waiting, and an aborted liveness check would make a live process look dead. Instead, the sidecar
+        // resets the clients of an address that has moved.
         self.clients.deliver(self.members.pnn(), IPREALLOCATED, &[]);
         self.write_nodes_file();
     }
@@ -162,7 +164,8 @@ impl Server {
                 joined(&[self.members.cluster.view as u32 + 1], &[&numbers])
             }
             Query::PublicAddresses => list(self.overview.public_ips(numbering)),
-            // No interface is configured, so none is active.
+            // The reply has no active interface (`u32::MAX`) and an empty interface list, because `clusterd`
+            // manages no interfaces.
             Query::PublicAddress(address) => {
                 let found = self.overview.public_ips(numbering).find(|entry| entry.ends_with(address))?;
                 [found, joined(&[u32::MAX, 0], &[])].concat()

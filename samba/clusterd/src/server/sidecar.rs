@@ -1,5 +1,5 @@
-//! The replicated state, which comes from the sidecar. While the sidecar restarts, only transactions,
-//! mirrored changes and changes of the view wait.
+//! Receives the replicated state from the sidecar. `clusterd` keeps serving while the sidecar restarts: only
+//! transactions, mirrored changes and changes of the view have to wait.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
@@ -26,8 +26,8 @@ use crate::packet::database_id;
 use crate::persistent::{self, Contents, Write, Written};
 use crate::protocol::View;
 
-/// How long a process that reads a database may block a transaction before it is killed. The whole cluster
-/// waits for the transaction, and would soon expel this member.
+/// How long a reader of a database may block a transaction before the reader is killed. The limit is short
+/// because the whole cluster waits for the transaction, and would soon expel this member.
 const READER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a process waits before it is refused because CTDB's databases have not been imported. The delay
@@ -47,7 +47,8 @@ pub(super) struct Sidecar {
     sequences: BTreeMap<String, u64>,
     /// How many updates are being written to the files.
     writes_in_progress: usize,
-    /// How long those writes have made no progress. A process that reads a file can block them.
+    /// How long the pending file writes have made no progress. A process that reads one of the files can
+    /// block them.
     writes_stalled_for: Duration,
     /// The advice for the administrator, if this process does not initialise the cluster because CTDB's
     /// databases have not been imported.
@@ -60,7 +61,8 @@ pub(super) struct Sidecar {
     skipped: Option<Skipped>,
     /// The proposals that the cluster has not decided yet, by their ids.
     pub(super) proposals: BTreeMap<u64, Proposal>,
-    /// Whether there was a proposal since the last tick. More are likely to follow.
+    /// Whether there was a proposal since the last tick. If so, more are likely to follow, so this member
+    /// does not tell its peers that it is idle.
     pub(super) has_proposed: bool,
     /// The committed transactions whose callers are still waiting for a reply.
     pub(super) committed: VecDeque<Committed>,
@@ -116,8 +118,9 @@ impl Sidecar {
         self.tell(ToSidecar::Proposal(pb::Proposal { id, change: Some(change.into()) }));
     }
 
-    /// Whether a transaction of this process is still being committed. The process counts as alive until
-    /// then, so that the next writer cannot take its lock before the transaction is readable.
+    /// Whether a transaction of the process `pid` is still being committed. The process counts as alive until
+    /// the commit ends, so that the next writer cannot take over the transaction lock before the changes are
+    /// readable.
     pub(super) fn is_committing(&self, pid: u32) -> bool {
         let proposers = self.proposals.values().filter_map(|proposal| proposal.caller.as_ref());
         proposers
@@ -208,8 +211,8 @@ impl Server {
         Ok(())
     }
 
-    /// Writes the transactions of an update. Its view applies only afterwards: a process that takes the lock
-    /// of a dead writer must read what that writer has committed.
+    /// Writes the transactions of an update to the files. The update's view takes effect only afterwards, so
+    /// that a process that takes over a dead writer's lock sees everything that the writer committed.
     fn write_update(&mut self, mut update: pb::Update) -> anyhow::Result<()> {
         let cluster = DatabaseCluster::try_from(update.cluster.take().unwrap_or_default())?;
         let origin = std::mem::replace(&mut self.sidecar.origin, cluster.origin);
@@ -282,8 +285,8 @@ impl Server {
     ) -> anyhow::Result<()> {
         let own =
             cluster.members.iter().find(|member| member.instance == self.members.identity.instance).copied();
-        // This process may have joined and been removed between two updates. Only a peer's message reveals
-        // that.
+        // This process may have joined and been removed between two updates, so that no update listed it as a
+        // member. A message from a peer is then the only evidence of its membership.
         let was_member = self.records.view().own != 0 || self.members.was_addressed_until(cluster.view);
         // Exit only when this member has left the view. An expelled member keeps answering until its `smbd`
         // has ended, so that the other members are not blocked in the meantime.

@@ -2,8 +2,8 @@
 //!
 //! A writer holds a g_lock during its transaction. If the writer is killed during the commit, the next writer
 //! must not get that lock before it can read the transaction. Processes on other nodes ask `clusterd` whether
-//! the writer is alive, but local processes check that themselves. To keep them out, `clusterd` holds the
-//! chain lock of the g_lock's record during the commit.
+//! the writer is alive, and are told that it is. Local processes check the writer's pid themselves. To keep
+//! them from taking the lock, `clusterd` holds the chain lock of the g_lock's record during the commit.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,7 +21,7 @@ use crate::packet::{self, DatabaseId, database_id};
 use crate::persistent::Contents;
 use crate::records::{RecordKey, Records};
 
-/// How long a process may be within a transaction before the status names it.
+/// How long a process may keep a transaction open before the status warns about that process.
 const WRITER_REPORTED_AFTER: Duration = Duration::from_secs(10);
 
 /// A process of this node that has the transaction lock of a database, and has not committed yet.

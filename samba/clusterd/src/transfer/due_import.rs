@@ -1,14 +1,16 @@
 //! Notices that CTDB's databases have not been imported.
 //!
-//! Without the import, Samba would start with a new SID and without users, and winbindd would give the ids of
-//! existing files to other users. Nothing has to be remembered: CTDB's files show that the import is due.
+//! Without the import, Samba would start with a new SID and no users, and winbindd would reassign Unix ids
+//! that already own files. No state is stored for this check: the import is due if CTDB's files exist and
+//! this node has no copy of its own.
 
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
 use crate::{Paths, transfer};
 
-/// What the administrator has to do, if this node has databases of CTDB but no copy of its own.
+/// Returns instructions for the administrator if this node has CTDB's databases but no copy of its own yet.
+/// Otherwise returns `None`.
 pub(crate) fn reason(paths: &Paths) -> Option<String> {
     if paths.current().exists() {
         return None;

@@ -91,8 +91,8 @@ fn look_up(name: &CStr) -> *const c_void {
 
 fn library_of(address: *const c_void) -> Option<&'static LinkMap> {
     let mut library = ptr::null_mut();
-    // SAFETY: both results are writable, and any address may be asked for. Samba unloads none of its
-    // libraries.
+    // SAFETY: both output arguments are writable, and `dladdr1` accepts any address. The result stays valid,
+    // because Samba never unloads its libraries.
     unsafe {
         let is_found = libc::dladdr1(address, &mut mem::zeroed(), &mut library, RTLD_DL_LINKMAP) != 0;
         library.cast::<LinkMap>().as_ref().filter(|_| is_found)
@@ -107,7 +107,8 @@ impl LinkMap {
             library.zip(library_of(address)).is_some_and(|(one, other)| ptr::eq(one, other))
         };
         let this = library_of(unbound_hooks as *const c_void);
-        // A lazy relocation points into its own library until the first call, when the name is looked up.
+        // A lazy relocation points into its own library until the first call. In that case, look the name up
+        // as the loader will.
         let target = |address| if is_in(Some(self), address) { look_up(name) } else { address };
         let targets = self.targets_of(name).unwrap_or_default();
         !targets.is_empty() && targets.into_iter().all(|address| is_in(this, target(address)))

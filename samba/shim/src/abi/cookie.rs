@@ -91,7 +91,8 @@ impl<'a> Cookie<'a> {
 
     /// The root of the share in which the open was made.
     pub(crate) fn share_path(self) -> &'a CStr {
-        // SAFETY: the cookie exists, and the sidecar has decoded both of its paths.
+        // SAFETY: the cookie exists. Both of its paths are valid strings, because the sidecar has already
+        // decoded them successfully.
         unsafe { CStr::from_ptr((*self.0.as_ptr()).share_path) }
     }
 

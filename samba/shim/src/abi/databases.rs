@@ -74,7 +74,8 @@ pub(crate) fn forget(context: *mut Context) {
     }
 }
 
-/// Sets the result of [`refused`]: the error if the shim refused the call, `None` if libtdb got it.
+/// Sets the value that [`refused`] returns: the error if the shim refused the call, or `None` if it passed
+/// the call to libtdb.
 pub(crate) fn set_refused(database: Database, error: Option<TdbError>) {
     slot(database).refused.store(error.map_or(0, |error| error as u8), Ordering::Relaxed);
 }

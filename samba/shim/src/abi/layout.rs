@@ -84,8 +84,9 @@ pub(crate) fn verify(release: &Release) -> Result<(), &'static str> {
     let mut server = zeros();
     let mut module = zeros();
     let module = module.as_mut_ptr().cast::<HandleStruct>();
-    // SAFETY: Samba only links the connection into the server. Each offset is verified before this function
-    // writes to it. Samba's destructor of a connection calls `free_data` of each module.
+    // SAFETY: a zeroed server is enough, because `conn_new` only adds the connection to its list. Each offset
+    // is verified before this function writes to it. When the connection is freed, Samba calls the
+    // `free_data` of our fake module.
     unsafe {
         let conn = Object(conn_new(server.as_mut_ptr().cast()));
         // If a check fails, the connection is leaked. It points to the server, so the server must be leaked
@@ -114,8 +115,9 @@ fn verify_handle(conn: Object, root: Object, release: &Release) -> Result<(), &'
     root.child(release.fsp_name_at, c"struct smb_filename").ok_or("files_struct.fsp_name")?;
     let name = verified_name(conn)?;
     let mut stored = null_mut();
-    // SAFETY: all are Samba's own objects, and are freed with the connection. Newer versions of `fsp_new`
-    // swap the first two arguments, and return the handle.
+    // SAFETY: Samba has created all these objects, and frees them with the connection. Newer versions of
+    // `fsp_new` swap the first two arguments and return the handle, so the call passes `conn` twice and
+    // checks both possible results.
     let fsp = unsafe {
         let made = [fsp_new(conn.0, conn.0, &mut stored), stored];
         let fsp = made
@@ -141,7 +143,7 @@ fn verify_handle(conn: Object, root: Object, release: &Release) -> Result<(), &'
 fn verified_name(parent: Object) -> Result<Object, &'static str> {
     let mut stat = zeros();
     let stream = c":stream";
-    // SAFETY: all-zero bytes are a valid `stat`, and there is room for Samba's form of it.
+    // SAFETY: all-zero bytes are a valid `stat`, and the buffer is large enough for a `struct stat_ex`.
     let name = unsafe {
         let mut kernel: libc::stat = std::mem::zeroed();
         kernel.st_mtime = MARK.into();

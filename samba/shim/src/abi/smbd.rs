@@ -113,7 +113,7 @@ pub(crate) struct Name<'a>(pub(super) NonNull<NameStart>, PhantomData<&'a ()>);
 impl<'a> Name<'a> {
     /// A name without metadata, which lives as long as `frame`.
     pub(crate) fn new(frame: &'a Frame, path: &CStr) -> Option<Self> {
-        // SAFETY: the path is a C string; the others may be null.
+        // SAFETY: the path is a C string; the other pointers may be null.
         unsafe { synthetic_smb_fname(frame.as_parent(), path.as_ptr(), ptr::null(), ptr::null(), 0, 0) }
     }
 
@@ -138,7 +138,7 @@ impl<'a> Name<'a> {
 
     /// Changes the write time in [`Self::stat`].
     pub(crate) fn set_write_time(self, time: libc::timespec) {
-        // SAFETY: the member is at the same place in all versions, and only this thread uses the name.
+        // SAFETY: `mtime` is at the same offset in all versions, and only this thread uses the name.
         unsafe { (&raw mut (*self.stat_at().cast_mut().cast::<Stat>()).mtime).write(time) };
     }
 
@@ -510,7 +510,8 @@ impl<'a> Fsp<'a> {
     /// Makes the kernel fetch the attributes from a network or FUSE file system, whatever it has cached.
     pub(crate) fn refresh_attributes(self) {
         let flags = libc::AT_EMPTY_PATH | libc::AT_STATX_FORCE_SYNC;
-        // SAFETY: all-zero bytes are a valid `statx`. A wrong descriptor has no effect.
+        // SAFETY: all-zero bytes are a valid `statx`. The call is harmless if the descriptor is not a real
+        // one.
         unsafe {
             let mut found = std::mem::zeroed();
             libc::statx(fsp_get_pathref_fd(self), c"".as_ptr(), flags, libc::STATX_BASIC_STATS, &mut found);
@@ -531,8 +532,8 @@ impl<'a> Fsp<'a> {
             }
     }
 
-    /// Whether the file may be on CephFS. `statfs` does not tell FUSE file systems apart, so any remote file
-    /// counts unless the share has a GlusterFS module.
+    /// Whether the file may be on CephFS. `statfs` does not tell FUSE file systems apart, so this returns
+    /// true for any remote file unless the share has a GlusterFS module.
     pub(crate) fn may_be_on_cephfs(self) -> bool {
         ![c"glusterfs", c"glusterfs_fuse"].into_iter().any(|name| self.conn().has_module(name))
             && self.is_remote()
@@ -580,7 +581,8 @@ impl<'a> Fsp<'a> {
     /// The kernel's metadata of the file. Returns `None` if the share bypasses the kernel, as with
     /// `vfs_ceph`.
     pub(crate) fn kernel_stat(self) -> Option<libc::stat> {
-        // SAFETY: all-zero bytes are a valid `stat`. A wrong descriptor yields an error or another inode.
+        // SAFETY: all-zero bytes are a valid `stat`. If the descriptor is not a real one, the call fails or
+        // reports a different inode.
         unsafe {
             let mut stat: libc::stat = std::mem::zeroed();
             let is_found = libc::fstat(fsp_get_pathref_fd(self), &mut stat) == 0;

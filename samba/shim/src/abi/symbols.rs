@@ -84,7 +84,8 @@ impl Symbol {
 }
 
 fn look_up(name: &CStr) -> Option<NonNull<c_void>> {
-    // SAFETY: both take C strings. The handle from RTLD_NOLOAD is never closed, so the library stays loaded.
+    // SAFETY: `dlsym` and `dlopen` get C strings. The handle from RTLD_NOLOAD is never closed, so the library
+    // stays loaded.
     unsafe {
         NonNull::new(libc::dlsym(libc::RTLD_NEXT, name.as_ptr())).or_else(|| {
             // A program may have loaded these libraries with `dlopen` in a local scope, which RTLD_NEXT does
@@ -134,7 +135,8 @@ macro_rules! real {
         #[allow(clippy::unused_unit, reason = "some of Samba's functions return nothing")]
         pub(crate) unsafe fn $name($($argument: $type),*) -> $result {
             let address = $name::SYMBOL.address();
-            // SAFETY: the symbol has this signature in its library's ABI. The caller promises the rest.
+            // SAFETY: the symbol has this signature in its library's ABI. The caller meets the function's
+            // other requirements.
             unsafe {
                 let function: unsafe extern "C" fn($($type),*) -> $result = std::mem::transmute(address);
                 function($($argument),*)

@@ -147,7 +147,7 @@ impl Request {
     /// operation.
     pub(crate) fn kind(self) -> &'static CStr {
         let state = self.state::<c_void>();
-        // SAFETY: libtevent names the state by a string constant.
+        // SAFETY: libtevent uses a string constant as the talloc name of the state.
         if state.is_null() { c"" } else { unsafe { CStr::from_ptr(talloc_get_name(state)) } }
     }
 

@@ -1,7 +1,7 @@
 //! The token of a session: its SIDs, and its Unix groups.
 //!
 //! The NDR form of a token differs between Samba's versions, but the first members of its structures do not.
-//! They are in Samba's public headers, and [`verify`] compares them with the running Samba.
+//! These members are declared in Samba's public headers, and [`verify`] compares them with the running Samba.
 
 use std::ffi::{c_char, c_int};
 use std::{ptr, slice};

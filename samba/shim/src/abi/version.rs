@@ -40,7 +40,8 @@ real! {
 pub(crate) struct Running {
     /// Its version, such as `4.17.12-Debian`. Empty if Samba does not say.
     pub(crate) name: String,
-    /// How its symbols and structures differ from those of its version. Empty if the version is unknown.
+    /// How the running Samba's symbols and structures differ from its entry in the table of versions. It is
+    /// empty if there is no entry.
     pub(crate) differences: String,
     known: Option<&'static Release>,
     is_unknown: bool,

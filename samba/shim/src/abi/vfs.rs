@@ -171,7 +171,7 @@ fn place_of(operation: &str) -> Option<usize> {
     let dispatcher = NonNull::new(unsafe { libc::dlsym(libc::RTLD_NEXT, name.as_ptr()) })?;
     let frame = Frame::new();
     PARENT.set(frame.as_parent());
-    // This operation returns a structure, which changes the calling convention.
+    // `file_id_create` returns a structure, which changes the calling convention, so it needs its own stubs.
     let returns_file_id = operation == "file_id_create";
     let probes: [*const c_void; 2] = match returns_file_id {
         true => [file_id_probe::<false> as _, file_id_probe::<true> as _],

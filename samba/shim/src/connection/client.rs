@@ -51,8 +51,9 @@ fn note_listener(socket: c_int) {
 /// Prepares the socket of the client, and returns the client's address: 4 or 16 bytes, or none if this
 /// process has no client.
 ///
-/// The client's socket has the same local port as a listener. An outgoing connection, such as one to LDAP,
-/// does not. The children of this process have no client, although they inherit the socket.
+/// The client's socket is recognised by its local port, which is a port that `smbd` listens on. This rules
+/// out outgoing connections, such as one to LDAP. Children of this process inherit the socket, but count as
+/// having no client.
 pub(crate) fn begin() -> Vec<u8> {
     let accepting = LISTENING.with(mem::take);
     let is_accepted = |fd: &c_int| port_of(*fd).is_some_and(|port| accepting.contains(&port));
@@ -159,7 +160,7 @@ fn end_of(
         libc::AF_INET => {
             // SAFETY: the family says which type the storage has, and it is large and aligned enough.
             let end = unsafe { &*(&raw const end).cast::<libc::sockaddr_in>() };
-            // The number is in network order in memory.
+            // `s_addr` is already in network byte order, so its bytes are taken as they are.
             Some(End { address: end.sin_addr.s_addr.to_ne_bytes().into(), port: end.sin_port })
         }
         libc::AF_INET6 => {

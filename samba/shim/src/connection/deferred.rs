@@ -63,8 +63,9 @@ thread_local! {
     /// the process exits.
     static QUEUE: ManuallyDrop<RefCell<Vec<Deferred>>> = const { ManuallyDrop::new(RefCell::new(Vec::new())) };
     static HAS_TIMER: Cell<bool> = const { Cell::new(false) };
-    /// Whether the cluster accepted the last new open. If not, it will probably refuse the next open too.
-    /// That open is then not deferred, so that its client learns that the handle is not durable.
+    /// Whether the cluster accepted the last new open. After a refusal, the next open will probably be
+    /// refused too, so its report is sent at once. Its client can then be told that the handle is not
+    /// durable.
     static IS_ACCEPTING: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -109,8 +110,8 @@ pub(super) fn begin() {
     IS_ACCEPTING.set(false);
 }
 
-/// Like [`super::ask`], for the store that makes an open durable. If the report may be deferred, `deferrable`
-/// is the key of the file. The result can then be `Proceed` although nothing has been sent yet.
+/// Like [`super::ask`], but for the store that makes an open durable. To allow the report to be deferred,
+/// pass the file's key as `deferrable`. The result can then be `Proceed` although nothing has been sent yet.
 pub(crate) fn grant(
     open: u32,
     request: Request,
@@ -133,17 +134,18 @@ pub(crate) fn grant(
 /// as a separate request.
 pub(crate) fn postpone(open: u32, file: [u8; 24], changed: Record, is_set_info: bool) -> bool {
     let is_earlier = |record: &Record| (record.database, &record.key) == (changed.database, &changed.key);
-    // A change of the share modes may wait only if it keeps their length, as a new write time does. A mark
-    // for deletion or a second open makes the record longer.
+    // A change to the share modes may be deferred only if the record keeps its length, for example when the
+    // write time changes. This rules out a mark for deletion and a second open, which both make the record
+    // longer.
     let len_of =
         |record: &Record| Some(self_fence::page()?.locking_prelude()?.rest_of(record.value.as_ref()?).len());
     let is_minor = |record: &Record| is_earlier(record) && len_of(record) == len_of(&changed);
     let may_wait = is_set_info
         || changed.database == Database::Brlock
         || queue(|all| all.iter().any(|report| report.open == open && report.records.iter().any(is_minor)));
-    // If a queued report has an earlier value of this record, that report has to be sent first anyway, so it
-    // can carry the new value. The report of a new open cannot, because its image does not say which open has
-    // marked the file for deletion.
+    // A queued report with an earlier value of this record would have to be sent first anyway, so let it
+    // carry the new value and save a request. This does not work for the report of a new open, which cannot
+    // express which open has marked the file for deletion.
     let takes_along =
         |report: &Deferred| report.open == open && !report.is_new() && report.records.iter().any(is_earlier);
     if !may_wait && !queue(|all| all.iter().any(takes_along)) {
@@ -219,7 +221,8 @@ fn merge(request: &Request, deferred: &mut Deferred) -> bool {
             state.is_dirty |= *is_dirty;
             state.changing_until_ns = state.changing_until_ns.max(*until_ns);
         }
-        // The cluster must learn the handle's state before it sees the open as clean.
+        // Merge only if no handle state is waiting to be sent. The cluster must learn that state before it
+        // sees the open as clean.
         Request::Synced { opens, until_ns, synced, .. } if *opens == own && deferred.handle.is_none() => {
             state.is_dirty = false;
             state.synced = *synced;

@@ -128,9 +128,8 @@ unsafe extern "C" fn fntimes(handle: Handle, fsp: Fsp, times: &FileTimes) -> c_i
     if repeats_synced_time(fsp, times) {
         return 0;
     }
-    // If the handle has a sticky write time, the call comes from the client. Otherwise it is Samba's own
-    // update of the write time. The exception is a disconnect, during which Samba itself sets the sticky time
-    // again.
+    // Decide whether this is Samba's own update of the write time, or a change by the client. Samba does not
+    // update a sticky write time, except that it sets that time again during a disconnect.
     let is_of_samba =
         (!files::has_sticky_time(fsp) || files::is_disconnecting(fsp)) && sets_only_write_time(times);
     let change = if is_of_samba { Change::WriteTime } else { Change::Metadata };
@@ -155,8 +154,8 @@ fn repeats_synced_time(fsp: Fsp, times: &FileTimes) -> bool {
         && Found::of(fsp).is_some_and(|found| found.stamp.write_time_ns == time_ns)
 }
 
-/// Checks that this node serves the directory in which a rename or a link creates `name`. No CREATE has
-/// checked that name. Sets `errno` on a refusal.
+/// Checks that this node serves the directory in which a rename or a link creates `name`. The check is needed
+/// here because the new name does not go through a CREATE. Sets `errno` on a refusal.
 fn may_create(directory: Fsp, name: Name) -> bool {
     let entered = tree_connect::enter_for(directory.conn(), &[directory.name().path(), name.path()], true);
     entered.inspect_err(|_| set_errno(libc::EACCES)).is_ok()
@@ -174,8 +173,8 @@ unsafe extern "C" fn renameat(
         return -1;
     }
     super::deletion::before_open(from_in.conn());
-    // Only the end of a SET_INFO resets `RENAMED`. Samba also renames files in other requests, but never a
-    // file with an exclusive open.
+    // Set `RENAMED` only for a file with an exclusive open. Samba renames such a file only in a SET_INFO,
+    // which is the only request that resets `RENAMED` when it ends.
     let file = (from.stat().nlink != 0).then(|| from_in.conn().file_id(&from.stat()));
     files::RENAMED.set(file.filter(|file| files::is_exclusive(*file)));
     // SAFETY: the caller's arguments are passed through.
@@ -218,8 +217,8 @@ unsafe extern "C" fn unlinkat(handle: Handle, directory: Fsp, name: Name, flags:
 /// Starts a server-side copy. Any data that are copied after this call has returned go through
 /// [`pwrite_send`].
 ///
-/// The change is announced only if the handle has write access, because for a copy Samba checks the access
-/// below this module. Otherwise a read-only user could make the cluster close other users' disconnected
+/// The change is announced only if the handle has write access, which Samba has not checked yet at this
+/// point. Without this condition, a read-only user could make the cluster close other users' disconnected
 /// opens.
 unsafe extern "C" fn offload_write_send(
     handle: Handle,
@@ -302,7 +301,7 @@ unsafe extern "C" fn fsync_send(handle: Handle, parent: Opaque, events: Events, 
     Some(request)
 }
 
-/// The result of [`pwrite_send`] or [`fsync_send`], in the type of that operation.
+/// Returns the result of [`pwrite_send`] or [`fsync_send`], converted to that operation's return type.
 unsafe extern "C" fn receive<R: TryFrom<isize> + From<i8>>(request: Request, aio: &mut AioState) -> R {
     // SAFETY: the request has completed, and its state is an `Outcome`.
     let outcome = unsafe { request.state::<Outcome>().read() };

@@ -25,7 +25,8 @@ use crate::abi::{errno, vfs};
 use crate::self_fence;
 
 /// The access right that a rename or a deletion needs (MS-SMB2 2.2.13.1.1). The VFS calls for those
-/// operations do not name the handle, so any handle with this right may have made them.
+/// operations do not say which handle they come from, so any handle with this right may have renamed or
+/// deleted its file.
 const DELETE: u32 = 0x1_0000;
 
 /// For how long closed files are collected for one background sync.
@@ -40,7 +41,8 @@ const BATCH_FILES_MAX: usize = 16;
 #[derive(Default)]
 struct Batch {
     files: Vec<Duplicates>,
-    /// The file systems to sync as a whole, by device. Each has an arbitrary open file to pass to syncfs(2).
+    /// The file systems to sync as a whole. The key is the device, and the value is any open file on it, to
+    /// pass to syncfs(2).
     file_systems: BTreeMap<u64, fs::File>,
 }
 
@@ -54,7 +56,7 @@ struct Background {
 thread_local! {
     // This is never dropped, because Samba may still close files while the process exits.
     static BACKGROUND: ManuallyDrop<RefCell<Background>> = ManuallyDrop::default();
-    /// The handles of clients that have created or changed their files.
+    /// The client handles through which a file has been created or changed.
     static WRITERS: ManuallyDrop<RefCell<BTreeSet<Fsp<'static>>>> = ManuallyDrop::default();
 }
 
@@ -120,7 +122,8 @@ fn has_changes_to_keep(fsp: Fsp, is_written_through: bool) -> bool {
     if fsp.open().is_null() || self_fence::is_passive() {
         return false;
     }
-    // Samba detaches a stream from its file if the client leaves without a CLOSE.
+    // Also skip a stream without a base handle. Samba detaches a stream from its file if the client leaves
+    // without a CLOSE.
     if !tree_connect::serves_files(fsp.conn()) || (fsp.name().stream().is_some() && fsp.base().is_none()) {
         return false;
     }
@@ -128,7 +131,8 @@ fn has_changes_to_keep(fsp: Fsp, is_written_through: bool) -> bool {
     // SAFETY: the kept handle is only compared, and never dereferenced.
     let has_written = WRITERS.with(|writers| writers.borrow().contains(&unsafe { fsp.kept() }));
     let may_have_renamed = fsp.has(Flag::Closing) && fsp.access_mask() & DELETE != 0;
-    // Even with write-through, Samba's update of the write time may still be unsynced.
+    // A write-through file needs a sync only if its inode still has unsynced changes, such as Samba's update
+    // of the write time.
     (has_written && (!is_written_through || is_unsynced(Part::Inode)))
         || (may_have_renamed && is_unsynced(Part::Entry))
 }
@@ -168,7 +172,8 @@ fn sync_later(fsp: Fsp) -> Result<(), Plan> {
         return Ok(());
     }
     let duplicates = plan_for(file).duplicate()?;
-    // A stream without a descriptor is an extended attribute of its file.
+    // If a stream has no descriptor, it is stored in an extended attribute, and the sync of its base file
+    // covers it.
     let stream = fsp.base().filter(|_| !fsp.has(Flag::Pathref)).and_then(|_| fsp.duplicate());
     background(|state| {
         if state.next.files.len() < BATCH_FILES_MAX {

@@ -76,8 +76,8 @@ unsafe fn prepare_reclaim(contexts: &mut CreateContexts) -> Option<u32> {
     // SAFETY: the caller upholds this function's safety contract.
     unsafe {
         let at = RECONNECTS.iter().find_map(|tag| position(contexts, tag))?;
-        // Both versions of the reconnect context begin with the FileId. Samba refuses a context that is too
-        // short.
+        // Both versions of the reconnect context begin with the FileId. If the context is too short, the id
+        // does not matter, because Samba refuses the request.
         let open =
             (*contexts.first.add(at)).data.as_slice().first_chunk().copied().map_or(0, u32::from_le_bytes);
         remove(contexts, QUERY_ON_DISK_ID);

@@ -49,7 +49,8 @@ pub(crate) struct NewOpen {
     pub(crate) file: Option<FileId>,
 }
 
-/// A durable open whose client has no response yet, so that its durability can still be withheld.
+/// A durable open whose CREATE has not been answered yet. Until it is, the open can still be made
+/// non-durable.
 #[derive(Clone, Copy)]
 struct PendingOpen {
     id: u32,
@@ -95,9 +96,9 @@ pub(crate) fn groups_of_new_open() -> Option<Vec<u8>> {
     groups::of_open(PENDING.get()?.fsp)
 }
 
-/// Whether the current request can still be refused when it accesses the record of an open, because Samba has
-/// changed nothing for it. That is certain during a claim, and in a process without a tree connect to a file
-/// share.
+/// Whether Samba has changed nothing for the current request so far, so that the shim may still refuse its
+/// access to an open's record. This is known to be true during a claim, and in a process without a tree
+/// connect to a file share.
 pub(crate) fn has_changed_nothing() -> bool {
     reclaim::is_claiming() || !tree_connect::any()
 }
@@ -170,7 +171,7 @@ pub(super) unsafe extern "C" fn create_file(
     {
         return status;
     }
-    // Samba calls this function again for the streams of a file.
+    // Save the previous value, because Samba calls this function recursively for the streams of a file.
     let outer = IS_OPENING.replace(of_client.is_some());
     let began_ns = shim_protocol::time_of_day_ns();
     let before = name.stat();
@@ -261,8 +262,8 @@ fn report_not_granted(fsp: Fsp) {
     }
 }
 
-/// Cancels the pending deletion of a file that a client has opened for writing, or for truncation. That has
-/// to happen before Samba purges the file's orphans, which would make the deletion due.
+/// Cancels the pending deletion of a file when a client opens it for writing or truncation. The deletion must
+/// be cancelled before Samba purges the file's orphans, because the purge would make it due.
 pub(super) unsafe extern "C" fn openat(
     handle: Handle,
     directory: Fsp,
@@ -298,7 +299,8 @@ pub(super) unsafe extern "C" fn durable_cookie(
     let tree_id = fsp.conn().tree_id();
     let deletes_file = fsp.has(Flag::InitialDeleteOnClose);
     let id = own_opens(|own| own.last);
-    // A reclaim may ask for durability again (MS-SMB2 3.3.5.9.7).
+    // A reclaim may also request a durable handle (MS-SMB2 3.3.5.9.7). Its open has already been handled by
+    // `reclaim`, so do not treat it as new.
     if own_opens(|own| own.is_being_granted(id)) {
         return SUCCESS;
     }
@@ -356,7 +358,7 @@ pub(super) unsafe extern "C" fn durable_disconnect(
     let status = unsafe {
         vfs::smb_vfs_call_durable_disconnect(handle.next(), fsp, cookie, cookie_len, parent, new_cookie)
     };
-    // If Samba does not keep the open, an ordinary close follows.
+    // Clear the flag again: if Samba does not keep the open, the close that follows is an ordinary one.
     set_disconnecting(false);
     own_opens(|own| own.disconnects = status == SUCCESS);
     status
@@ -364,7 +366,7 @@ pub(super) unsafe extern "C" fn durable_disconnect(
 
 pub(super) unsafe extern "C" fn close(handle: Handle, fsp: Fsp) -> c_int {
     // During a CREATE, Samba may close a descriptor in order to replace it. That is not a CLOSE by the
-    // client.
+    // client, so skip `before_close`.
     let released = if is_opening() { durability::release(fsp) } else { closed_files::before_close(fsp) };
     // SAFETY: the caller's arguments are passed through.
     let result = unsafe { vfs::smb_vfs_call_close(handle.next(), fsp) };

@@ -1,9 +1,9 @@
 //! Holds back the errors of a mount that has lost its storage, so that the node can fail over first.
 //!
 //! A frozen mount only makes clients wait, but a crashed or disconnected mount fails their requests. A failed
-//! sync would even cost a client its handle, although another node could serve the file. So the process waits
-//! here until the sidecar ends it for a failover. If no failover comes, the client gets the error, as in
-//! plain Samba.
+//! sync would even make a client lose its handle, although another node could serve the file. So the process
+//! waits here until the sidecar ends it for a failover. If no failover comes, the client gets the error, as
+//! in plain Samba.
 
 use std::cell::Cell;
 use std::ffi::{CStr, c_int};
@@ -33,7 +33,7 @@ thread_local! {
     static GAVE_UP_AT: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
-/// Blocks while an `errno` may come from a dead mount, for at most [`HELD_FOR`].
+/// If `error` may come from a dead mount, blocks until the mount recovers or [`HELD_FOR`] has passed.
 pub(super) fn hold_back(error: c_int) {
     hold_back_in(c".", error);
 }
@@ -67,8 +67,8 @@ fn is_dead(directory: &CStr) -> bool {
     has_failed && DISCONNECTED.contains(&errno())
 }
 
-/// Interposes Samba's conversion of an `errno`, which comes before each response that reports a storage
-/// error.
+/// Interposes Samba's conversion of an `errno` to an NTSTATUS, in order to hold the error back. Samba makes
+/// this conversion before it reports a storage error to a client.
 #[unsafe(no_mangle)]
 extern "C" fn map_nt_error_from_unix(error: c_int) -> Status {
     hold_back(error);

@@ -28,7 +28,8 @@ use crate::abi::vfs;
 use crate::self_fence::instance;
 use crate::{connection, self_fence};
 
-/// How often the main process checks whether a deleter is wanted. A client may be waiting meanwhile.
+/// How often the main process checks whether a deleter is wanted. The interval is short because a client may
+/// be waiting for the deletion.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The name of a deleter in `ps`.
@@ -53,9 +54,9 @@ thread_local! {
     static FORKED_FOR: Cell<u32> = const { Cell::new(0) };
 }
 
-/// Delays the first open of a tree connect while deletions are due, so that a returning client does not find
-/// those files. Must be called before Samba looks up the path. A rename waits too, because a deleter unlinks
-/// by name.
+/// Delays the first open or rename in a tree connect until the share's due deletions are done. Otherwise a
+/// reconnecting client could see a file that it has deleted, or rename another file to a name that the
+/// deleter is about to unlink. Call this before Samba looks up the path.
 pub(super) fn before_open(conn: Conn) {
     if let Some(share) = tree_connect::note_open(conn)
         && self_fence::page().is_some_and(|page| page.may_delete_file(&ANY_FILE))
@@ -92,8 +93,8 @@ fn poll() {
         return;
     }
     let wanted = self_fence::page().map_or(0, |page| page.deleters_wanted());
-    // SAFETY: Samba forks its own helpers in the same way, and reaps every child. The sidecar retries if
-    // there is no new process.
+    // SAFETY: Samba forks its own helpers in the same way, and reaps every child. The sidecar retries if the
+    // fork fails.
     if FORKED_FOR.replace(wanted) != wanted && unsafe { libc::fork() } == 0 {
         run_deleter();
         // SAFETY: `_exit` takes no pointer. It skips the exit handlers, which belong to the main process.
@@ -200,10 +201,11 @@ fn delete(conn: Conn, path: &RelativePath, deletion: &Deletion) -> Result<Delete
         Err(result) => Ok(result),
     });
     let mut result = close(guard).and(marked)?;
-    // A successful CLOSE does not prove that the file is gone.
+    // A successful CLOSE does not prove that the file is gone, so look it up again.
     if result == Deleted::Done {
         match find()? {
-            // The open fails with DELETE_PENDING if the file only waits for another client's CLOSE.
+            // The file still exists. Open it to find out why: DELETE_PENDING means that it will be deleted
+            // when another client closes it.
             Ok(name) => return open(conn, name, 0).and_then(close).and(Err(status::CANNOT_DELETE)),
             Err(Deleted::Changed) => result = Deleted::Changed,
             Err(_) => {}

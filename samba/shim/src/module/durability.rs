@@ -45,7 +45,8 @@ use crate::{connection, self_fence};
 /// If a local program changes a file within this time after a client did, that change goes unnoticed.
 const ANNOUNCED_FOR_NS: i64 = 250_000_000;
 
-/// The time that a change may take to reach the file system. Its announcement must stay valid that long.
+/// The longest time that a change is expected to take to reach the file system. When a change begins, its
+/// announcement must be valid for at least this long.
 const CHANGE_DURATION_MAX_NS: i64 = ANNOUNCED_FOR_NS / 2;
 
 /// A file is synced and reported when it has not changed for this long.
@@ -116,7 +117,8 @@ pub(super) fn protect(
         read_clock(file, began_ns, synced);
     }
     add(fsp, id, share, synced);
-    // Committing the new open marks only that open as dirty, so announce for the file's other opens.
+    // The commit of the new open marks only that open as dirty. Announce a change so that the file's other
+    // opens become dirty too.
     if files::with(file, |known| known.is_dirty() && known.opens.len() > 1) == Some(true) {
         announce(file, Change::Metadata, 0);
     }
@@ -181,7 +183,7 @@ pub(super) fn protect_reclaimed(fsp: Fsp, id: u32, share: Protected, known: &Fil
     }
     if is_announced_behind(known) && known.synced.change_time_ns > horizon_ns(file) && fsp.may_be_on_cephfs()
     {
-        // CephFS may still show the change time of either node's clock, so keep both (see `report`).
+        // CephFS may later show a change time from either node's clock, so record both times (see `report`).
         files::with(file, |own| own.note_later_time(known.synced));
     } else if is_announced_behind(known) || known.changing_until_ns > horizon_ns(file) {
         withdraw(file, known.changing_until_ns);
@@ -206,7 +208,8 @@ fn withdraw(file: FileId, until_ns: i64) {
 }
 
 /// Updates the estimate of the storage's clock from a file that has just changed. `began_ns` is the time of
-/// day before the change. If the estimate goes back, announcements that now reach too far are withdrawn.
+/// day before the change. If the estimate moves backwards, announcements that now expire too far in the
+/// future are withdrawn.
 fn read_clock(file: FileId, began_ns: i64, changed: FileStamp) {
     if storage_clock::read(file, began_ns, changed.change_time_ns) {
         let all =
@@ -217,8 +220,8 @@ fn read_clock(file: FileId, began_ns: i64, changed: FileStamp) {
     }
 }
 
-/// Calls [`read_clock`] if [`before_change`] has started a probe. The file's change time must be the highest
-/// seen so far, because on CephFS a lower time may come from another machine.
+/// Calls [`read_clock`] if [`before_change`] has started a probe. The probe is used only if the file's change
+/// time is the highest seen so far, because on CephFS a lower time may come from another machine.
 fn read_clock_after_change(file: FileId) {
     let before = files::with(file, |known| Some((known.clock_probe?, known.highest_change_time_ns)));
     if let Some((probe, highest_ns)) = before.flatten()
@@ -226,9 +229,9 @@ fn read_clock_after_change(file: FileId) {
             stamp_of(file).filter(|stamp| stamp.change_time_ns > probe.old_change_time_ns.max(highest_ns))
     {
         files::with(file, |known| known.clock_probe = None);
-        // CephFS uses this machine's clock, so a change time in the future says nothing about the storage. It
-        // comes from another machine, or it is a write time that a client has set: libcephfs reports the
-        // later of the two times as the change time.
+        // On CephFS, ignore a change time in the future: CephFS uses this machine's clock, so our change
+        // cannot have produced it. Such a time comes either from another machine, or from a write time that a
+        // client has set (libcephfs reports the write time as the change time if it is later).
         let is_future = stamp.change_time_ns > time_of_day_ns();
         if !(is_future && keeping_errno(|| any_open(file).is_some_and(Fsp::may_be_on_cephfs))) {
             read_clock(file, probe.began_ns, stamp);
@@ -279,7 +282,8 @@ pub(super) fn release(fsp: Fsp) -> Synced {
         |known: &mut File| known.opens.iter().find(|open| open.fsp == fsp).map(|open| open.is_disconnecting);
     let synced = match files::with(file, open).flatten() {
         None => return Ok(()),
-        // An error leaves the open dirty, and the cluster closes it.
+        // The client is disconnected and cannot be told of an error. If the sync fails, the open stays dirty,
+        // and the cluster closes it.
         Some(true) => {
             settle_now(fsp);
             Ok(())
@@ -446,7 +450,8 @@ pub(super) fn is_strict(file: FileId) -> bool {
     files::with(file, |known| known.is_strict) == Some(true) && !self_fence::is_passive()
 }
 
-/// Announces a change that takes up to `within_ns`, unless an earlier announcement covers it.
+/// Announces a change that will be complete within `within_ns`, unless an earlier announcement already covers
+/// it.
 fn announce(file: FileId, change: Change, within_ns: i64) {
     announce_for(file, change, within_ns, ANNOUNCED_FOR_NS);
 }
@@ -478,7 +483,8 @@ fn announce_for(file: FileId, change: Change, within_ns: i64, valid_for_ns: i64)
     }
     let until_ns = time_ns.saturating_add(valid_for_ns);
     let opens = files::with(file, |known| known.open_ids()).unwrap_or_default();
-    // Set `is_dirty` only the first time, because a dirty mark may have to wait for the disks.
+    // Set `is_dirty` only the first time, because marking an open as dirty may have to wait for a sync of the
+    // Raft log.
     let request = Request::Changing {
         file: key,
         opens,
@@ -548,9 +554,9 @@ fn end_unless_dirty(file: FileId) {
     }
 }
 
-/// Plans a sync of a file. `through` is the caller's handle of the file or of one of its streams. The plan
-/// uses other handles that are being closed only if `waits` is set, that is, if the caller blocks. Returns
-/// the plan and the number of changes that it covers, or `None` if the file is not protected.
+/// Plans a sync of a file. `through` is the caller's handle of the file or of one of its streams. Set `waits`
+/// if the caller blocks until the sync has ended; only then may the plan use other handles that are being
+/// closed. Returns the plan and the number of changes that it covers, or `None` if the file is not protected.
 fn begin_sync(file: FileId, through: Option<Fsp>, waits: bool) -> Option<(Plan, u64)> {
     let is_usable = |fsp: &Fsp| waits || Some(*fsp) == through || !fsp.has(Flag::Closing);
     let fsp = files::with(file, |known| {
@@ -589,7 +595,7 @@ fn end_sync(file: FileId, changes: u64, synced: Synced) -> Synced {
     synced
 }
 
-/// Runs the sync of a handle that is being closed. A failure also concerns the file's other opens.
+/// Runs the sync of a handle that is being closed. If the sync fails, the file's other opens become dirty.
 pub(super) fn sync_at_close(file: FileId, plan: Plan) -> Synced {
     plan.run().or_else(|error| end_sync(file, 0, Err(error)))
 }
@@ -642,9 +648,10 @@ fn sync_waiting(file: FileId) {
     });
 }
 
-/// Notes the end of a sync for these writes. The last sync of a group completes all its writes.
+/// Records that the sync for `writes` has ended. The writes of a group are completed together, when the
+/// group's last sync ends.
 fn end_write_sync(file: FileId, writes: Vec<Waiter>, changes: u64, synced: Synced) {
-    // A failure makes the opens dirty at once.
+    // If the sync has failed, mark the opens as dirty now, without waiting for the rest of the group.
     let error = synced.or_else(|error| for_client(file, end_sync(file, changes, Err(error)))).err();
     let changes = if synced.is_ok() { changes } else { 0 };
     let ended = files::with(file, |File { group, .. }| {
@@ -686,7 +693,8 @@ pub(super) fn flush(parent: Opaque, events: Events, flush: Waiter) -> Option<Wai
     }
     let stamp = is_dirty.then(|| Found::of(base)).flatten().map(|found| found.stamp);
     let Some((mut plan, changes)) = begin_sync(file, Some(flush.fsp), false) else { return Some(flush) };
-    // Never start an empty plan: the request must not complete before it has been returned to Samba.
+    // Make sure that the plan is not empty. An empty plan would complete the request at once, before it has
+    // been returned to Samba.
     if !plan.handles.contains(&flush.fsp) {
         plan.handles.push(flush.fsp);
     }
@@ -720,8 +728,8 @@ fn report(point: SyncPoint) {
     read_clock_after_change(file);
     // If a node whose clock is ahead changed the file earlier, CephFS may later show the change time of
     // either node. A reclaim must accept both, so the higher time is reported as the file's state, and the
-    // announcement is kept to cover the lower time. A handle that is being closed is considered too, because
-    // Samba sets the write time when it disconnects a handle.
+    // announcement is kept to cover the lower time. Unlike `any_open`, this lookup includes handles that are
+    // being closed, because Samba sets the write time when it disconnects a handle.
     let behind = files::with(file, |known| Some(known.opens.first().filter(|_| known.is_behind)?.fsp));
     let has_two_times = behind.flatten().is_some_and(Fsp::may_be_on_cephfs);
     let is_at_rest = files::with(file, |known| {
@@ -778,7 +786,7 @@ pub(super) fn settle_now(fsp: Fsp) {
 /// Like [`settle_now`], in the background.
 fn settle(file: FileId) {
     let Some(fsp) = any_open(file) else { return };
-    // SAFETY: the file is open. Samba's own timers do this, too.
+    // SAFETY: the file is open. Samba's own timer callbacks switch to the handle's user in the same way.
     unsafe { smbd::change_to_user_and_service_by_fsp(fsp) };
     let Some((point, is_unsynced)) = unreported(fsp) else { return };
     match is_unsynced.then(|| begin_sync(file, None, false)).flatten().map(|(plan, _)| plan.duplicate()) {

@@ -29,7 +29,8 @@ pub(super) struct Open {
 /// What the cluster knows of the changes that this process makes to a file.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Announced {
-    /// Changes are announced up to this time, by the file system's clock. 0 if all are reported as synced.
+    /// When the announcement expires, by the file system's clock. It is 0 once all changes have been reported
+    /// as synced.
     pub(super) until_ns: i64,
     pub(super) changes_data: bool,
     /// Whether the opens are dirty.
@@ -85,7 +86,7 @@ pub(super) struct File {
     pub(super) changed_at_ns: u64,
     /// When the file got its newest durable open, on the clock of [`shim_protocol::page::now_ns`].
     pub(super) opened_at_ns: u64,
-    /// When the module `unchanged` last examined the file, on the same clock.
+    /// When the module `unchanged` last examined the file, on the same clock as `opened_at_ns`.
     pub(super) examined_at_ns: u64,
     /// Other directories to sync besides the file's parent, because a link, unlink or rename changed them.
     pub(super) directories: Vec<CString>,
@@ -104,7 +105,8 @@ pub(super) struct File {
     pub(super) background: Option<BackgroundSync>,
 }
 
-/// The times just before a change. The change time that results from it reveals the storage's clock.
+/// The times recorded just before a file is changed. Comparing them with the file's new change time gives the
+/// offset of the storage's clock.
 #[derive(Clone, Copy)]
 pub(super) struct ClockProbe {
     /// This machine's time of day.
@@ -201,7 +203,8 @@ pub(super) fn only_open(file: FileId) -> Option<(Fsp<'static>, u32)> {
 /// open's report.
 pub(crate) fn may_postpone(database: Database, key: &[u8]) -> Option<Postponable> {
     let file = match database {
-        // Only a rename may be postponed, because any other change of a lease could be a break.
+        // A change to a lease may be postponed only during a rename, because any other change could be a
+        // lease break.
         Database::Leases => RENAMED.get()?,
         Database::Locking | Database::Brlock => FileId::of_key(key.try_into().ok()?),
         Database::OpenGlobal | Database::TconGlobal => return None,

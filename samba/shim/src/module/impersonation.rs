@@ -1,4 +1,5 @@
-//! Connects to a share without a client, and acts there as a user without a logon.
+//! Connects to a share on behalf of a user who has no client connection and has not logged on. Deletions and
+//! rehearsals need this.
 
 use std::cell::Cell;
 use std::ffi::{CStr, CString, c_int};
@@ -53,8 +54,9 @@ pub(super) fn connect<'a>(
 }
 
 thread_local! {
-    /// This is `Some` while a rehearsal connects to a share. It holds the `errno` of a failed access to the
-    /// share's root, or 0, because Samba's status does not reveal the cause.
+    /// This is `Some` while a rehearsal connects to a share. The value is the `errno` of a failed access to
+    /// the share's root, or 0. The `errno` is saved because Samba's status does not say why the connection
+    /// failed.
     static ERRNO: Cell<Option<c_int>> = const { Cell::new(None) };
 }
 
@@ -63,8 +65,9 @@ pub(super) fn is_for_rehearsal() -> bool {
     ERRNO.get().is_some()
 }
 
-/// Interposes Samba's check of a share's ACL, and skips it while a rehearsal connects. The ACL need not admit
-/// the system account, and a rehearsal for a user checks that user's access afterwards.
+/// Interposes Samba's check of a share's ACL, and skips it while a rehearsal connects. The check is skipped
+/// because the ACL may exclude the system account. A rehearsal that runs as a user checks that user's access
+/// later.
 ///
 /// # Safety
 ///
@@ -134,8 +137,8 @@ pub(super) fn as_user<R>(conn: Conn, session: Opaque, action: impl FnOnce() -> R
 }
 
 /// Creates a `struct auth_session_info` for the user with the SID `owner`, and returns it with the user's
-/// name. `admin users` and `force group` are not applied yet. If this node cannot map the SID, `known_uid` is
-/// used, unless it is 0.
+/// name. `admin users` and `force group` are not applied yet. If this node cannot map the SID to a Unix user,
+/// it falls back to `known_uid`, but never to root.
 ///
 /// If `groups_of_logon` is `None`, a domain user gets only the groups that this node knows.
 pub(super) fn session_of(

@@ -43,8 +43,8 @@ pub(super) fn entries(conn: Conn, folder: &Path, count: usize) -> Result<Vec<Ent
     let fsp = open(libc::O_NOATIME).or_else(|_| open(libc::O_RDONLY))?;
     let next = conn.top().next();
     let mut entries = Vec::new();
-    // SAFETY: Samba lists a directory with the same calls. An entry may be shorter than its type, and is
-    // valid until the next call. `closedir` closes the descriptor.
+    // SAFETY: Samba lists a directory with the same calls. An entry may be shorter than `libc::dirent`, so it
+    // is read through a raw pointer, and only until the next `readdir`. `closedir` closes the descriptor.
     unsafe {
         let dir = vfs::smb_vfs_call_fdopendir(next, fsp, 0, 0);
         if !dir.is_null() {
@@ -64,7 +64,8 @@ pub(super) fn entries(conn: Conn, folder: &Path, count: usize) -> Result<Vec<Ent
     Ok(entries)
 }
 
-/// The path of an inode below a share. The search begins in the folder `first`.
+/// Searches a share for an inode, starting in the folder `first`. Returns the path relative to the share's
+/// root.
 fn find(list: impl Fn(&Path) -> Vec<Entry>, inode: u64, first: &Path) -> Option<PathBuf> {
     let mut folders = VecDeque::from([first.to_owned(), PathBuf::new()]);
     let mut searched = HashSet::new();

@@ -2,8 +2,9 @@
 //!
 //! By default, Linux reclaims a handle only at its next read or write. Until then the open is disconnected,
 //! so Samba gives its file to any other client, and the idle client loses its locks and its lease unnoticed.
-//! With `persistenthandles`, Linux reclaims all handles as soon as it has reconnected. It accepts durable
-//! handles then, but refuses to mount unless the server has SMB2_GLOBAL_CAP_PERSISTENT_HANDLES.
+//! With `persistenthandles`, Linux reclaims all handles as soon as it has reconnected. With that option it
+//! still accepts durable handles, but refuses to mount unless the server advertises
+//! SMB2_GLOBAL_CAP_PERSISTENT_HANDLES.
 //!
 //! So the shim adds that capability to the NEGOTIATE response. The capability alone promises nothing, because
 //! a handle is persistent only on a continuously available share (MS-SMB2 3.3.5.9.10). It is added only for

@@ -17,12 +17,13 @@ use crate::abi::smbd::{Conn, FileId, Stat};
 use crate::abi::vfs::{self, Handle};
 use crate::abi::{keeping_errno, real};
 
-/// Prefixes of the file system types that can freeze. For these types, `stat` returns the same device number
-/// as `mountinfo`. That is not true of all file systems; Btrfs is an exception.
+/// Prefixes of the file system types that can freeze. Only types for which `stat` and `mountinfo` report the
+/// same device number may be listed here. For Btrfs, for example, the numbers differ.
 const CAN_FREEZE: [&str; 7] = ["fuse", "ceph", "nfs", "ocfs2", "gfs2", "cifs", "smb3"];
 
 thread_local! {
-    /// Whether a module may be searching for a device.
+    /// Whether a VFS module may be searching the mount table for a device. Mounts are hidden only while this
+    /// is set.
     static IS_SEARCHING: Cell<bool> = const { Cell::new(false) };
     /// The contents of `/proc/self/mountinfo`, cached for the current search.
     static MOUNTS: ManuallyDrop<RefCell<Option<String>>> = const { ManuallyDrop::new(RefCell::new(None)) };

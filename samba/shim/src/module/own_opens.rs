@@ -36,14 +36,14 @@ pub(crate) fn own_opens<R>(action: impl FnOnce(&mut OwnOpens) -> R) -> R {
 }
 
 impl OwnOpens {
-    /// Notes that this process has an open, and what its next store means.
+    /// Records that this process owns `open`, and sets the intent for the next store of its record.
     pub(super) fn expect(&mut self, open: u32, intent: Intent) {
         self.next.insert(open, intent);
     }
 
     /// Records a store of an open's record, and returns its intent. `is_claiming` says that the current
-    /// request is a reclaim. It is needed because a client may try to reclaim an open that this process still
-    /// has.
+    /// request is a reclaim. The flag is needed because a client may try to reclaim an open that this process
+    /// still owns.
     pub(crate) fn store(&mut self, open: u32, is_claiming: bool) -> Intent {
         self.last = open;
         if mem::take(&mut self.disconnects) {

@@ -33,7 +33,7 @@ pub(super) fn add_to(table: &mut Table) -> Option<()> {
     Some(())
 }
 
-/// Notes which file's locks this process reads. Samba does so before each check that may drop a lock.
+/// Notes which file's locks this process reads. Samba reads the locks before each check that may drop a lock.
 pub(crate) fn locks_are_read(key: &[u8]) {
     LAST_READ.set(key.try_into().ok());
 }
@@ -69,8 +69,8 @@ fn has_persistent_lock(process: &ServerId) -> Option<bool> {
     let (context, _) = databases::context_of(Database::Brlock).filter(|(_, file)| file.is_clustered)?;
     // SAFETY: the table holds open contexts only.
     let stored = unsafe { libtdb::fetch(context, &key) }.ok()??;
-    // If the record is marked as in progress, Samba is asking about its writer and not about a lock holder,
-    // and needs the true answer.
+    // If the record is marked as in progress, Samba is checking whether the record's writer is alive, not a
+    // lock holder. That check needs the real answer, so return `None`.
     let flags = Some(CtdbFlags::of(&stored)).filter(|flags| !flags.has(CtdbFlags::IN_PROGRESS))?;
     let (locks, _) = stored.get(flags.value_offset() + VERSION_LEN..)?.as_chunks::<LOCK_LEN>();
     Some(

@@ -163,7 +163,8 @@ pub(super) unsafe extern "C" fn durable_reconnect(
             return reconnect();
         }
         (Some(conn), Some(known)) => (conn, known),
-        // Kill the process: otherwise the open would continue without write-through. The client reconnects.
+        // The shim cannot protect this open, which would continue without write-through. Kill the process
+        // instead, so that the client reconnects.
         _ => self_fence::end_process(),
     };
     // SAFETY: the reclaim ends within this call.
@@ -202,8 +203,9 @@ impl Reclaim {
         };
         let found = Found::of(fsp);
         let mut stamp = found.map_or(known.synced, |found| found.stamp);
-        // CephFS may raise the write time when it evicts a client. After an unreported change, the change
-        // time cannot prove that this happened, so it is assumed for a handle with a sticky write time.
+        // CephFS may raise a file's write time when it evicts a client. An unchanged change time normally
+        // shows that CephFS was the cause, but that evidence is missing after an unreported change. For a
+        // handle with a sticky write time, assume that CephFS was the cause anyway.
         let is_raised = stamp.write_time_ns > known.synced.write_time_ns;
         let by_storage = found.is_some_and(|found| found.has_lost_write_time(known.synced))
             || (is_raised && fsp.has(Flag::WriteTimeForced) && fsp.may_be_on_cephfs());
@@ -319,7 +321,7 @@ pub(super) unsafe extern "C" fn fget_dos_attributes(
 ) -> Status {
     // SAFETY: the caller's arguments are passed through.
     let status = unsafe { vfs::smb_vfs_call_fget_dos_attributes(handle.next(), fsp, attributes) };
-    // Before 4.24, Samba forgets that the client has made the file sparse.
+    // Restore the sparse flag, which Samba before 4.24 loses in a reclaim.
     // SAFETY: `attributes` is set if the call succeeds.
     if update_cookie(fsp) && status == SUCCESS && unsafe { attributes.read() } & SPARSE != 0 {
         fsp.set(Flag::Sparse);

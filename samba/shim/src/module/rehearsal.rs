@@ -1,4 +1,5 @@
-//! Tries what a client would do after a failover: enters a share, and reclaims a handle up to the grant.
+//! Tries the steps that a client would take after a failover: entering a share, and reclaiming a handle. The
+//! reclaim stops before the handle would be granted.
 //!
 //! The sidecar connects like a client, and the process that `smbd` forks for it runs the rehearsals after the
 //! NEGOTIATE. That process has the same configuration, mounts and limits as any client's process. A rehearsal
@@ -180,7 +181,7 @@ fn log_on(frame: &Frame, job: &Rehearsal) -> Result<Opaque, &'static str> {
     let client = client.as_ptr();
     // SAFETY: all arguments are C strings, and this process is not connected to any share.
     unsafe {
-        // An `include` may depend on the client or the user.
+        // Reload `smb.conf` for this client and user, because an `include` may depend on them.
         let server = smbd::talloc_sub_basic(frame.as_parent(), user, c"".as_ptr(), c"%i".as_ptr());
         smbd::sub_set_socket_ids(client, client, if server.is_null() { client } else { server });
         smbd::set_current_user_info(user, user, c"".as_ptr());

@@ -28,7 +28,8 @@ const SET_INFO: &CStr = c"struct smbd_smb2_setinfo_state";
 const ABOUT_DATA: [&CStr; 3] = [c"struct smbd_smb2_write_state", IOCTL, c"struct smbd_smb2_close_state"];
 
 thread_local! {
-    /// The client handle of Samba's most recent fstat. Samba calls fstat at the start of a SET_INFO.
+    /// The client handle of Samba's most recent fstat. Samba calls fstat at the start of a SET_INFO, so this
+    /// identifies the handle that the request targets.
     static EXAMINED: Cell<Option<Fsp<'static>>> = const { Cell::new(None) };
 }
 
@@ -149,7 +150,8 @@ fn end_set_info() {
             false => after_sync.push(Request::Handle { open: open.id, state: open.state }),
         }
     }
-    // The sync sends the postponed reports. Its error is kept for the next FLUSH or CLOSE.
+    // `sync_owed` also sends the postponed reports. Its result can be ignored, because it saves any error for
+    // the next FLUSH or CLOSE.
     let _ = durability::sync_owed(false);
     for file in changed_files.into_iter().filter(|file| !files::is_announced_dirty(*file)) {
         deferred::send_for(&file.key());
@@ -164,8 +166,8 @@ fn end_set_info() {
 
 /// Finds the opens that the current SET_INFO affects, and notes their states as reported.
 ///
-/// A new position counts only for the handle of this request. A READ moves the position too, but a commit for
-/// each READ would be too slow.
+/// A changed file position is reported only for the handle that the SET_INFO targets. A READ moves the
+/// position too, but a commit for each READ would be too slow.
 fn affected_opens() -> Vec<AffectedOpen> {
     let examined = EXAMINED.take();
     files::all(|files| {

@@ -44,7 +44,8 @@ pub(crate) fn lease_is_read(key: &[u8]) {
     FIRST_READ.set(FIRST_READ.get().or(key.try_into().ok()));
 }
 
-/// Notes a [`Reply::Purged`] about the share modes with this key.
+/// Remembers the leases from a [`Reply::Purged`], so that their records can be removed later. `key` is the
+/// file's key in `locking.tdb`.
 pub(crate) fn note_purged(key: &[u8], leases: &[u8]) {
     let Ok(file) = key.try_into().map(FileId::of_key) else { return };
     let (leases, _) = leases.as_chunks();
@@ -63,9 +64,9 @@ pub(super) fn around_open(conn: Conn, name: Name, has_lease: bool, open: impl Fn
         remove_purged();
         status = open();
     }
-    // After SHARING_VIOLATION, Samba may have deferred the open until a lease is broken. Do not wait for the
-    // lock of the share modes then: the deferred open is first among the record's watchers, and would consume
-    // the wake-up. The leases are removed when Samba runs the open again.
+    // Do not remove the leases after SHARING_VIOLATION, because Samba may have deferred the open until a
+    // lease is broken. Waiting for the share-mode lock could then hang: the deferred open is first among the
+    // record's watchers, and would consume the wake-up. The leases are removed when Samba retries the open.
     if status != SHARING_VIOLATION {
         remove_purged();
     }
@@ -91,7 +92,7 @@ fn remove_purged() {
     for PurgedLease { file, lease } in PURGED.with(|purged| purged.take()) {
         let frame = Frame::new();
         let (client_guid, lease_key) = lease.0.split_at(16);
-        // SAFETY: Samba holds no share modes between two opens. The lock is released with the frame.
+        // SAFETY: Samba holds no share-mode lock between two opens. The lock is released with the frame.
         unsafe {
             let lock = get_existing_share_mode_lock(frame.as_parent(), file);
             if !lock.is_null() {

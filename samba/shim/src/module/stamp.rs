@@ -16,8 +16,8 @@ use super::dead_mount;
 use crate::abi::smbd::{Fsp, Stat};
 use crate::abi::{errno, vfs};
 
-/// A program that sets the access time to the present also sets the change time. The two differ by at most
-/// one tick of the kernel's clock.
+/// The longest tick of the kernel's clock. When a program sets a file's access time to the present, the
+/// change time is updated too, and the two times differ by at most this much.
 const CLOCK_TICK_MAX_NS: u64 = 10_000_000;
 
 /// The longest expected delay between the change time of a write and its arrival at the OSDs of CephFS.
@@ -34,7 +34,8 @@ pub(super) fn nanoseconds(seconds: i64, nanoseconds: i64) -> i64 {
     seconds.saturating_mul(1_000_000_000).saturating_add(nanoseconds)
 }
 
-/// Whether changes are announced by a machine whose clock is behind the file's change time.
+/// Whether the announcement expires before the file's synced change time. If so, the announcing node's clock
+/// is behind the clock that set that change time.
 pub(super) fn is_announced_behind(known: &FileState) -> bool {
     (1..known.synced.change_time_ns).contains(&known.changing_until_ns)
 }
@@ -66,8 +67,9 @@ impl Found {
     }
 
     /// Whether the storage itself has replaced the write time. After an eviction, the MDS of CephFS raises
-    /// the write time to the time of the last write, and keeps the change time. A program could do that only
-    /// by writing within the same clock tick, and then both times would be equal.
+    /// the write time to the time of the last write, and keeps the change time. A program's write could keep
+    /// the change time only by falling within the same clock tick, and the write time would then equal the
+    /// change time.
     pub(super) fn has_lost_write_time(&self, synced: FileStamp) -> bool {
         let FileStamp { size, write_time_ns, change_time_ns } = self.stamp;
         (size, change_time_ns) == (synced.size, synced.change_time_ns)

@@ -1,8 +1,8 @@
 //! Preserves a *sticky* write time, which is one that a client has set, when a write is interrupted.
 //!
-//! Since 4.23, Samba has a sticky write time only in the file, and sets it again after each write. If the
-//! node dies or the connection ends in between, the file keeps the time of that write. So the time is
-//! reported to the cluster before such a write, and restored afterwards.
+//! Since 4.23, Samba keeps a sticky write time only in the file itself, and sets it again after each write.
+//! If the node dies or the connection ends before Samba has done so, the file keeps the time of that write.
+//! So the time is reported to the cluster before such a write, and restored afterwards.
 //!
 //! As a limitation, the restored time can overwrite a time that was set through another handle in the last
 //! second before a failover.
@@ -24,7 +24,8 @@ fn write_time(fsp: Fsp) -> Option<(i64, bool)> {
     Some((stamp.write_time_ns, stamp.write_time_ns == stamp.change_time_ns))
 }
 
-/// Reports the time that Samba will set again after a write, unless the cluster knows it.
+/// Reports the handle's sticky write time to the cluster before a write replaces it, unless the cluster
+/// already knows that time.
 pub(super) fn before_write(fsp: Fsp) {
     if release::current().layout.delays_write_time {
         return;
@@ -47,7 +48,8 @@ pub(super) fn before_write(fsp: Fsp) {
 /// Whether the file's write time must be reported before the handle's sticky flag. That is necessary in two
 /// cases:
 ///
-/// - The client has frozen the time of its last write, which would otherwise look like an interrupted write.
+/// - The client has made the time of its last write sticky. If that time were not reported, a reclaim would
+///   mistake it for the result of an interrupted write.
 /// - The file may be on CephFS, which can lose the time. A reclaim can restore only a time that was reported.
 pub(super) fn must_be_reported(fsp: Fsp) -> bool {
     matches!(write_time(fsp), Some((_, true))) || may_be_lost(fsp)

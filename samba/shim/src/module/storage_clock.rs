@@ -89,8 +89,9 @@ pub(super) fn is_due(file: FileId) -> bool {
     page::now_ns() >= reading(file).expires_ns
 }
 
-/// Updates the estimate from a change that began at the time of day `began_ns`, and gave the file this change
-/// time. Returns whether [`now_ns`] has gone back.
+/// Updates the estimate of the storage's clock from one change to a file. `began_ns` is the time of day
+/// before the change, and `change_time_ns` is the resulting change time. Returns whether the estimate has
+/// moved backwards.
 pub(super) fn read(file: FileId, began_ns: i64, change_time_ns: i64) -> bool {
     let before = reading(file).lead_ns;
     let lead_ns = lead(before, [began_ns, time_of_day_ns()], change_time_ns);
@@ -100,10 +101,10 @@ pub(super) fn read(file: FileId, began_ns: i64, change_time_ns: i64) -> bool {
 }
 
 /// Estimates how far the storage's clock is ahead, from a change that was made between `began_ns` and
-/// `ended_ns`. The result is 0 if that fits the change time. Otherwise it is the fitting value closest to the
-/// previous estimate, `known_ns`.
+/// `ended_ns`. The result is 0 if the change time is consistent with equal clocks. Otherwise the previous
+/// estimate, `known_ns`, is adjusted just enough to explain the change time.
 fn lead(known_ns: i64, [began_ns, ended_ns]: [i64; 2], change_time_ns: i64) -> i64 {
-    // Some file systems have no fractions of a second.
+    // Some file systems truncate times to whole seconds, so allow an extra second if there is no fraction.
     let rounding = if change_time_ns % NS_PER_S == 0 { NS_PER_S } else { 0 };
     let least = change_time_ns.saturating_sub(ended_ns);
     let most = change_time_ns.saturating_sub(began_ns - rounding);

@@ -64,8 +64,8 @@ pub(super) fn examine_module(conn: Conn) -> bool {
     })
 }
 
-/// Reports the session of a mount. Called after each fstat, which is the first thing that Samba does with a
-/// new handle. So it also finds a mount inside a share, or behind a wide link.
+/// Reports the CephFS session of the mount that contains a file. This runs after each fstat, which is Samba's
+/// first operation on a new handle, so it also covers mounts inside a share or behind a wide link.
 pub(super) fn examine_mount(fsp: Fsp, device: libc::dev_t) {
     if !is_wanted() || fsp.name().stream().is_some() || fsp.conn().bypasses_kernel() {
         return;
@@ -107,8 +107,8 @@ fn report(fsp: Fsp, mount_point: &str, ends_with_process: bool) -> Option<()> {
 }
 
 /// Reads an extended attribute. The result is empty if the CephFS client does not have the attribute. Any
-/// other error returns `None`, so that nothing is reported: a mount that has just died was identified
-/// earlier, and an unidentified session would make its storage fence fail.
+/// other error returns `None`, and the caller reports nothing. Otherwise a mount that has just died would be
+/// reported again without its id, which would make the storage fence fail.
 fn attribute(fsp: Fsp, name: &CStr) -> Option<Vec<u8>> {
     let mut value = [0_u8; 64];
     let buffer = value.as_mut_ptr().cast();

@@ -105,7 +105,8 @@ pub(super) struct Plan {
 impl Plan {
     /// Plans a sync of a handle's file, and of the directories on its path whose entries have changed.
     pub(super) fn of_file(fsp: Fsp, other_directories: &[CString]) -> Self {
-        // SAFETY: a plan begins within the current callback, and `start` makes a CLOSE wait for it.
+        // SAFETY: the plan is run or started before the current callback returns. If it runs asynchronously,
+        // `start` makes any CLOSE of the handle wait for it.
         let fsp = unsafe { fsp.kept() };
         let conn = fsp.conn();
         let path = fsp.name().path();
@@ -113,13 +114,13 @@ impl Plan {
         plan.changes.extend(unsynced::changes(fsp.file_id(), Part::Inode));
         let entry = unsynced::changes(fsp.file_id(), Part::Entry);
         if fsp.has(Flag::Pathref) || entry.is_some() || !other_directories.is_empty() {
-            // SAFETY: the connection exists. Samba does this for each request, too.
+            // SAFETY: the connection exists. Samba makes the same call for each request.
             unsafe { smbd::chdir_current_service(conn) };
         }
         let mut directories = other_directories.to_vec();
         let (mut directory, name) = split(path);
         match fsp.has(Flag::Pathref) {
-            // A symbolic link, a socket or a device has nothing to sync but its entry.
+            // A symbolic link, a socket or a device has nothing to sync but its directory entry.
             true if ![libc::S_IFREG, libc::S_IFDIR].contains(&(fsp.name().stat().mode & libc::S_IFMT)) => {}
             true => {
                 plan.open(conn, &directory, &name);
@@ -134,7 +135,7 @@ impl Plan {
         if let Some(entry) = entry {
             plan.changes.push(entry);
             directories.push(directory.clone());
-            // The directories on the way to a new entry may be new, too.
+            // The parent directories may be new too, so walk up the path and include each unsynced entry.
             while directory.as_c_str() != CURRENT {
                 let entry = id_of(conn, &directory).and_then(|id| unsynced::changes(id, Part::Entry));
                 directory = split(&directory).0;
@@ -151,7 +152,7 @@ impl Plan {
     /// Plans a sync of the directory that contains a handle's file, or contained it until its deletion.
     pub(super) fn of_directory_with(fsp: Fsp) -> Self {
         let mut plan = Self::default();
-        // SAFETY: the connection exists, and a plan begins within the current callback.
+        // SAFETY: the connection exists, and the plan is run or started before the current callback returns.
         unsafe {
             smbd::chdir_current_service(fsp.conn());
             plan.open(fsp.conn().kept(), &split(fsp.name().path()).0, CURRENT);
@@ -159,8 +160,9 @@ impl Plan {
         plan
     }
 
-    /// Adds a named stream of the file. If the stream cannot be synced through the modules, it is either a
-    /// separate file, which is synced at once, or an extended attribute, which is synced with its base file.
+    /// Adds a named stream of the file to the plan. Some streams cannot be synced through the VFS modules. If
+    /// such a stream is a separate file, it is synced right here; if it is an extended attribute, the sync of
+    /// its base file covers it.
     pub(super) fn add_stream(&mut self, stream: Fsp) {
         // With `fruit:metadata = stream`, `vfs_fruit` panics if this stream is synced.
         const FINDER_INFO: &[u8] = b":AFP_AfpInfo";
@@ -228,8 +230,8 @@ impl Plan {
         self.run_during(|| ()).1
     }
 
-    /// Like [`Self::run`], but also runs `meanwhile`. Files with a kernel descriptor are synced by threads in
-    /// parallel with it, and other files afterwards.
+    /// Like [`Self::run`], but also runs `meanwhile`. Files with a kernel descriptor are synced in threads
+    /// while `meanwhile` runs. Other files are synced after it has returned.
     pub(super) fn run_during<R>(self, meanwhile: impl FnOnce() -> R) -> (R, Synced) {
         let mut threads = Vec::new();
         let mut others = Vec::new();
@@ -285,7 +287,8 @@ fn sync_through_modules(fsp: Fsp<'static>) -> Synced {
     // SAFETY: the file is open.
     let synced = result_of(unsafe { smbd::smb_vfs_fsync_sync(fsp) });
     IS_BLOCKING.set(false);
-    // Samba needs descriptors for its temporary event loop.
+    // Running out of descriptors is not a storage error: it means that Samba could not create its temporary
+    // event loop.
     synced.map_err(|error| if [libc::EMFILE, libc::ENFILE].contains(&error) { NOT_STARTED } else { error })
 }
 
@@ -297,7 +300,7 @@ fn bind_to_main_loop(conn: Conn<'static>) -> Synced {
         return Ok(());
     }
     let events = Events::main().ok_or(NOT_STARTED)?;
-    // SAFETY: the connection exists. Samba does this for each request, too.
+    // SAFETY: the connection exists. Samba makes the same call for each request.
     unsafe { smbd::chdir_current_service(conn) };
     let root = open(conn, CURRENT, CURRENT).map_err(|_| NOT_STARTED)?;
     let frame = Frame::new();
@@ -391,8 +394,9 @@ impl Detached {
     }
 }
 
-/// A sync in progress. Each of its parts holds a reference. Samba cancels a sync only when it is about to
-/// close all files, so the handles that were opened for the sync do not leak.
+/// A sync in progress. Each of its fsync requests holds a reference to the job. A cancelled job does not
+/// close the handles that it opened, but they do not leak: Samba cancels a sync only when it is about to
+/// close all files.
 struct Job {
     plan: Plan,
     /// The talloc parent of the individual fsync requests.

@@ -74,7 +74,8 @@ impl TreeConnect {
     fn new(conn: Conn, share: &CStr) -> Self {
         let tree_id = conn.tree_id();
         let share = share.to_bytes().into();
-        // SAFETY: the entry is removed with this value, which Samba drops with the connection.
+        // SAFETY: dropping this `TreeConnect` removes the pointer from `TREE_CONNECTS`, and Samba drops it
+        // when it frees the connection.
         let conn = unsafe { conn.kept() };
         TREE_CONNECTS.with(|all| all.borrow_mut().insert(tree_id, conn));
         Self {
@@ -259,15 +260,16 @@ pub(super) fn note_open(conn: Conn) -> Option<Vec<u8>> {
     (!connect.has_opened.replace(true)).then(|| connect.share.clone())
 }
 
-/// The share of a connection, if it is protected. The gate normally acts in Samba's second `realpath` call.
-/// If that call did not happen, this function enforces the gate, because every CREATE calls it.
+/// Returns the share of a connection if it is protected. A tree connect normally passes the gate in Samba's
+/// second `realpath` call. If it has not, it passes the gate here. Every CREATE calls this function, so no
+/// open can bypass the gate.
 pub(super) fn entered(conn: Conn) -> Result<Option<Protected>, Status> {
     let Some(connect) = tree_connect_of(conn).filter(|_| !self_fence::is_passive()) else { return Ok(None) };
     let gate = &connect.gate;
     if connect.is_unknown() {
         connect.announce(conn).map_err(|_| SHARE_UNAVAILABLE)?;
         if !matches!(gate.get(), Gate::Unprotected) && enter(conn, gate, conn.directory()).is_err() {
-            // The client has open files in a share that this node does not serve.
+            // Reset the client, because it may have open files in a share that this node cannot serve.
             client::reset();
             return Err(SHARE_UNAVAILABLE);
         }
@@ -292,11 +294,12 @@ pub(super) fn enter_for(conn: Conn, parts: &[&CStr], may_move: bool) -> Result<(
     }
     let root = Path::new(OsStr::from_bytes(conn.directory().to_bytes()));
     let path = parts.iter().fold(root.to_owned(), |path, part| path.join(OsStr::from_bytes(part.to_bytes())));
-    // The file may not exist yet, so `canonicalize` cannot follow the last links.
+    // Follow the final symbolic links by hand, because `canonicalize` fails if their target does not exist
+    // yet.
     let targets = std::iter::successors(Some(path), |link| Some(link.parent()?.join(link.read_link().ok()?)));
     let directory = targets.take(LINKS_MAX).last().and_then(|path| match path.is_dir() {
-        // Merely listing a directory does not access the files in it, so this node need not serve the
-        // directory.
+        // This node has to serve a directory only if the request may move it. Merely listing a directory does
+        // not access the files in it.
         true => path.canonicalize().ok().filter(|_| may_move),
         false => path.parent()?.canonicalize().ok(),
     });

@@ -6,9 +6,9 @@
 //! the MDS writes a file's path into its first object when it trims its journal. The result looks exactly
 //! like a write by another program.
 //!
-//! However, if the file was seen unchanged at some moment, an earlier time cannot come from another program.
-//! The shim reports such a moment as an announcement that expires then. It does so when the file is opened,
-//! and afterwards at growing intervals.
+//! However, once the shim has seen the file unchanged at some moment, it knows that no other program wrote to
+//! it earlier. It reports that moment as the expiry of an announcement, so that a reclaim accepts any earlier
+//! change time. It does so when the file is opened, and afterwards at growing intervals.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -31,7 +31,8 @@ const MARGIN_NS: i64 = 250_000_000;
 const PAUSE_DIVISOR: u64 = 4;
 const PAUSE_MIN_NS: u64 = 5_000_000_000;
 
-/// How many files one call of [`report_due`] examines. The client waits meanwhile.
+/// The maximum number of files that one call of [`report_due`] examines. It is small because the client's
+/// requests wait during the call.
 const FILES_MAX: usize = 16;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -40,8 +41,8 @@ thread_local! {
     static IS_POLLING: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Reads the state of a handle's file, and the time of day up to which it is known to have had that state.
-/// That time is 0 if no eviction can change the file's times.
+/// Returns the state of a handle's file, and the time of day up to which the file is known to be unchanged.
+/// That time is 0 if it need not be reported, for example because no eviction can change the file's times.
 pub(super) fn examine(fsp: Fsp) -> Option<(FileStamp, i64)> {
     let until_ns = time_of_day_ns() - MARGIN_NS;
     let stamp = Found::of(fsp)?.stamp;

@@ -73,7 +73,8 @@ pub(super) fn note(file: FileId, part: Part) {
     let Some((slot, tag)) = slot_of(file, part) else { return };
     let _ = slot.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |before| {
         let tag = if is_current(before) && tag_in(before) != tag { ALL_FILES } else { tag };
-        // Two changes in one microsecond must not have the same value.
+        // Add a microsecond if the slot already has the current time. Each change must alter the slot's
+        // value, so that `are_synced` notices a change during a sync.
         let time = now_us() + u64::from(before >> TAG_BITS == (now_us() << TAG_BITS) >> TAG_BITS);
         Some(time << TAG_BITS | tag)
     });
@@ -111,7 +112,8 @@ fn now_us() -> u64 {
     now_ns() / 1000
 }
 
-/// Whether a slot is in use and has not expired. Its time may be one microsecond ahead.
+/// Whether a slot is in use and has not expired. The calculation allows for `note` storing a time that is one
+/// microsecond in the future.
 fn is_current(value: u64) -> bool {
     let age_us = ((now_us() + 1) << TAG_BITS).wrapping_sub(value - tag_in(value)) >> TAG_BITS;
     value != 0 && age_us < WRITEBACK_DELAY_MAX_US

@@ -81,7 +81,8 @@ pub(super) unsafe fn vfs_objects(number: c_int) -> *const *const c_char {
     unsafe { smbd::lp_vfs_objects(number) }
 }
 
-/// Ends a request that may have entered a share. Leaves that share again, unless the client now uses it.
+/// Called when a request ends. If the request entered a share but did not result in a tree connect, this
+/// leaves the share again.
 pub(super) fn end_request(has_connected: bool) {
     if HAS_ADDED.take() && !has_connected {
         let (left, index) = SHARES.with(|shares| {

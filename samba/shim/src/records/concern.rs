@@ -34,7 +34,8 @@ pub(crate) fn must_ask(page: Option<&PageReader>, database: Database, key: &[u8]
         }),
         Database::Locking | Database::Brlock => page.may_track_file(key),
         Database::Leases => page.may_track_lease(key),
-        // The VFS module asks about a tree connect, after Samba has admitted the client.
+        // Tree connects need no request here, because the VFS module asks the sidecar after Samba has
+        // admitted the client.
         Database::TconGlobal => false,
     }
 }
@@ -65,8 +66,8 @@ pub(crate) fn must_ask_before_read(
 }
 
 /// Whether a change of a clustered record must be copied to the other nodes, because they need it if this
-/// node dies. That is true of share modes and leases, which contain the names and deletion marks for all
-/// opens of a file. It is also true of the records of a persistent handle, which outlive its process.
+/// node dies. The other nodes need share modes and leases, which contain the names and deletion marks for all
+/// opens of a file. They also need the records of a persistent handle, which outlive the handle's process.
 pub(crate) fn must_mirror(database: Database, flags: CtdbFlags) -> bool {
     let concerns_others = matches!(database, Database::Locking | Database::Leases)
         || flags.has(CtdbFlags::PERSISTENT | CtdbFlags::IN_PROGRESS);
@@ -310,7 +311,8 @@ mod tests {
         assert!(!describes_same_opens(prelude, &stored, &watched(&[], [1, 1], &[0; 4])));
         assert!(!describes_same_opens(prelude, &stored, &[]));
         assert!(describes_same_opens(prelude, &[], &watched(&[[7, 7]], [2, 2], &[0; 4])));
-        // The count exceeds the value, so the rest is empty.
+        // The item count in this prelude is too large for the value's length, so the value describes no
+        // opens.
         assert!(!describes_same_opens(prelude, &stored, &[0xff; 9]));
     }
 

@@ -3,7 +3,7 @@
 //! **Caches.** Samba caches locks and lease states for as long as the sequence number of their database stays
 //! the same. But it reads that number *after* the record. If the record migrates in between, Samba would
 //! trust its cache while another node changes the record. In that case, the shim returns a fake sequence
-//! number that the next call does not match.
+//! number that differs from the next one, so that Samba discards its cache.
 //!
 //! **Holds.** When a record migrates back to this node, `clusterd` keeps it here until the requesting process
 //! has used it. The process releases this *hold* before it waits for its next event.
@@ -17,8 +17,8 @@ use shim_protocol::Database;
 use crate::abi::libtdb::{self, Context};
 use crate::abi::{Opaque, databases, real};
 
-/// The dmaster that `clusterd` writes into a record's header when the record has migrated to another node.
-/// `DMASTER` is the position of that field.
+/// When a record has migrated to another node, `clusterd` writes this value into the dmaster (owner) field of
+/// the local copy's header. `DMASTER` is the position of that field.
 const NO_NODE: u32 = u32::MAX;
 const DMASTER: std::ops::Range<usize> = 8..12;
 
@@ -80,7 +80,7 @@ pub(super) fn after_fetch(tdb: *mut Context, stored: &[u8]) {
 /// As for `epoll_wait(2)`.
 #[unsafe(export_name = "epoll_wait")]
 unsafe extern "C" fn wait_for_events(epoll: c_int, events: Opaque, max: c_int, timeout: c_int) -> c_int {
-    // SAFETY: the message has no data, and the rest is passed through.
+    // SAFETY: the message has no data, and the arguments of `epoll_wait` are passed through.
     unsafe {
         if HOLDER.take().is_some_and(|pid| pid == std::process::id()) {
             // `clusterd` releases the holds when it gets any packet from this process, so send an empty

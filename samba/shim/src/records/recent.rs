@@ -8,7 +8,7 @@ use std::cell::Cell;
 use shim_protocol::{Database, RecordKey};
 
 thread_local! {
-    // All database calls of a process are made in one thread. The self-fence thread makes none.
+    // Thread-local state is enough, because a process makes all its database calls in one thread.
     static FILE: Cell<Option<[u8; 24]>> = const { Cell::new(None) };
     static LEASE: Cell<Option<[u8; 32]>> = const { Cell::new(None) };
     static LOCKED_FILE: Cell<Option<[u8; 24]>> = const { Cell::new(None) };

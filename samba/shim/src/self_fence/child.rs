@@ -53,8 +53,8 @@ pub(crate) fn adopt() -> bool {
     is_new
 }
 
-/// Interposes the C library's `recvmsg`, to adopt a child that is about to receive a file descriptor. That is
-/// possible only if the message has room for control data.
+/// Interposes the C library's `recvmsg`, to adopt a child that is about to receive a file descriptor. A call
+/// can receive a descriptor only if the message has room for control data.
 ///
 /// # Safety
 ///

@@ -68,7 +68,8 @@ pub(crate) fn report(send: impl FnMut(u32) -> bool) {
     }
 }
 
-/// The `waitpid` of the C library, with which Samba reaps its children.
+/// Interposes the C library's `waitpid`, with which Samba reaps its children, to detect the children that
+/// were killed by their timer.
 ///
 /// # Safety
 ///

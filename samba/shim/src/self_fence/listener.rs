@@ -2,8 +2,8 @@
 //!
 //! After a failover, all clients of the dead node connect at once. Two things let the listener survive that:
 //!
-//! - **A long backlog.** Samba's is 50, and the kernel drops the packets of further clients. These retransmit
-//!   with exponential backoff, so their handles can expire while `smbd` is idle.
+//! - **A long backlog.** Samba's own backlog is 50, and the kernel drops the packets of further clients.
+//!   Those clients retransmit with exponential backoff, so their handles can expire while `smbd` is idle.
 //! - **A late timer.** A fork waits for kernel locks that a thousand other processes use too, and the
 //!   self-fence thread of the parent waits for the fork. If the timer killed the listener then, all clients
 //!   of a healthy node would lose their connections. The delay is safe because the listener has no open file,

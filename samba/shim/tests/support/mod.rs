@@ -18,7 +18,8 @@ pub(crate) const SELF_FENCE_TICK: Duration = Duration::from_millis(20);
 /// The minimum length of a durable open's record.
 pub(crate) const DURABLE_LEN: u32 = 64;
 
-/// The database in which the keys 00000001 to 00000009 are tracked, so that each change needs a request.
+/// A database in which the keys 00000001 to 00000009 are tracked. Changing one of those records makes the
+/// shim send a request.
 pub(crate) const TRACKED: Database = Database::Brlock;
 
 /// The directory of a test, with a fake sidecar.
@@ -73,7 +74,8 @@ impl Rig {
     pub(crate) fn bound_program(&mut self, lease: Duration) -> (Program, Connection) {
         let mut program = self.program();
         let connection = self.sidecar.bind(lease);
-        // The reply comes after the page names the instance, so the program is bound from here on.
+        // Make one request. The shim checks the page when it gets the reply, so the program is bound when
+        // this call returns.
         self.sidecar.proceed(&mut program, &store(TRACKED, "00000001", "aa"));
         (program, connection)
     }
@@ -110,7 +112,7 @@ pub(crate) fn clustered(database: Database) -> String {
     format!("{}.1", database.file_name())
 }
 
-/// The line for the program that stores a record.
+/// Returns the input line that makes the program store a record.
 pub(crate) fn store(database: Database, key: &str, value: &str) -> String {
     format!("store {database} {key} {value}")
 }
@@ -210,7 +212,8 @@ impl FakeSidecar {
         let listener = UnixListener::bind(&self.socket).expect("socket");
         let sender = self.sender.clone();
         let open = self.open.clone();
-        // The thread ends with the test's process. After `stop`, no process can connect to it.
+        // This thread runs until the test process exits. That is harmless, because `stop` removes its socket
+        // file.
         std::thread::spawn(move || {
             while let Ok((stream, _)) = listener.accept() {
                 open.lock().expect("no thread panicked").push(stream.try_clone().expect("descriptor"));
@@ -225,7 +228,7 @@ impl FakeSidecar {
         self.asked.recv_timeout(wait::LIMIT).expect("a request arrives")
     }
 
-    /// The next hello and its connection, without an answer.
+    /// Receives the next request, which must be a hello, and returns it without replying.
     pub(crate) fn hello(&self) -> Asked {
         let asked = self.next();
         assert!(matches!(asked.request, Request::Hello { .. }), "expected a hello, got {:?}", asked.request);
@@ -396,7 +399,7 @@ fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).expect("a test's duration")
 }
 
-/// An instant on the clock of the lease.
+/// Returns the time `duration` from now, on the clock of the service lease.
 fn nanos_from_now(duration: Duration) -> u64 {
     shim_protocol::page::now_ns() + nanos(duration)
 }
