@@ -1,4 +1,5 @@
-//! Conversions between `pb` and `statedb`. Most are tables of fields: see `field`.
+//! Conversions between the protobuf types in `pb` and the validated types of `statedb`. Most are generated
+//! from tables by the macros in `field`.
 
 #[macro_use]
 mod field;
@@ -22,8 +23,8 @@ use crate::WireError;
 pub use enumerations::{close_reason, remediation_step};
 pub use handles::final_response;
 
-/// The advice for an operator whose stored state comes from a gRPC server of release 0.1.0. Only that release
-/// let the cluster decide conflicts.
+/// The advice for an operator whose stored state cannot be read, because an SMB server used the gRPC API of
+/// release 0.1.0. Only that release let the cluster decide conflicts between opens.
 const ABOUT_0_1_0: &str = "only release 0.1.0 can read the state of a gRPC server of that release: run \
      0.1.0, or stop all nodes and form a new cluster with empty data directories, which loses all handles";
 
@@ -43,7 +44,7 @@ pub fn decode_stored<M: Message + Default>(message: &'static str, bytes: &[u8]) 
     Ok(decoded)
 }
 
-/// Decodes a stored message into a checked type. `M` is its message.
+/// Decodes stored bytes as the protobuf message `M`, and converts the message to the validated type `T`.
 ///
 /// # Errors
 ///

@@ -12,7 +12,7 @@ use crate::pb::join::v1::{self as pb, join_response};
 /// The longest name or address, in bytes.
 const WORD_LEN_MAX: usize = 260;
 
-/// Bytes that must not reach a log.
+/// Secret bytes. `Debug` hides them, so that they cannot end up in a log.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Secret<const N: usize>(pub [u8; N]);
 
@@ -22,7 +22,8 @@ impl<const N: usize> fmt::Debug for Secret<N> {
     }
 }
 
-/// All that a machine needs to join. Its text is `ROLE.SECRET.FINGERPRINT@HOST:PORT`.
+/// A join token, which holds everything that a machine needs to join the cluster. It is written as
+/// `ROLE.SECRET.FINGERPRINT@HOST:PORT`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Token {
     /// Whether the token's holder asks to be a file server. The server checks this against its own record of
@@ -30,13 +31,14 @@ pub struct Token {
     pub is_file_server: bool,
     /// Authenticates the machine.
     pub secret: Secret<16>,
-    /// Authenticates the cluster: the SHA-256 of the certificate of its CA.
+    /// The SHA-256 hash of the cluster's CA certificate, by which the joining machine authenticates the
+    /// cluster.
     pub fingerprint: [u8; 32],
-    /// The node with the CA, `host:port`.
+    /// The address of the node that holds the CA, as `host:port`.
     pub address: String,
 }
 
-/// A text is not a token. The error omits the text, which may contain a secret.
+/// The error for text that is not a valid token. It does not include the text, which may contain a secret.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("this is not a whole token: copy it exactly as `holdfast token create` has printed it")]
 pub struct NotAToken;
@@ -69,27 +71,28 @@ impl FromStr for Token {
     }
 }
 
-/// A checked [`pb::JoinRequest`], which explains the fields.
+/// A validated [`pb::JoinRequest`]. See that message for details of the fields.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
     /// The secret of the token.
     pub secret: Secret<16>,
-    /// The wanted role.
+    /// Whether the machine asks to be a file server rather than a voter.
     pub is_file_server: bool,
     /// A secret that stays the same when the machine retries, so that the server recognises the retry.
     pub attempt: Secret<32>,
-    /// `None` if a member asks for the key of the file servers.
+    /// The machine that wants to join. `None` if an existing member only asks for the file servers' key.
     pub applicant: Option<Applicant>,
 }
 
-/// A machine that wants to become a node. Its texts are short, and safe to log.
+/// A machine that wants to become a node. Its name and address are short and printable, so they are safe to
+/// log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Applicant {
     /// Its name.
     pub name: String,
     /// The machine's address, as `host:port`.
     pub address: String,
-    /// An uncompressed point of P-384.
+    /// The machine's public key, as an uncompressed point on the curve P-384.
     pub public_key: [u8; 97],
 }
 
@@ -128,7 +131,7 @@ impl TryFrom<pb::JoinRequest> for Request {
 /// Why a request is not granted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// An administrator has to act.
+    /// A retry will not help until an administrator has fixed the cause.
     #[error("{0}")]
     Final(String),
     /// A retry may succeed.

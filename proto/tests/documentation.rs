@@ -32,7 +32,7 @@ fn every_message_field_value_and_call_has_a_comment_of_whole_sentences() {
     let mut bare = Vec::new();
     for file in &descriptors.file {
         let locations = file.source_code_info.as_ref().map_or(&[][..], |info| &info.location);
-        // A status may follow the last sentence.
+        // Also accept `]`, because a comment may end with an NTSTATUS in brackets.
         let is_sentence = |text: &str| text.trim_end().ends_with(['.', ':', ']']);
         let commented: BTreeSet<&[i32]> = locations
             .iter()
@@ -50,7 +50,7 @@ fn every_message_field_value_and_call_has_a_comment_of_whole_sentences() {
                 let path = [place::MESSAGE, at, place::MEMBER, field_at];
                 check(&path, format!("{}.{}", message.name(), field.name()));
             }
-            // The compiler makes a nested type for each map.
+            // Allow the nested types that the protobuf compiler generates for map fields.
             let has_only_maps = message
                 .nested_type
                 .iter()

@@ -10,9 +10,9 @@ use crate::records::{OpenGlobal, SecurityId, ServerId};
 /// How many bytes longer a SID with 15 sub-authorities (the maximum) is than a SID with 5.
 const LONGEST_SID_ADDS: u32 = 4 * 10;
 
-/// The minimum length of the `open_global` value of a durable open: one byte more than the longest value of a
-/// non-durable open. A durable open with a short SID is still longer, because its cookie adds at least 270
-/// bytes.
+/// The length from which an `open_global` value must belong to a durable open. It is one byte more than the
+/// longest possible value of a non-durable open. Every durable open reaches this length, even with a short
+/// SID, because its cookie adds at least 270 bytes.
 #[must_use]
 pub fn open_global_durable_min_len(layout: Layout) -> u32 {
     u32::from(layout.open_len) + LONGEST_SID_ADDS + 1

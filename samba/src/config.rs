@@ -74,7 +74,7 @@ const MAX_PROTOCOL: &str = "server max protocol";
 /// The options that a share needs so that clients try the targets of its DFS links in the given order.
 const NEEDED_FOR_DFS: [(&str, bool); 2] = [("msdfs root", true), ("msdfs shuffle referrals", false)];
 
-/// Without this option, smbd answers no request for a referral.
+/// Unless this option is enabled, smbd does not answer requests for DFS referrals.
 const HOST_MSDFS: &str = "host msdfs";
 
 /// With this option, smbd does not listen on addresses that are added after its start.
@@ -83,13 +83,13 @@ const BIND_INTERFACES_ONLY: &str = "bind interfaces only";
 /// With this option, smbd still grants durable handles, but loses those with byte-range locks.
 const POSIX_LOCKING: &str = "posix locking";
 
-/// The option that says when changes through durable opens are acknowledged. Its value is `strict` (the
-/// default) or [`RELAXED`].
+/// The option that decides whether changes made through durable opens are synced before they are
+/// acknowledged. Its value is `strict` (the default) or [`RELAXED`].
 const DURABILITY: &str = "holdfast:durability";
 const RELAXED: &str = "relaxed";
 
-/// Samba's own persistent handles, since 4.25. With this option, databases that are not clustered have
-/// another format.
+/// The option that enables Samba's own persistent handles (since 4.25). It changes the format of
+/// non-clustered databases, so Holdfast accepts it only if the databases of opens are clustered.
 const PERSISTENT_HANDLES: &str = "persistent handles";
 
 /// The databases of opens and sessions. With `ctdb:NAME = no` for each, the nodes of a Samba cluster share
@@ -130,7 +130,7 @@ pub struct SambaConfig {
     pub shares: Vec<ShareSection>,
     /// The configuration of usershares, or `None` if users may not create shares.
     usershares: Option<Usershares>,
-    /// The output of testparm, from which [`Self::parse`] makes this configuration again.
+    /// The raw output of testparm. [`Self::parse`] can rebuild this configuration from it.
     pub printed: String,
 }
 
@@ -191,10 +191,11 @@ pub struct ShareSection {
     pub is_available: bool,
     /// Whether a client without an account may connect to the share.
     pub admits_guests: bool,
-    /// Whether a `root preexec` may create or mount its root when a client connects.
+    /// Whether the share has a `root preexec` script, which may create or mount the share's root when a
+    /// client connects.
     pub has_preexec: bool,
-    /// The options that can make the share refuse a client, but that a rehearsal does not exercise. There is
-    /// one option per line.
+    /// The share's options that can cause a client to be refused, one per line. It lists only options that a
+    /// takeover rehearsal does not exercise.
     pub refusals: String,
     /// Its `vfs objects`.
     modules: Vec<String>,
@@ -212,7 +213,7 @@ pub struct ShareSection {
 }
 
 impl ShareSection {
-    /// Whether its `vfs objects` have this module.
+    /// Whether the share's `vfs objects` option lists the named module.
     #[must_use]
     pub fn has_module(&self, name: &str) -> bool {
         self.modules.iter().any(|module| module == name)
@@ -283,7 +284,7 @@ impl SambaConfig {
         Self::parse(run_testparm(testparm, smb_conf, &[option], QUICK_TIMEOUT)?, smb_conf)
     }
 
-    /// Fills in the defaults that only the build of `smbd` knows.
+    /// Fills in the defaults that are compiled into `smbd`, by running `smbd -b`.
     ///
     /// # Errors
     ///
@@ -329,7 +330,7 @@ impl SambaConfig {
             shares_opens,
             has_persistent_handles,
         };
-        // Samba ignores the case of names, but not that of paths.
+        // Normalise the values for comparison. Samba ignores case in names, but not in paths.
         let compared = |option: &'static str| match global(option) {
             path if path.starts_with('/') => (option, path.to_owned()),
             name => (option, name.to_uppercase()),
@@ -452,7 +453,8 @@ impl TestparmOutput {
             } else if let (Some(Section { parameters, .. }), Some((name, value))) =
                 (sections.last_mut(), line.split_once('='))
             {
-                // Samba ignores the case of a name, and spaces around the colon of a module's option.
+                // Normalise the option's name, because Samba ignores its case, and any spaces around the
+                // colon in `module:option`.
                 let name = name.split(':').map(str::trim).collect::<Vec<_>>().join(":").to_lowercase();
                 parameters.insert(name, value.trim().to_owned());
             }
@@ -469,7 +471,7 @@ impl TestparmOutput {
         }
         let Section { parameters: options, .. } = &self.sections[*self.indices.get(GLOBAL)?];
         let idmap = options.iter().filter(|(option, _)| option.starts_with("idmap config"));
-        // A range may be written with spaces.
+        // Remove spaces, so that the ranges `1 - 9` and `1-9` compare equal.
         let line =
             |(option, value): (_, &String)| format!("{option} = {}\n", value.to_lowercase().replace(' ', ""));
         let backend = match global(&format!("idmap config {}:backend", global("workgroup").to_lowercase())) {
@@ -553,7 +555,8 @@ impl TestparmOutput {
         wrong.map(problem).collect()
     }
 
-    /// The value of [`DURABILITY`] in lower case. testparm prints the options of modules as they are written.
+    /// The value of [`DURABILITY`], converted to lower case because testparm does not normalise the options
+    /// of modules.
     fn durability(&self, section: &str) -> String {
         self.parameter(section, DURABILITY).to_lowercase()
     }
@@ -574,7 +577,7 @@ impl TestparmOutput {
         let are_allowed = !["", "0"].contains(&self.parameter(GLOBAL, "usershare max shares"));
         are_allowed.then(|| Usershares {
             directory: self.parameter(GLOBAL, "usershare path").into(),
-            // Each usershare has a path of its own.
+            // Leave the template's path empty, because each usershare defines its own path.
             template: ShareSection {
                 path: PathBuf::new(),
                 admits_guests: self.is_set(GLOBAL, "usershare allow guests"),
@@ -600,7 +603,7 @@ impl TestparmOutput {
     /// handles need when a client connects.
     fn is_for_time_machine(&self, section: &str) -> bool {
         let mut modules = self.parameter(section, "vfs objects").split([' ', '\t', ',']);
-        // testparm prints the options of modules as they are written.
+        // testparm does not normalise the options of modules, so accept every spelling of "yes".
         let value = self.parameter(section, "fruit:time machine").to_lowercase();
         modules.any(|name| name == "fruit") && ["yes", "true", "on", "1"].contains(&value.as_str())
     }

@@ -2,8 +2,8 @@
 //!
 //! # What must stay true
 //!
-//! - An orphan's own record is stored last and deleted first. So if it exists, all other records of the
-//!   orphan exist, too.
+//! - An orphan's own record (in `smbXsrv_open_global.tdb`) is stored last and deleted first. So if it exists,
+//!   all other records of the orphan exist, too.
 //! - A share-mode entry with a lease is stored after the lease and deleted before it, because smbd panics if
 //!   the lease is missing.
 //! - An orphan is placed only if no other open contradicts it, and only if the file's records have not
@@ -53,12 +53,13 @@ pub enum Location {
     },
 }
 
-/// An orphan: a disconnected open without a keeper.
+/// An orphan: a disconnected open that no live SMB server holds.
 #[derive(Clone, Copy, Debug)]
 pub struct Orphan<'a> {
     /// The open.
     pub image: &'a OpenImage,
-    /// The time of the disconnection that smbd's own tools show. It has no effect on when the open expires.
+    /// The disconnect time to write into the record. Samba's tools display it, but it does not affect when
+    /// the open expires.
     pub disconnected_at: SystemTime,
 }
 
@@ -200,8 +201,9 @@ impl LocalDatabases {
         of_opens.map(|record| Ok(OpenGlobal::decode(self.layout, &record.value)?)).collect()
     }
 
-    /// The opens that are not durable, except those that clients reopen transparently. These are opens
-    /// without access to a file's data, and opens of directories (if the records identify them as such).
+    /// Lists the non-durable opens whose loss a client would notice. It leaves out opens that clients reopen
+    /// transparently: opens without access to a file's data, and opens of directories (if the records
+    /// identify them as such).
     ///
     /// # Errors
     ///
@@ -218,8 +220,8 @@ impl LocalDatabases {
             let record = LockingRecord::decode(self.layout, &value)?;
             let Some(ShareModes { data: Some(data), entries }) = record.share_modes() else { continue };
             let name = data.base_name.as_deref().unwrap_or_default();
-            // Skip directories, which have no recorded write time. Since Samba 4.23, files
-            // have none either, so only the share's root can be recognised.
+            // Skip directories. Before Samba 4.23, they can be recognised by their missing write time. Later
+            // versions record no write time at all, so only the share's root can be recognised.
             if name == "." || (self.layout.delays_write_time && data.old_write_time.0 == 0) {
                 continue;
             }
@@ -280,8 +282,9 @@ impl LocalDatabases {
     }
 
     /// Returns a predicate that says whether a disconnected open still exists. An open exists if the cluster
-    /// knows it, or if `may_exist` accepts it. Its record alone proves nothing: smbd keeps some opens that
-    /// the cluster closed when they were disconnected, and a CTDB recovery can bring back closed opens.
+    /// knows it, or if `may_exist` accepts it. A record in Samba's database is no proof that the open exists:
+    /// smbd keeps some opens that the cluster closed when they were disconnected, and a CTDB recovery can
+    /// bring back closed opens.
     ///
     /// Only the opens in `disconnected` are examined. Any other open was disconnected after the caller read
     /// the records, and counts as existing.
@@ -307,8 +310,8 @@ impl LocalDatabases {
     /// dead or its disconnected open has ended. smbd never removes stale locks, and they make it refuse
     /// oplocks, locks and reconnects, even for a new file that reuses the inode.
     ///
-    /// A record that cannot be read or locked is skipped, and an error is returned at the end. An error that
-    /// may be temporary takes precedence over a damaged record.
+    /// A record that cannot be read or locked is skipped, and an error is returned at the end. If there are
+    /// several errors, one that may be temporary is returned in preference to one about a damaged record.
     ///
     /// # Errors
     ///
@@ -423,8 +426,8 @@ impl LocalDatabases {
         })
     }
 
-    /// Whether the record of a lease names `file` by a path other than `path`, while no live process has the
-    /// file open under that lease.
+    /// Whether a lease's record has an outdated name for `file`: the name differs from `path`, and no live
+    /// process has the file open under that lease.
     ///
     /// # Errors
     ///

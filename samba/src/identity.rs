@@ -10,7 +10,8 @@ use crate::config::Domain;
 use crate::process::{self, CommandError};
 use crate::tdb::{LibtdbError, Tdb, TdbFile};
 
-/// The timeout for each tool. They take some 10 ms, or seconds if there are many users.
+/// The timeout for running one of Samba's tools. A run usually takes tens of milliseconds, or seconds if
+/// there are many users.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The fields of `pdbedit` that restrict where and when a user may log on.
@@ -77,8 +78,8 @@ impl Tools {
     /// Returns the name, the uid and a description of each local user. The description has one line for each
     /// property that affects the user's logon.
     ///
-    /// It includes one byte of the password hash, which is enough to detect most differing passwords. For
-    /// that reason, only file servers may see it.
+    /// The description includes one byte of the password hash, which is enough to detect most password
+    /// differences between nodes. Because that byte is sensitive, only file servers may see the description.
     ///
     /// # Errors
     ///

@@ -22,8 +22,9 @@
 //!
 //! smbd keeps some state only in its memory. Before 4.25 that includes the CreateOptions: an open with
 //! FILE_DELETE_ON_CLOSE looks like any other until the file is marked for deletion. An image also lacks an
-//! oplock break in progress (a lease break is in the lease's record). If the lock sequence array has changed,
-//! or a READ has moved the position, the image lacks that until smbd next stores the open's own record.
+//! oplock break in progress (a lease break is in the lease's record). Changes to the lock sequence array, and
+//! a file position that a READ has advanced, reach the image only when smbd next stores the open's own
+//! record.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -43,7 +44,7 @@ use crate::records::{
     ShareModeData, ShareModeEntry, ShareModes, file_key, lease_record_key,
 };
 
-/// The version of an application instance whose client gave none.
+/// The AppInstanceVersion that Samba stores if the client sent none.
 const NO_VERSION: AppInstanceVersion = AppInstanceVersion { high: 0, low: 0 };
 
 /// The CreateAction of an open of an existing file (MS-SMB2 2.2.14), and of every reconnect.
@@ -52,7 +53,8 @@ const FILE_OPENED: u32 = 1;
 /// The version of the stored format of images.
 const FORMAT_VERSION: u16 = 3;
 
-/// The format of an image without groups. Release 0.2.0 can decode only this format.
+/// The format version of an image that does not list the user's groups. Release 0.2.0 can decode only this
+/// version.
 const FORMAT_WITHOUT_GROUPS: u16 = 2;
 
 /// One durable open, self-contained.
@@ -82,7 +84,7 @@ pub enum CaptureResult {
 /// The effect of a stored record on an image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ImageChange {
-    /// There is no change that a surviving node has to know.
+    /// Nothing has changed that needs to be replicated.
     Same,
     /// The image was updated and has to be replicated.
     Changed,
@@ -171,7 +173,7 @@ impl OpenImage {
             return Ok(ImageChange::Gone);
         }
         // smbd stores the position, the allocation size and the sticky write time flag only at a disconnect.
-        // Until then, the values in this image are newer.
+        // While the open is connected, the values in this image are newer, so keep them.
         if let (Holder::Process(_), Some(cookie)) = (open_global.holder(), &mut open_global.backend_cookie) {
             let DurableCookie { position, initial_allocation_size, write_time_forced, .. } = *self.cookie();
             *cookie =
@@ -213,19 +215,21 @@ impl OpenImage {
         let Some(entry) = own_entry(share_modes, &self.open_global)? else {
             return Ok(ImageChange::Gone);
         };
-        // During another client's CREATE, the data may be missing between two stores.
+        // The per-file data may be missing briefly during another client's CREATE. Keep the known data in
+        // that case.
         let data = share_modes.data.as_ref().unwrap_or(&self.data);
         if *entry == self.entry && data.describes_same_file(&self.data) {
             return Ok(ImageChange::Same);
         }
         let entry = entry.clone();
-        // At the start of a CLOSE, smbd stores the entry without its lease.
+        // Drop the lease if the entry no longer has one. smbd stores the entry that way at the start of a
+        // CLOSE.
         let lease = if entry.lease().is_some() { self.lease.clone() } else { None };
         self.replace(Self { entry, data: data.clone(), lease, ..self.clone() })
     }
 
-    /// Resets the file name in the image to `known_as`, the open's previous name, if the name in the share
-    /// modes belongs to another open. `name_hash` is smbd's hash of a share's root and a path below it.
+    /// Restores the open's previous file name, `known_as`, if the name in the share-mode record belongs to
+    /// another open. `name_hash` computes smbd's name hash from a share's root and a relative path.
     ///
     /// The share modes can have a foreign name in three cases. A file with two hard links has one record,
     /// with the name under which it was first opened. A new file can briefly have the record of a deleted
@@ -341,7 +345,8 @@ impl OpenImage {
         Self { byte_range_locks, ..self }
     }
 
-    /// Sets [`Self::groups`]. Only a cluster with [`statedb::ClusterVersion::REMEDIATION`] can store them.
+    /// Sets [`Self::groups`]. Call this only once the cluster has reached
+    /// [`statedb::ClusterVersion::REMEDIATION`], because older nodes cannot decode an image with groups.
     pub fn set_groups(&mut self, groups: &[u8]) {
         self.groups = Some(groups.into());
     }
@@ -390,7 +395,7 @@ impl OpenImage {
         if !self.layout.delays_write_time {
             image.data.old_write_time = NtTime::from(self.cookie().stat.mtime);
         }
-        // Encoding drops the fields that the layout does not have.
+        // Encode and decode the image, to clear the fields that the new layout does not have.
         Ok(Self::decode(&image.encode())?.with_byte_range_locks(image.byte_range_locks))
     }
 
@@ -542,7 +547,7 @@ impl OpenImage {
     fn oplock(&self) -> Oplock {
         match &self.lease {
             Some(lease) => {
-                // smbd also counts the epoch of a v1 lease, but does not tell the client.
+                // Report epoch 0 for a v1 lease. smbd counts its epoch too, but never sends it to the client.
                 let (version, epoch) = match lease.lease_version {
                     0 | 1 => (LeaseVersion::V1, LeaseEpoch::default()),
                     _ => (LeaseVersion::V2, lease.epoch),
@@ -649,7 +654,7 @@ fn own_entry<'a>(
 
 fn oplock_level(entry: &ShareModeEntry) -> Result<Oplock, ImageError> {
     match entry.op_type {
-        // The lease's record has its state.
+        // A lease has no oplock level. Its state is in the lease's own record.
         ShareModeEntry::NO_OPLOCK | ShareModeEntry::LEASE_OPLOCK => Ok(Oplock::None),
         ShareModeEntry::EXCLUSIVE_OPLOCK => Ok(Oplock::Exclusive),
         ShareModeEntry::BATCH_OPLOCK => Ok(Oplock::Batch),
@@ -686,7 +691,7 @@ fn no_data(id: DurableFileId, file: FileKey) -> ImageError {
 /// An open cannot be captured, or an image cannot be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ImageError {
-    /// A record does not have its layout.
+    /// A record does not match the expected layout.
     #[error(transparent)]
     Record(#[from] RecordError),
     /// The records do not describe one durable open, or the image is damaged or has an unknown format.

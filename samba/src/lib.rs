@@ -2,7 +2,7 @@
 //!
 //! `smbd` keeps an open in four volatile databases, and a tree connect in a fifth. This crate reads their
 //! records and builds a self-contained image of each durable open. It writes the image of an orphan into the
-//! databases of another smbd, which then does the reclaim by its own logic.
+//! databases of another smbd, which then handles the reclaim like any other reconnect.
 //!
 //! ```text
 //!  values that smbd stores ──records──► checked types ──image──► OpenImage ──► statedb::OpenDescription
@@ -21,8 +21,8 @@
 //!   shim.
 //! - [`running`]: how the running smbd was started.
 //!
-//! This crate does not communicate with the shim (see the crates `frame` and `node`). It also does not decide
-//! which orphans are placed and when, or watch for the exit of smbd.
+//! This crate does not communicate with the shim (see `samba/shim-protocol` and `node/smb-service`). It also
+//! does not decide which orphans are placed and when, or watch for the exit of smbd.
 
 #![cfg_attr(not(test), warn(clippy::missing_errors_doc, clippy::too_many_lines))]
 

@@ -114,7 +114,8 @@ impl Traces {
         local: Option<&OpenGlobal>,
         is_alive: impl Fn(ServerId) -> bool,
     ) -> Self {
-        // The record of a disconnected open does not name the process that wrote the shared records.
+        // A disconnected open's record does not name the process that wrote the shared records, so fall back
+        // on the image in that case.
         let local = local.filter(|open| open.holder() != Holder::Disconnected);
         let known = local.or(Some(image.open_global())).filter(|open| !is_alive(open.server_id));
         Self::of_record(image.durable_file_id(), known)
@@ -157,11 +158,12 @@ pub fn place_open_global(
             && local.open_owner == orphan.open_owner
     };
     // When a node of a CTDB cluster dies, the newest copy of a record may be lost, and the recovery finds an
-    // older copy on another node. The sequence number shows that, because every store increments it.
+    // older copy on another node. Such a copy must be replaced. It can be recognised by its sequence number,
+    // which every store increments.
     let is_older =
         |local: &OpenGlobal| (1..=u32::MAX / 2).contains(&orphan.seqnum.wrapping_sub(local.seqnum));
-    // After a refused claim, smbd stores the open as disconnected, but without a cookie that allows a
-    // reconnect.
+    // After a refused claim, smbd stores the open as disconnected, but with a cookie that forbids a
+    // reconnect. Such a record must be replaced too.
     let can_come_back =
         |local: &OpenGlobal| local.backend_cookie.as_ref().is_some_and(|cookie| cookie.allow_reconnect);
     if let Some(local) = local {
@@ -211,8 +213,8 @@ pub fn place_entry(record: &mut LockingRecord, image: &OpenImage, traces: Traces
     let placed =
         ShareModeEntry { server_id: ServerId::DISCONNECTED, share_file_id: id.0, ..image.entry().clone() };
     // Prefer the image's sticky write time. After a CTDB recovery, the record may be an older copy, whose
-    // sticky write time is outdated or belongs to a deleted file with the same inode. The record's entries do
-    // not reveal an older copy, because they may all belong to live processes.
+    // sticky write time is outdated or belongs to a deleted file with the same inode. An older copy cannot be
+    // recognised by its entries, because they may all belong to live processes.
     let write_time = |data: &ShareModeData| match image.data().changed_write_time {
         NtTime(0) => data.changed_write_time,
         of_image => of_image,
@@ -260,7 +262,8 @@ fn increment_epochs(lock: &mut ShareModeLock) {
     lock.data_epoch = lock.data_epoch.wrapping_add(1);
 }
 
-/// The lock of a new record. Its epochs start at the image's content epoch, which serves as a random number.
+/// Creates the lock structure for a new record. Its epochs start at the image's content epoch, which serves
+/// as a random number.
 fn new_lock(data: &ShareModeData) -> ShareModeLock {
     ShareModeLock {
         exclusive: ServerId::NONE,

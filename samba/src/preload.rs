@@ -48,7 +48,7 @@ pub enum Preload {
 }
 
 impl Preload {
-    /// Asks the loader. `smbd` itself is not run.
+    /// Asks the dynamic loader whether it can preload `shim` into `smbd`. `smbd` itself is not run.
     ///
     /// # Errors
     ///
@@ -65,7 +65,8 @@ impl Preload {
         let is_shim = |line: &str| line.trim_start().starts_with(shim.as_ref());
         let is_libtdb = |line: &str| line.trim_start().starts_with("libtdb.so");
         let lines = || printed.stdout.lines();
-        // A listed shim may still lack a symbol. Then the loader prints an error.
+        // The loader lists the shim even if a symbol that the shim needs is missing, so check its error
+        // output too.
         Ok(if !lines().any(is_shim) || printed.stderr.contains(shim.as_ref()) {
             Self::ShimMissing { why: printed.stderr.trim().to_owned() }
         } else if !lines().any(is_libtdb) {
@@ -81,7 +82,7 @@ impl Preload {
 
 /// The functions of [`REPLACED`] that the loader does not look up for any library of `smbd`.
 fn called_directly(smbd: &Path) -> Result<Vec<&'static str>, CommandError> {
-    // The loader looks up all functions at once, prints a line for each, and exits.
+    // These variables make the loader resolve all functions at once, print a line for each, and exit.
     let flags = ["LD_TRACE_LOADED_OBJECTS", "LD_WARN", "LD_BIND_NOW"].map(|name| (name, "1"));
     let printed = process::printed(Command::new(smbd).envs(flags).env("LD_DEBUG", "bindings"), TIMEOUT)?;
     // "binding file … to …: normal symbol `messaging_send' [SAMBA_4.17.12]"

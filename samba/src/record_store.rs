@@ -6,8 +6,8 @@
 //! # What must stay true
 //!
 //! - At most one chain is locked at a time.
-//! - While a chain is locked, no request is sent to another process. The decision about a record uses only
-//!   cached information.
+//! - While a chain is locked, no request is sent to another process. The code that decides how to edit a
+//!   record must therefore rely on cached information.
 
 mod cluster;
 
@@ -90,8 +90,8 @@ pub trait RecordStore: Send {
     fn can_revert(&self) -> bool;
 }
 
-/// The free space, in bytes, that placing must leave in the file system of the databases. smbd needs this
-/// space when clients reclaim their opens.
+/// The free space, in bytes, that must remain in Samba's lock directory after orphans are placed. smbd needs
+/// this space when clients reclaim their opens.
 const RESERVED_FOR_SMBD: u64 = 1 << 20;
 
 /// The databases of a single smbd.

@@ -72,7 +72,7 @@ impl RunningSmbd {
             started_at: stat.started_at,
             has_shim: maps.split(|byte| *byte == b'\n').any(|mapped| is_file(mapped, SHIM)),
             preloads_shim: variable("LD_PRELOAD").is_some_and(|libraries| {
-                // ld.so(8): separated by spaces or colons.
+                // The libraries are separated by spaces or colons: see ld.so(8).
                 libraries.split(|byte| b" :".contains(byte)).any(|library| is_file(library, SHIM))
             }),
             run_dir: variable(shim_protocol::RUN_DIR_ENV)
@@ -110,13 +110,13 @@ mod tests {
         fn start(name: &str, environment: &[(&str, &str)]) -> Self {
             let dir = tempfile::tempdir().unwrap();
             let program = dir.path().join(name);
-            // Copied by another process: a program cannot be run while this process, or a fork of it, has the
-            // file open for writing.
+            // Let `cp` make the copy. If this process wrote the file, a child forked by another test could
+            // keep it open for writing, and it could not be executed.
             assert!(Command::new("cp").arg("/bin/sleep").arg(&program).status().unwrap().success());
             let mut command = Command::new(&program);
             let child = command.arg("60").envs(environment.iter().copied()).spawn().unwrap();
             fs::write(dir.path().join("smbd.pid"), child.id().to_string()).unwrap();
-            // The kernel shows a new program before it shows its environment.
+            // Wait for the environment, which appears in `/proc` slightly later than the new program.
             let environment = format!("/proc/{}/environ", child.id());
             wait::blocking_until!(!fs::read(&environment).unwrap().is_empty(), "its environment");
             Self { child, dir }
@@ -153,7 +153,7 @@ mod tests {
         assert_eq!(Sleeping::start("other", &[]).find(), None);
         let mut ended = Sleeping::start("smbd", &[]);
         ended.child.kill().unwrap();
-        // It stays a zombie until its status is read.
+        // The process is now a zombie, which must not be found either.
         wait::blocking_until!(ended.find().is_none(), "its end");
         ended.child.wait().unwrap();
         assert_eq!(ended.find(), None);

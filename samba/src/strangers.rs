@@ -19,8 +19,9 @@ use crate::running::maps_of;
 /// Samba's file server library. `smbstatus`, `net` and the RPC daemons load it, too.
 const SERVER_LIBRARY: &[u8] = b"/libsmbd-base";
 
-/// Only `smbd` keeps the first database open. It opens the second one at the end of its startup: before that
-/// it serves no client, and the shim may not have started its thread. CTDB appends a number to the names.
+/// The databases by which a running `smbd` is recognised. No other program keeps the first one open. `smbd`
+/// opens the second one at the end of its startup; until then it serves no client, and the shim may not have
+/// started its thread. CTDB appends a number to both names.
 const SERVER_DATABASES: [&str; 2] = ["smbXsrv_client_global.tdb", "smbXsrv_open_global.tdb"];
 
 /// How many of a process's file descriptors are searched for the databases. `smbd` opens them at startup, so
@@ -48,18 +49,18 @@ impl Stranger {
         of_process(self.pid, start).join(path.strip_prefix("/").unwrap_or(path))
     }
 
-    /// The `smb.conf` in its arguments. Returns `None` if it uses the default, or has overwritten its
-    /// arguments.
+    /// The path of the `smb.conf` on this `smbd`'s command line. Returns `None` if the process uses the
+    /// default path, or has overwritten its arguments.
     #[must_use]
     pub fn smb_conf(&self) -> Option<PathBuf> {
         smb_conf_in(&fs::read(of_process(self.pid, "cmdline")).ok()?).map(|path| self.path(path))
     }
 }
 
-/// A repeated search for such `smbd`s. It caches the results of earlier rounds.
+/// Searches repeatedly for `smbd`s that no sidecar controls, and caches results between the rounds.
 #[derive(Debug, Default)]
 pub struct Search {
-    /// Whether each program may be `smbd`.
+    /// For each executable that was examined, whether it may be `smbd`.
     programs: BTreeMap<FileId, bool>,
     /// The processes that a sidecar controls. There may be thousands.
     obeying: BTreeSet<u32>,
@@ -88,8 +89,8 @@ impl Search {
         let mut families = BTreeMap::<u32, Vec<u32>>::new();
         for (pid, parent) in &parents {
             let has_obeying_parent = self.obeying.contains(parent);
-            // The databases are checked both before and after the threads, because the process may finish its
-            // startup or exit in between.
+            // Check for the databases both before and after looking for the shim's thread. A process that is
+            // starting or exiting may lack that thread, and must not be reported.
             let serves = !has_obeying_parent && is_trusted(*pid) && has_server_databases(*pid);
             if has_obeying_parent || has_shim_thread(*pid) {
                 self.obeying.insert(*pid);
@@ -100,13 +101,14 @@ impl Search {
                     .push(*pid);
             }
         }
-        // Drop the children of a controlled `smbd`: a child that only runs a program has no shim thread.
+        // Do not report the children of a controlled `smbd`. A child that was forked only to run another
+        // program has no shim thread, and would look uncontrolled.
         families.retain(|main, _| !self.obeying.contains(main));
         families.into_iter().map(|(pid, processes)| Stranger { pid, processes }).collect()
     }
 
-    /// Clears the caches of controlled processes and of examined programs. A cached `smbd` may since have
-    /// been rejected by its sidecar.
+    /// Clears the caches of controlled processes and of examined programs. This is needed because a sidecar
+    /// may since have rejected an `smbd` that is cached as controlled.
     pub fn forget(&mut self) {
         *self = Self::default();
     }

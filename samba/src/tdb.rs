@@ -48,7 +48,7 @@ const TDB_DISALLOW_NESTING: c_int = 1024;
 const TDB_INCOMPATIBLE_HASH: c_int = 2048;
 const TDB_MUTEX_LOCKING: c_int = 4096;
 
-/// The flag of `tdb_open` with which the file is read, not mapped.
+/// The flag of `tdb_open` that makes libtdb use ordinary reads and writes instead of mapping the file.
 const TDB_NOMMAP: c_int = 8;
 
 /// The number of hash chains of a new database, as in Samba's `locking.tdb`.
@@ -140,7 +140,7 @@ impl Libtdb {
     }
 }
 
-/// libtdb, loaded.
+/// A handle to the loaded libtdb.
 #[derive(Clone, Copy)]
 pub struct Tdb(&'static Libtdb);
 
@@ -182,7 +182,7 @@ impl Tdb {
     }
 }
 
-/// Locks a mutex that protects no data of this program, so poisoning has no meaning.
+/// Locks a mutex and ignores poisoning, which is safe because the mutex guards no Rust data.
 fn lock(mutex: &Mutex<()>) -> MutexGuard<'_, ()> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -215,7 +215,8 @@ impl OpenFlags {
     /// The flags that ctdbd reports for a database. Returns `None` if they are not those of a volatile one.
     pub(crate) fn of_ctdbd(flags: c_int) -> Option<Self> {
         const REQUIRED: c_int = TDB_CLEAR_IF_FIRST | TDB_INCOMPATIBLE_HASH;
-        // The other flags concern only ctdbd itself, or the byte order of the file.
+        // Copy only these flags from ctdbd. Its other flags concern only ctdbd itself, or the byte order of
+        // the file.
         const ALIKE: c_int = REQUIRED | TDB_NOSYNC | TDB_SEQNUM | TDB_DISALLOW_NESTING | TDB_MUTEX_LOCKING;
         (flags & REQUIRED == REQUIRED).then_some(Self(flags & ALIKE))
     }
@@ -249,8 +250,8 @@ pub struct TdbFile {
 }
 
 // SAFETY: libtdb has no thread-local state. Any thread may call it, as long as calls on one context do not
-// overlap, and every method that calls it takes `&mut self`. The contexts share only the list, which has a
-// lock.
+// overlap, and every method that calls it takes `&mut self`. The contexts share only libtdb's list of open
+// databases, which `Libtdb::list` protects.
 unsafe impl Send for TdbFile {}
 
 impl TdbFile {
@@ -463,8 +464,8 @@ impl TdbFile {
         }
     }
 
-    /// Unlocks a chain whose [`ChainLock`] was [forgotten](std::mem::forget), on the thread that has locked
-    /// it.
+    /// Unlocks a chain whose [`ChainLock`] was [forgotten](std::mem::forget). Call this on the thread that
+    /// locked the chain.
     pub fn unlock_chain(&mut self, key: &[u8]) {
         drop(ChainLock { file: self, key });
     }

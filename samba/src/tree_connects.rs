@@ -68,7 +68,7 @@ fn lasting(reads: &[Values]) -> impl Iterator<Item = &Vec<u8>> {
 /// The values of one read, without CTDB's header.
 type Values = BTreeSet<Vec<u8>>;
 
-/// The number of this node if it belongs to a CTDB cluster, and the values in its database.
+/// Reads the database once. Returns this node's CTDB number (`None` outside a cluster) and the stored values.
 fn read_once(libtdb: &Tdb, location: &Location) -> Result<(Option<u32>, Values), StoreError> {
     let (path, node) = match location {
         Location::Plain { lock_directory } => (lock_directory.join(Database::TconGlobal.file_name()), None),

@@ -1,7 +1,7 @@
 //! The names of users, by their SIDs.
 //!
-//! winbindd resolves domain users and local users. Without winbindd only local users are resolved, from
-//! Samba's user database and from the system's.
+//! winbindd resolves domain users and local users. Without winbindd, only local users are resolved, using
+//! Samba's user database and the system's accounts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -13,7 +13,8 @@ use nix::unistd::{Uid, User};
 use crate::identity::users_in;
 use crate::process;
 
-/// The timeout for each call of `wbinfo` and `pdbedit`. A list of handles must not wait long for names.
+/// The timeout for each call of `wbinfo` and `pdbedit`. It is short, so that looking up names does not hold
+/// up a listing of handles.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How many SIDs one call of `wbinfo` resolves.

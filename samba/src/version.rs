@@ -73,7 +73,8 @@ pub fn installed(smbd: &Path, shim: Option<&Path>) -> Result<(&'static Release, 
         Release::ALL.iter().filter(|release| (4, release.minor) <= (version.major, version.minor));
     let nearest = older.next_back().unwrap_or(&Release::ALL[0]);
     let fields = match shim.map(|shim| fields_of(smbd, shim)) {
-        // Ignore a failure of an unknown version, which may crash while it prints its structures.
+        // Report a failure only if the version is known. An unknown version may crash while the shim prints
+        // its structures, and is reported as unknown below.
         Some(Err(error)) if known.is_some() => return Err(error.into()),
         fields => fields.and_then(Result::ok).flatten(),
     };

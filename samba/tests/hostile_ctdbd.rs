@@ -72,7 +72,7 @@ fn wait_for_the_end(stream: &mut UnixStream) {
 #[test]
 fn correct_reply_is_accepted() {
     assert_eq!(first_response(reply(1, 7, b"")).unwrap(), 7);
-    // ctdbd rounds lengths up.
+    // Trailing bytes are accepted, because ctdbd rounds up the length of a packet.
     assert_eq!(first_response(packet(REPLY_CONTROL, 1, &words(&[7, 0, 0, 0]))).unwrap(), 7);
     // Messages and late replies are ignored.
     let bytes = [packet(REQ_MESSAGE, 0, b"hello"), reply(9, 8, b""), reply(1, 7, b"")].concat();
@@ -155,7 +155,8 @@ fn a_lost_migration_is_requested_again() {
     let forgets_the_first = |mut stream: UnixStream| {
         let mut calls = 0;
         let mut bytes = [0; 1024];
-        // Each request follows the reply to the previous one, or its time limit.
+        // Each read returns one request, because the client sends the next request only after a reply or a
+        // timeout.
         while let Ok(length) = stream.read(&mut bytes)
             && length > 0
         {

@@ -17,10 +17,10 @@ mod population;
 /// The number of opens.
 const OPENS: usize = 1_000_000;
 
-/// How many of them the dead node has.
+/// The number of opens on the node that dies.
 const DEAD: usize = 200_000;
 
-/// The usual length of an image of Samba's.
+/// The typical size of an open's image, in bytes.
 const IMAGE_LEN: usize = 1200;
 
 /// The number of opens in one message of a listing.
@@ -46,7 +46,7 @@ impl Steps {
         result
     }
 
-    /// Prints the steps since the last call.
+    /// Prints the statistics of the steps timed since the last call, and resets them.
     fn print(&mut self, what: &str) {
         let Self { number, longest, sum } = std::mem::take(self);
         let [longest, sum] = [longest, sum].map(|length| length.as_secs_f64() * 1000.0);
@@ -98,7 +98,8 @@ fn main() {
     }
     steps.print("some of its opens become orphans");
 
-    // An hour later. Cluster time never goes back after that.
+    // Advance cluster time by an hour, so that all orphans expire. The following commands keep that time,
+    // because it never goes back.
     let now = population.state.now().after(Millis(3_600_000));
     steps.time(|| population.state.apply(population.state.next_log_id(1), now, &Command::ExpireOpens));
     while population.state.next_deadline().is_some() {

@@ -1,4 +1,4 @@
-//! Sample values for tests: an open in its states. Each test changes what matters to it.
+//! Sample opens and other values for tests. Each test overrides the fields that matter to it.
 
 use crate::{
     AccessMask, Arbiter, ClientGuid, Command, CreateAction, CreateGuid, CreateOptions, Durability,
@@ -21,7 +21,7 @@ pub const OWNER: Owner = Owner { node: NodeId(1), incarnation: Incarnation(1) };
 /// A lease state with read, write and handle caching.
 pub const RWH: u32 = LeaseState::READ | LeaseState::WRITE | LeaseState::HANDLE;
 
-/// The default timeouts.
+/// A safe set of timeouts for tests.
 pub const TIMING: Timing = Timing {
     heartbeat_interval: Millis(40),
     leader_lease: Millis(120),
@@ -89,7 +89,7 @@ pub fn disconnected(oplock: Oplock, durability: Durability) -> Open {
     Open { description, arbiter: Arbiter::SmbServer, state, opened_at: Timestamp(0) }
 }
 
-/// The same open while its client is connected.
+/// Like `disconnected`, but the open's client is connected.
 #[must_use]
 pub fn connected(oplock: Oplock, durability: Durability) -> Open {
     let state = OpenState::Connected { owner: OWNER };
@@ -110,7 +110,7 @@ impl State {
     }
 }
 
-/// A cluster with one SMB server at a time, at first [`OWNER`].
+/// A test cluster in which one SMB server at a time sends requests. Initially that server is [`OWNER`].
 #[derive(Debug)]
 pub struct OneServer {
     /// The state after the last command.

@@ -96,9 +96,9 @@ use open_table::OpenTable;
 
 /// How many Raft terms a node skips if it may have lost acknowledged entries and finds no leader.
 ///
-/// A leader that lacks a committed entry can be elected only with the vote of such a node. So a jump of at
-/// least this many terms marks every place where the log may have lost entries. A node that has lost only
-/// votes skips far fewer terms.
+/// A leader that lacks a committed entry can be elected only with the vote of such a node. Wherever the log
+/// may have lost entries, the term therefore jumps by at least this number. A node that has lost only votes
+/// skips far fewer terms.
 pub const TERMS_SKIPPED_AFTER_LOSS: u64 = 100_000;
 
 /// What has changed since the last [`State::take_changes`], for the tasks that follow the state.
@@ -117,7 +117,8 @@ pub struct Changes {
 /// The number of the first event. It is 1, so that a listener can use 0 for "none seen yet".
 const FIRST_EVENT: u64 = 1;
 
-/// Everything the cluster has agreed on: one field for each table, because a rule may read and write any.
+/// Everything that the cluster has agreed on. All tables are fields of this one struct, because any rule may
+/// read and write any table.
 #[derive(Clone, Debug)]
 pub struct State {
     /// The limits in force: those of `settings`, or the initial limits until the cluster has settings.
@@ -221,8 +222,8 @@ impl State {
                 self.register_node(*node, *instance, *arbiter)
             }
             Command::NodeDown { node, incarnation, silence } => {
-                // Assume that a silent node's `clusterd` is dead too, so that a failover needs only one log
-                // entry.
+                // If the whole node has gone silent, assume that its `clusterd` is dead too. Expelling it
+                // here saves the failover a second log entry.
                 if silence.is_some() && self.is_up(Owner { node: *node, incarnation: *incarnation }) {
                     self.expel_from_databases(*node);
                 }
@@ -320,7 +321,8 @@ impl State {
     /// Emits an event that tells operators why a claim was refused.
     fn report_refused_claim(&mut self, owner: Owner, request: &Request, outcome: &Outcome) {
         let (Request::Claim(claim), Outcome::Rejected(rejection)) = (request, outcome) else { return };
-        // A restarted sidecar has lost the response to a successful claim, and has retried it.
+        // If the claimant already owns the open, there is nothing to report: a restarted sidecar has lost the
+        // response to a successful claim, and has retried the claim.
         if matches!(rejection, Rejection::OpenConnected { owner: current, .. } if *current == owner) {
             return;
         }
@@ -335,7 +337,7 @@ impl State {
         self.applied
     }
 
-    /// Cluster time: when the newest applied command was proposed, or later.
+    /// The current cluster time, which is the latest `proposed_at` of all applied commands.
     #[must_use]
     pub fn now(&self) -> Timestamp {
         self.now

@@ -32,9 +32,9 @@ pub mod tail;
 
 pub use error::StoreError;
 
-/// The number of retries for a locked directory, and their interval: 2 s in all. A lock is released when the
-/// last copy of its file descriptor is closed, which can be shortly after its owner exits: the kernel may
-/// still be cleaning up the process, or a forked child may not have called exec yet.
+/// The number of retries for a locked directory, and their interval: 2 s in all. Retries are needed because a
+/// lock can briefly outlive its owner. It lasts until the last copy of its file descriptor is closed: the
+/// kernel may still be cleaning up the process, or a forked child may not have called exec yet.
 const LOCKED_TRIES: u32 = 100;
 const LOCKED_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -49,7 +49,8 @@ fn open_unlocked<T>(open: impl Fn() -> Result<T, StoreError>) -> Result<T, Store
     open()
 }
 
-/// The free bytes of a directory's file system. `u64::MAX` if that is unknown: a write then gives the error.
+/// The free bytes of a directory's file system. Returns `u64::MAX` if the query fails, so that the caller
+/// goes ahead and its write reports any real error.
 fn free_bytes(dir: &std::path::Path) -> u64 {
     rustix::fs::statvfs(dir).map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize))
 }

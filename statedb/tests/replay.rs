@@ -1,12 +1,12 @@
 //! Random commands: replicas stay equal, their state is consistent, and no open ever has two owners.
 //!
-//! Goal: every replica reaches the same state with the same answers and the same events under the same
-//! numbers, also if it was restored from a snapshot. Every change of a row is reported.
-//! The answers to proposers are consistent with each other and with the protocol.
+//! Goal: all replicas reach the same state, give the same answers, and emit the same events with the same
+//! numbers, even after being restored from a snapshot. Every change of a row is reported. The answers to
+//! proposers are consistent with each other and with the protocol.
 //!
-//! Method: all kinds of commands, with so few objects that they interact: four nodes with both kinds of
-//! arbiters, three clients, three files, three shares. There are three replicas, and one of
-//! them is restored at random points. The invariants are checked after every command. An independent
+//! Method: apply commands of all kinds to a cluster that is small enough for them to interact: four nodes
+//! with both kinds of arbiters, three clients, three files, three shares. There are three replicas, and one
+//! of them is restored at random points. The invariants are checked after every command. An independent
 //! reference checks the commands, answers and events.
 //!
 //! Each run tries 256 logs. The long version tries more than a million commands in about two minutes:
@@ -42,8 +42,8 @@ const LIMITS: Limits = Limits {
 /// The default number of cases.
 const DEFAULT_CASES: u32 = 256;
 
-/// `HOLDFAST_PROPTEST_CASES` sets the number of cases. A failure prints its cause. After a fix, it is kept as
-/// a script, not as a seed.
+/// `HOLDFAST_PROPTEST_CASES` sets the number of cases. Failing seeds are not saved: a failure prints its
+/// commands, which should be turned into a script in `testscripts`.
 fn proptest_config() -> Config {
     let cases = std::env::var("HOLDFAST_PROPTEST_CASES").map_or(DEFAULT_CASES, |cases| {
         cases.parse().expect("HOLDFAST_PROPTEST_CASES is a number of cases to try")
@@ -70,7 +70,8 @@ fn assert_refusal_changes_nothing(before: &State, after: &State) {
     let ids =
         |state: &State| state.opens().map(|open| open.description.durable_file_id).collect::<BTreeSet<_>>();
     assert!(ids(after).is_subset(&ids(before)), "a refused command made an open");
-    // The opens of a dead owner become orphans when their file is requested, whatever the answer is.
+    // Even a refused request turns a dead node's opens of its file into orphans, so compare the opens only if
+    // there are no such opens.
     let has_dead = before.dead_incarnations().next().is_some();
     assert!(has_dead || before.opens().eq(after.opens()), "a refused command changed an open");
 }
@@ -87,7 +88,7 @@ fn assert_changes_are_reported(before: &State, after: &State, changes: &Changes)
     assert_eq!(unreported(before), unreported(after), "an unreported change");
 }
 
-/// The log of a failure: each command with its answer.
+/// Each applied command with its answer, to be printed if a check fails.
 type AppliedLog = Vec<String>;
 
 fn check(steps: Vec<Step>, log: &mut AppliedLog) {
@@ -96,7 +97,8 @@ fn check(steps: Vec<Step>, log: &mut AppliedLog) {
     let mut reference = Reference::default();
     let mut clock = Timestamp(10_000);
     for Step { elapsed, action, restore } in steps {
-        // The clock of a new leader may be behind the applied time. It then continues from there.
+        // A new leader's clock may be behind cluster time, so `proposed_at` can go backwards. The next step
+        // continues from the later of the two times.
         let proposed_at = Timestamp(clock.0.saturating_add_signed(elapsed));
         clock = clock.max(proposed_at);
         let before = replicas[0].clone();

@@ -4,7 +4,7 @@
 //! yet, followers that promise their votes, replicas that apply entries late, and services with leases from
 //! any of the leaders. Commits and elections follow Raft. The steps are random.
 //!
-//! The control breaks one rule at a time. The model must then find two owners.
+//! A control test breaks one rule at a time, and checks that the model then finds a violation.
 
 use std::collections::BTreeSet;
 
@@ -20,18 +20,20 @@ const MAJORITY: usize = NODES / 2 + 1;
 /// Number of random schedules.
 const CASES: u32 = 5000;
 
-/// How much longer a lease lasts on the clock of its node.
+/// The clock skew in milliseconds: how much longer a service lease lasts on a node with a slow clock.
 const SKEW: u64 = 2;
 
 /// The rule that a test breaks on purpose, to show that the model detects the result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum BrokenRule {
     Nothing,
-    /// New times replace the old ones at once.
+    /// New timeouts replace the old ones at once.
     SettlesAtOnce,
-    /// The wait starts when the change was applied, under any leader.
+    /// A leader starts its wait before settling when it applies the change, even if it was not yet the leader
+    /// then.
     WaitsForOthersToo,
-    /// A new leader relies on promises with the newest times.
+    /// A new leader relies on the current `leader_lease`, instead of the shortest one that the cluster ever
+    /// had.
     ReliesOnNewestPromise,
 }
 
@@ -93,7 +95,7 @@ fn step() -> impl Strategy<Value = Step> {
 struct Leadership {
     term: u64,
     since: u64,
-    /// The number of entries committed before its term. It does not act before it has applied them.
+    /// The number of entries that were committed before this term. The leader must apply them before it acts.
     inherited: usize,
     /// For each follower, when the newest accepted heartbeat was sent.
     followed: [Option<u64>; NODES],
@@ -108,7 +110,7 @@ struct Node {
     state: State,
     /// The newest term in which it has voted.
     term: u64,
-    /// Until when it votes for no other node.
+    /// The time until which the node has promised its leader not to vote for another candidate.
     promised_until: u64,
     leads: Option<Leadership>,
     /// When it applied the newest change.
@@ -145,7 +147,7 @@ impl Cluster {
         self.nodes[node].state.settings().expect("the first entry set them")
     }
 
-    /// The times that apply at a node.
+    /// The timeouts that are in force at a node.
     fn in_force(&self, node: usize) -> Timing {
         let settings = self.settings(node);
         if self.broken == BrokenRule::SettlesAtOnce { settings.timing } else { settings.in_force() }
@@ -210,7 +212,7 @@ impl Cluster {
 
     fn extend_service_lease(&mut self, leader: usize, service: usize) {
         let Some(followed_at) = self.followed_at(leader) else { return };
-        // The clock of the serving node is slower.
+        // Assume the worst case: the serving node's clock is slow, so its lease lasts `SKEW` longer.
         let until = followed_at + self.in_force(leader).self_fence_after.0 + SKEW;
         let service_node = &mut self.nodes[service];
         service_node.lease_until = service_node.lease_until.max(until);

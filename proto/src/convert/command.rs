@@ -95,8 +95,8 @@ messages! {
     }
 }
 
-/// Implements the conversions of `Limits`. No limit can be 0, so a 0 means that the data predate the limit.
-/// The default applies then.
+/// Implements the conversions of `Limits`. No limit can be 0, so a 0 means that the message was written
+/// before that limit existed. The limit then gets its default value.
 macro_rules! limits {
     ($($field:ident = $pb_field:ident),+; $($retired:ident),+) => {
         impl From<&Limits> for pb::Limits {

@@ -53,7 +53,8 @@ enumerations! {
     CreateAction or Opened = pb::CreateAction { Superseded, Opened, Created, Overwritten }
     Durability = pb::Durability { Resilient, Persistent; DurableV1 = V1, DurableV2 = V2 }
     LeaseVersion = pb::LeaseVersion { V1, V2 }
-    // The default value is not stored. So a cluster that has never used observe mode stores no mode.
+    // `Protect` maps to protobuf's default value, which is not encoded. A cluster that has never used observe
+    // mode therefore stores no mode.
     Mode = storage::Mode { Observe, Arming; Protect = Unspecified }
     OplockState = pb::OplockState { Held, Breaking }
     RemediationLimit = storage::RemediationLimit { Report, Cordon, Drain, EndSmbd; Fence = Unspecified }
@@ -72,7 +73,8 @@ pub fn remediation_step(step: pb::RemediationStep) -> Option<Step> {
     <Step as Field<i32>>::decode(step.into(), ("NodeStatus", "remedy")).ok()
 }
 
-/// `ARBITER_CLUSTER` of release 0.1.0: the cluster decided the conflicts of a gRPC server.
+/// The obsolete arbiter value with which, in release 0.1.0, an SMB server let the cluster decide its
+/// conflicts.
 pub(super) const ARBITER_CLUSTER: i32 = 1;
 
 impl Field<i32> for Arbiter {
@@ -85,7 +87,8 @@ impl Field<i32> for Arbiter {
 
     fn decode(value: i32, at: At) -> Result<Self, WireError> {
         match pb::Arbiter::try_from(value) {
-            // Data without an arbiter predate this field, and all their SMB servers were separate.
+            // A message without an arbiter was written before this field existed, when all SMB servers were
+            // separate.
             Ok(pb::Arbiter::Unspecified | pb::Arbiter::SmbServer) => Ok(Self::SmbServer),
             Ok(pb::Arbiter::SmbCluster) => Ok(Self::SmbCluster),
             Err(_) if value == ARBITER_CLUSTER => Err(invalid(at, format!("is the cluster; {ABOUT_0_1_0}"))),

@@ -9,7 +9,7 @@ use pb::event::Kind;
 
 messages! {
     Event = pb::Event { sequence, to, kind, subject; at = at_ms } + {
-        // The service for operators fills in `unix_ms`. The checked type has only cluster time.
+        // `statedb::Event` has only cluster time. The operators' API fills in the wall-clock time later.
         encode(_) { unix_ms: 0 }
     }
     Subject = pb::Subject { share, path, durable_owner, client_address }

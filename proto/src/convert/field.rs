@@ -13,7 +13,7 @@ pub(super) use statedb::{Incarnation, Instance, NodeId, ShareName, Timestamp};
 pub(super) use super::required;
 pub(super) use crate::WireError;
 
-/// The message and the field that an error names.
+/// The location of an error: the name of the message and the name of the field.
 pub(super) type At = (&'static str, &'static str);
 
 /// A checked type that is represented as a `P` in protobuf messages.

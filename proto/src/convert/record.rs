@@ -92,8 +92,8 @@ impl TryFrom<PbRecord> for Record {
 message_fields!(Record = PbRecord);
 oneof_messages! { Record = pb::Record { record } }
 
-// The key of a row is not part of its checked type, so it is encoded as a placeholder that the caller
-// replaces.
+// `Node` and `DeletePending` do not contain their own keys. The key fields are encoded as placeholders here,
+// and filled in by the conversion of `Record`.
 messages! {
     Node = pb::NodeRecord {
         incarnation, instance, state, first_outstanding, superseded, responses, arbiter, registered_at,
@@ -113,7 +113,7 @@ messages! {
     DeletePending = pb::DeleteRecord { durable_owner, share, path, image, tag, file_state, state } + {
         encode(pending) { file: None, arbiter: pending.arbiter.encode() }
         decode(pending) {
-            // In this record, release 0.1.0 has stored `ARBITER_CLUSTER` as "not set".
+            // Release 0.1.0 left this field unset to mean `ARBITER_CLUSTER`, so treat 0 as that value.
             arbiter: Field::decode(
                 if pending.arbiter == 0 { ARBITER_CLUSTER } else { pending.arbiter },
                 ("DeleteRecord", "arbiter"),

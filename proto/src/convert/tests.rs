@@ -14,7 +14,7 @@ use super::{decode, final_response};
 use crate::WireError;
 use crate::pb::{events::v1 as events, handles::v1 as handles, smb::v1 as smb, storage::v1 as storage};
 
-/// Asserts that a value is decoded as it was encoded, and that no changed bit makes the conversion panic.
+/// Asserts that a value survives a round trip, and that decoding does not panic if any single bit is flipped.
 fn assert_comes_back<M, T>(value: T)
 where
     M: Message + Default + for<'a> From<&'a T>,
@@ -29,7 +29,7 @@ where
     }
 }
 
-/// These samples have every stored field: `tests/golden_files.rs` checks that.
+/// The samples cover every stored field, as `tests/golden_files.rs` verifies.
 #[test]
 fn everything_that_is_stored_comes_back() {
     for (_, command) in golden::commands() {
@@ -97,7 +97,7 @@ fn an_answer_has_the_status_for_the_client() {
     assert_eq!((rejected.ntstatus, rejected.reason), (rejection.ntstatus(), rejection.to_string()));
 }
 
-/// The error for a message after this change.
+/// Applies `change` to a copy of a valid message, and returns the resulting conversion error.
 fn nonsense<M: Clone, T: TryFrom<M, Error = WireError> + Debug>(message: &M, change: fn(&mut M)) -> String {
     let mut changed = message.clone();
     change(&mut changed);

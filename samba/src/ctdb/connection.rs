@@ -24,11 +24,12 @@ use crate::records::ServerId;
 const CONNECT_POLL: Duration = Duration::from_millis(10);
 
 /// The maximum number of requests in flight. Their replies fit into the socket's buffers, so ctdbd need not
-/// queue them. A higher limit would not speed up a migration: the other ctdbds are already busy.
+/// queue them. A higher limit would not speed up migrations, because this many requests already keep the
+/// other ctdbds busy.
 const IN_FLIGHT_MAX: usize = 64;
 
-/// How long to wait for a migration before the request is retried, because ctdbd drops some requests during a
-/// recovery. For a record that is already on this node, ctdbd replies at once.
+/// How long to wait for a migration before requesting it again. Retries are needed because ctdbd drops some
+/// requests during a recovery. For a record that is already on this node, ctdbd replies at once.
 const MIGRATION_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How many bytes are read at once.
@@ -279,8 +280,8 @@ impl Connection {
         /// The `unique_id` of a process that has not registered one.
         const UNVERIFIED: u64 = u64::MAX;
 
-        // A process id above `i32::MAX` does not exist. Node numbers from `NODES_MAX` on stand for groups of
-        // nodes.
+        // Treat impossible ids as dead without asking. No process id exceeds `i32::MAX`, and node numbers
+        // from `NODES_MAX` upwards address groups of nodes.
         let pid = i32::try_from(process.pid).ok().filter(|_| process.vnn < NODES_MAX);
         let Some(pid) = pid else { return Ok(false) };
         let node = Some(Pnn(process.vnn));
@@ -300,8 +301,8 @@ impl Connection {
 
     /// Fetches the value of a record from whichever node has it. Blocks while a recovery is in progress.
     ///
-    /// CTDB does not distinguish an empty record from a missing one. The record migrates to this node,
-    /// because the databases of opens were not created with support for remote reads.
+    /// CTDB does not distinguish an empty record from a missing one. As a side effect, the record migrates to
+    /// this node, because these databases do not support remote reads.
     ///
     /// # Errors
     ///
@@ -346,7 +347,7 @@ impl Connection {
     }
 
     /// Tells ctdbd that a record on this node is now empty and can be deleted. Without this hint, ctdbd would
-    /// notice that only later.
+    /// take longer to find and remove the record.
     pub(crate) fn schedule_for_deletion(
         &mut self,
         database: DatabaseId,
@@ -454,7 +455,7 @@ impl Connection {
                 self.receive_some(operation, deadline)?;
                 continue;
             };
-            // Skip a packet that no request waits for: it is a message of the cluster, or a late reply.
+            // Skip any packet that no request is waiting for. It is an unsolicited message or a late reply.
             let reply = match waiting.remove(&packet.request) {
                 Some(place) => Some((place, packet.reply_to(&requests[place].1)?)),
                 None => None,
@@ -527,7 +528,7 @@ fn bounded(
     }
 }
 
-/// A name with the terminating zero of C.
+/// Appends a NUL terminator to a name, as C expects.
 fn terminated(name: &str) -> Vec<u8> {
     [name.as_bytes(), &[0]].concat()
 }
@@ -595,7 +596,7 @@ pub enum CtdbError {
     /// The cluster is recovering its databases. They cannot be used until it has finished.
     #[error("the cluster is recovering its databases; check `ctdb status` if this persists")]
     Recovering,
-    /// Samba keeps a record on disk, for a persistent handle.
+    /// The record cannot be changed, because Samba also keeps it on disk for a persistent handle.
     #[error("cannot change a record in {name}: the file also has a persistent handle")]
     OnDisk {
         /// The database.

@@ -1,7 +1,8 @@
 //! Closes the connections between two ctdbds.
 //!
 //! CTDB considers a node dead when the connection to it closes, or (by default) after 25 s of silence. A
-//! machine that loses power or its network, or that hangs, closes no connection.
+//! machine that hangs, or loses power or its network, leaves its connections open. Closing them from this
+//! side spares CTDB the wait.
 
 use std::net::SocketAddr;
 use std::process::Command;

@@ -22,7 +22,8 @@ impl NodeStatus {
     const DELETED: u32 = 0x10;
     const STOPPED: u32 = 0x20;
 
-    /// Every address has the length of `struct sockaddr_in6`.
+    /// The size of an address in the node map. Even an IPv4 address is padded to the size of
+    /// `struct sockaddr_in6`.
     const ADDRESS_LEN: usize = 28;
 
     /// Whether this ctdbd is connected to the node. The next recovery drops the records that only a

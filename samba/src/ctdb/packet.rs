@@ -20,7 +20,7 @@ use derive_more::Display;
 use shim_protocol::frame::MAX_FRAME;
 use thiserror::Error;
 
-/// Bytes before the body.
+/// The length of a packet's header, in bytes.
 pub(super) const HEADER_LEN: usize = 32;
 
 /// The longest packet that is accepted from ctdbd. A record of an open has at most [`MAX_FRAME`] bytes, and
@@ -143,7 +143,8 @@ impl Request<'_> {
     }
 }
 
-/// The length of `bytes`, for a length field. A transaction may exceed [`PACKET_MAX`].
+/// Converts the length of `bytes` for a length field. It is not limited to [`PACKET_MAX`], because a request
+/// that carries a transaction may be longer.
 pub(super) fn length_of(bytes: &[u8]) -> Result<u32, PacketError> {
     u32::try_from(bytes.len()).map_err(|_| PacketError::Length { length: bytes.len() as u64 })
 }

@@ -4,7 +4,7 @@ use shim_protocol::{CTDB_HEADER_LEN, CtdbFlags};
 
 use super::packet::Pnn;
 
-/// CTDB's part of a record: its master, and how often it has moved.
+/// CTDB's header of a record. It names the record's master, and counts how often the record has migrated.
 ///
 /// Only ctdbd changes the header. A process stores a new value with the existing header. That value still
 /// counts as newer than all other copies, because ctdbd incremented the record's sequence number when the

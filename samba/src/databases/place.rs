@@ -16,9 +16,9 @@ use crate::records::{
     lease_record_key, open_global_key,
 };
 
-/// The batch size, in orphans, for prefetching records and for storing the records of a file. With larger
-/// batches, other processes would migrate or change the first prefetched records before they are used.
-/// Smaller batches would need more round trips to other nodes.
+/// How many orphans are handled in one batch, both when prefetching records and when storing a file's
+/// records. With larger batches, other processes would migrate or change the first prefetched records before
+/// they are used. Smaller batches would need more round trips to other nodes.
 const PLACED_AT_ONCE: usize = 64;
 
 /// An orphan whose records are missing or may be incomplete.
@@ -68,8 +68,8 @@ impl LocalDatabases {
     /// remaining orphans are not tried. A large call takes time, so each orphan is placed only if the cluster
     /// still knows it at that moment.
     ///
-    /// All orphans of a file must be placed in one call, because the call finally removes what dead processes
-    /// have left in the file's records.
+    /// All orphans of a file must be placed in one call, because the call ends by removing all entries that
+    /// dead processes have left in the file's records.
     pub fn place(&mut self, orphans: &[Orphan<'_>]) -> Vec<Result<(), PlaceError>> {
         let file = |at: usize| orphans[at].image.file();
         let mut order: Vec<usize> = (0..orphans.len()).collect();
@@ -149,11 +149,11 @@ impl LocalDatabases {
             return Err(PlaceError::NotPreserved { id });
         }
         let local = self.open_global(id)?;
-        // Conflicts are checked here, before anything is stored, and again under the record's lock. If the
-        // orphan's own record exists, its other records are left alone: smbd may have purged the open for
-        // another client, and then the share-mode entry must not come back. Under CTDB, however, a recovery
-        // may have lost the entry, so it is placed again. That is safe because the cluster closes an open
-        // before smbd purges it.
+        // Check for a conflict before anything is stored; `place_own` checks again under the record's lock.
+        // If the orphan's own record already exists, normally leave its other records alone: smbd may have
+        // purged the open for another client, and the share-mode entry must then stay deleted. Under CTDB,
+        // however, a recovery may have lost the entry, so place it again. That cannot revive a purged open,
+        // because the cluster closes an open before smbd purges it.
         let is_there = self.decide(|is_alive| orphan.own_record(local.as_ref(), is_alive))?? == Edit::Keep;
         if is_there && !self.store.can_revert() {
             return Ok(None);
@@ -192,8 +192,8 @@ impl LocalDatabases {
         placed
     }
 
-    /// Places the orphans' parts of the records that all opens of their file share. Returns the orphans that
-    /// other opens contradict, which are not placed.
+    /// Adds the orphans to their file's share modes and byte-range locks, and stores their leases. Returns
+    /// the ids of the orphans that were left out because other opens contradict them.
     fn place_shared(&mut self, unplaced: &[&Unplaced<'_>]) -> Result<BTreeSet<DurableFileId>, PlaceError> {
         let Some(first) = unplaced.first() else { return Ok(BTreeSet::new()) };
         let file = first.orphan.image.file();
@@ -274,7 +274,8 @@ impl LocalDatabases {
         let layout = self.layout;
         let traces: Vec<_> = unplaced.iter().map(|unplaced| unplaced.traces).collect();
         let locks = BrlockEntry::decode_all(layout, before.brlock.as_deref().unwrap_or_default())?;
-        // An earlier attempt may have stored locks of these orphans, without their share-mode entries.
+        // Leave these orphans' own locks out of the check. An earlier attempt may have stored the locks
+        // without the matching share-mode entries.
         let locks = placing::remove_byte_range_locks(&locks, &traces).applied_to(locks);
         let is_known = Arc::clone(&self.is_known);
         let (mut record, mut locks) = self.decide(|is_alive| {
@@ -282,8 +283,8 @@ impl LocalDatabases {
             let present = LiveHolders { is_alive, is_known: &*is_known };
             Ok::<_, PlaceError>((present.entries_of(&record, &traces), present.locks_of(&locks)))
         })??;
-        // Drop the cached lease states of connected opens. Only these leases can have been changed by their
-        // clients.
+        // Drop the cached lease states of connected opens, because their clients may have changed those
+        // leases since.
         let in_use = record.entries().iter().filter(|entry| entry.server_id != ServerId::DISCONNECTED);
         for lease in in_use.filter_map(ShareModeEntry::lease) {
             self.leases.remove(&lease);
@@ -370,8 +371,8 @@ impl LocalDatabases {
     }
 
     /// Removes stale entries from the files of these orphans. Stale entries belong to killed processes, or
-    /// were brought back by a CTDB recovery. At this point no orphan needs the entries of dead processes any
-    /// more.
+    /// were brought back by a CTDB recovery. This must run after placing, which uses the entries of dead
+    /// processes to recognise the orphans.
     fn remove_stale_entries_of(&mut self, orphans: &[Orphan<'_>], results: &mut [Result<(), PlaceError>]) {
         let placed = orphans.iter().map(|orphan| orphan.image.file()).zip(results);
         let mut files: BTreeMap<FileKey, Vec<&mut Result<(), PlaceError>>> = BTreeMap::new();
@@ -412,8 +413,8 @@ fn is_about_file(result: &Result<(), PlaceError>) -> bool {
     matches!(result, Err(Changed { .. } | Edit(EditError::Locked { .. }) | NotTried | Record(_) | Store(_)))
 }
 
-/// Whether the error means that the databases are unavailable. Each further attempt would then take as long
-/// to fail.
+/// Whether the error means that the databases are unavailable. Callers then stop, because every further
+/// attempt would fail after the same delay.
 fn is_unavailable<R>(result: &Result<R, PlaceError>) -> bool {
     matches!(result, Err(PlaceError::Store(error)) if !error.is_about_one_record())
 }

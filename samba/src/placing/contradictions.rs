@@ -10,8 +10,8 @@
 //!
 //! - In case of doubt, report a contradiction. Closing an orphan needlessly costs its client a handle.
 //!   Placing an orphan wrongly costs another client its data.
-//! - Opens that were in the records at the same time never contradict each other. So all orphans of a file
-//!   can be placed one after the other.
+//! - Opens that were in the records at the same time never contradict each other. This ensures that placing
+//!   one orphan of a file does not prevent placing the others.
 //!
 //! # What cannot be known
 //!
@@ -134,10 +134,10 @@ fn contradicts(orphan: &Caching<'_>, other: &Caching<'_>, other_is_disconnected:
         || (may_have_written && orphan.has_data())
 }
 
-/// Whether a byte-range lock of another open contradicts an orphan whose own locks were missing from the
-/// records. It does if it conflicts with a lock of the orphan. It also does if it would have broken the
-/// orphan's caching, which would have closed the orphan (MS-SMB2 3.3.4.7). `record` has the share modes of
-/// the file.
+/// Whether another open has taken a byte-range lock that contradicts an orphan, while the orphan was missing
+/// from the records. A lock contradicts the orphan if it conflicts with one of the orphan's locks, or if it
+/// would have broken the orphan's caching and thereby closed the orphan (MS-SMB2 3.3.4.7). `record` holds the
+/// share modes of the file.
 #[must_use]
 pub fn has_contradicting_lock(
     locks: &[BrlockEntry],
@@ -182,8 +182,8 @@ fn holders_under_lease_of(
     holders
 }
 
-/// Byte ranges with an overlap test in logarithmic time. One user can put tens of thousands of locks on a
-/// file, and the clients of all users wait while its orphans are placed.
+/// Byte ranges with an overlap test in logarithmic time. The test must be fast, because one user can put tens
+/// of thousands of locks on a file, and all clients wait while that file's orphans are placed.
 struct Ranges {
     /// The start of each range in ascending order, paired with the highest end among that range and all
     /// earlier ranges.
@@ -224,7 +224,8 @@ mod tests {
         for held in locks.iter().flat_map(|one| locks.iter().map(|other| [*one, *other])) {
             let ranges = Ranges::of(held.iter());
             for wanted in &locks {
-                // MS-FSA 2.1.4.10: a range of length 0 overlaps only a range with the bytes on both sides.
+                // MS-FSA 2.1.4.10: a zero-length range overlaps another range only if it lies strictly inside
+                // it.
                 let (begin, end) = bounds(*wanted);
                 let expected = held.map(bounds).iter().any(|held| held.0 < end && begin < held.1);
                 assert_eq!(ranges.overlap(*wanted), expected, "{held:?} and {wanted:?}");

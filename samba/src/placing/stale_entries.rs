@@ -33,7 +33,7 @@ impl<A: Fn(ServerId) -> bool, K: Fn(DurableFileId) -> bool> LiveHolders<A, K> {
     }
 
     fn has_lock(&self, lock: &BrlockEntry) -> bool {
-        // Samba itself expires the locks of persistent handles.
+        // Never treat the lock of a persistent handle as stale, because Samba expires such locks itself.
         lock.persistent || self.has(lock.server_id, lock.smblctx)
     }
 

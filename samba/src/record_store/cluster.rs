@@ -124,7 +124,7 @@ impl ClusterStore {
             Edit::Delete if value.is_none() => {}
             Edit::Delete => {
                 record.store(header.as_bytes())?;
-                // No request is sent while the chain is locked.
+                // Unlock the chain first, because no request may be sent to ctdbd while a chain is locked.
                 drop(record);
                 connection.schedule_for_deletion(*id, key, &header)?;
             }
@@ -188,7 +188,7 @@ impl RecordStore for ClusterStore {
         Ok(self.connection.process_exists(process)?)
     }
 
-    /// A recovery can bring back an older copy.
+    /// Returns true, because a CTDB recovery can bring back an older copy of a record.
     fn can_revert(&self) -> bool {
         true
     }

@@ -31,7 +31,7 @@ const LOCK_STRUCT_LEN: usize = 72;
 /// to make the length a multiple of 8.
 const LOCK_STRUCT_PADDING: usize = 7;
 
-/// Samba's version number of the structures.
+/// Decodes or encodes the version number that Samba stores in its structures.
 fn version(ndr: &mut Ndr<'_>, field: Field) -> Result {
     let v1 = ndr.layout.has_version_1;
     ndr.constant(field, v1.into(), if v1 { "version 1" } else { "version 0" })
@@ -233,7 +233,8 @@ fn share_mode_data(ndr: &mut Ndr<'_>, data: &mut ShareModeData) -> Result {
     Ok(())
 }
 
-/// The marks for deletion, without their tokens. The number of marks precedes them twice.
+/// Decodes or encodes the delete-on-close marks, without their security tokens. Samba stores the number of
+/// marks twice before the array.
 fn delete_marks(ndr: &mut Ndr<'_>, marks: &mut Vec<DeleteMark>) -> Result {
     let layout = ndr.layout;
     // A mark has three 32-bit numbers and, depending on the layout, a lease key and a persistent id.

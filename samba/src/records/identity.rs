@@ -19,10 +19,10 @@ pub struct ServerId {
 }
 
 impl ServerId {
-    /// The value that stands for the holder of a lock that nobody holds.
+    /// The placeholder that Samba stores as the holder of a lock that is free.
     pub const NONE: Self = Self { pid: 0, task_id: 0, vnn: 0, unique_id: 0 };
 
-    /// The value that stands for the process of a disconnected open.
+    /// The placeholder that Samba stores as the process of a disconnected open.
     pub const DISCONNECTED: Self =
         Self { pid: u64::MAX, task_id: u32::MAX, vnn: u32::MAX, unique_id: u64::MAX };
 

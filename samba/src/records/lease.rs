@@ -113,10 +113,10 @@ mod tests {
         let cases = [
             (lease(ALL), READ_HANDLE, breaking(ALL, READ_HANDLE, READ_HANDLE)),
             (lease(READ_HANDLE), none, breaking(READ_HANDLE, none, none)),
-            // A break adds nothing to the lease.
+            // A break never grants caching that the lease did not have.
             (lease(READ_HANDLE), LeaseState(READ.0 | LeaseState::WRITE), breaking(READ_HANDLE, READ, READ)),
             (lease(READ_HANDLE), ALL, lease(READ_HANDLE)),
-            // The loss of read caching alone is not acknowledged.
+            // A lease with only read caching is broken at once, without waiting for an acknowledgement.
             (lease(READ), none, LeaseRecord { epoch: LeaseEpoch(0), ..lease(none) }),
             // If a break is already in progress, its target is lowered. The client is told later.
             (breaking(ALL, READ_HANDLE, READ_HANDLE), none, breaking(ALL, READ_HANDLE, none)),

@@ -11,7 +11,7 @@ use super::identity::{NtTime, ServerId, UnixMicros};
 pub struct LockingRecord {
     /// The processes that wait for the record to change.
     pub watchers: Vec<Watcher>,
-    /// The lock and the share modes. `None` in a record that is only watched.
+    /// The lock and the share modes. `None` if the record contains only watchers.
     pub lock: Option<ShareModeLock>,
 }
 
@@ -42,7 +42,8 @@ pub struct ShareModeLock {
 /// The opens of one file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ShareModes {
-    /// The data that all opens of the file share. `None` in the interval between two stores of a CREATE.
+    /// The data that all opens of the file share. It can be `None` during a CREATE, because smbd stores the
+    /// record in several steps.
     pub data: Option<ShareModeData>,
     /// One entry for each open, in the order of [`ShareModes::sort`].
     pub entries: Vec<ShareModeEntry>,
@@ -51,7 +52,8 @@ pub struct ShareModes {
 /// The data that all opens of a file share. Fields that a layout does not have are zero.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ShareModeData {
-    /// Changes with every change of this structure. smbd's processes cache the structure under this number.
+    /// A number that changes whenever this structure does. smbd's processes use it to validate their cached
+    /// copies.
     pub unique_content_epoch: u64,
     /// A summary of the opens' access, sharing and leases: `ShareModeData::ACCESS_READ` and so on.
     pub flags: u16,
@@ -168,8 +170,8 @@ pub struct ShareModeEntry {
     pub private_options: u32,
     /// When the open was made. This time links the entry to the open's record in `smbXsrv_open_global.tdb`.
     pub time: UnixMicros,
-    /// The number of the open within its process, or the persistent id if the open is disconnected. Since
-    /// 4.25 it is always the persistent id, and in 4.24 after a reclaim.
+    /// The number of the open within its process, or the persistent id if the open is disconnected. Samba
+    /// 4.24 also uses the persistent id after a reclaim, and 4.25 always uses it.
     pub share_file_id: u64,
     /// The Unix user.
     pub uid: u32,
@@ -222,7 +224,8 @@ impl ShareModes {
     /// Whether these share modes still contain `entry`, and still describe the same file as `data`.
     #[must_use]
     pub fn still_have(&self, entry: &ShareModeEntry, data: &ShareModeData) -> bool {
-        // During another client's CREATE, the data may be missing between two stores.
+        // The per-file data may be missing briefly during another client's CREATE. That does not count as a
+        // change.
         self.find(entry.server_id, entry.share_file_id) == Some(entry)
             && self.data.as_ref().is_none_or(|now| now.describes_same_file(data))
     }

@@ -1,8 +1,8 @@
 //! Samba's marshalling (NDR, little endian, every scalar aligned to its own size), as far as these databases
 //! use it.
 //!
-//! One function describes a structure for both directions, as a filter of XDR does. It passes the fields to
-//! [`Ndr`] in their stored order. Decoding fills them in, and encoding appends them to the output.
+//! Each structure is described by one function, which serves for both decoding and encoding. It passes the
+//! fields to [`Ndr`] in their stored order. Decoding fills them in, and encoding appends them to the output.
 //!
 //! Decoding is strict: padding must be zero, referent ids must be those of Samba's marshaller, and lengths
 //! must agree with each other. So a valid value is encoded to the same bytes again, and most corruption is
@@ -114,7 +114,8 @@ impl<'a> Ndr<'a> {
         }
     }
 
-    /// Refuses to decode the field that begins at `offset`, unless it is valid.
+    /// While decoding, fails with `problem` unless `is_valid`. `offset` and `field` locate the problem. While
+    /// encoding, does nothing.
     pub(super) fn check(&self, is_valid: bool, offset: usize, field: Field, problem: Problem) -> Result {
         match self.direction {
             Direction::Decode { record, .. } if !is_valid => {
@@ -136,7 +137,8 @@ impl<'a> Ndr<'a> {
         self.check(left == 0, self.position, field, Problem::Trailing { left })
     }
 
-    /// Decodes `length` bytes, or encodes `own`, without alignment. Returns the bytes of the record.
+    /// Reads `length` bytes when decoding, or writes `own` when encoding, without alignment. Returns the
+    /// bytes that were read or written.
     fn bytes<'b>(&mut self, field: Field, length: usize, own: &'b [u8]) -> Result<&'b [u8]>
     where
         'a: 'b,
@@ -153,7 +155,8 @@ impl<'a> Ndr<'a> {
         Ok(bytes)
     }
 
-    /// Decodes an array, or encodes `own`, without alignment. Returns the array of the record.
+    /// Reads an array when decoding, or writes `own` when encoding, without alignment. Returns the array that
+    /// was read or written.
     pub(super) fn array<const N: usize>(&mut self, field: Field, own: [u8; N]) -> Result<[u8; N]> {
         Ok(self.bytes(field, N, &own)?.try_into().expect("it has this length"))
     }
@@ -190,7 +193,7 @@ impl<'a> Ndr<'a> {
         Ok(())
     }
 
-    /// A number that is `no` for false, and `yes` for true.
+    /// Decodes or encodes a boolean that is stored as one of two numbers: `no` for false, and `yes` for true.
     pub(super) fn either(
         &mut self,
         field: Field,
@@ -232,7 +235,8 @@ impl<'a> Ndr<'a> {
         self.check(is_some, position, field, Problem::unexpected(0_u32, "a pointer"))
     }
 
-    /// A unique pointer to a string, which follows as [`Self::string_if_some`].
+    /// Decodes or encodes a unique pointer to a string. The string itself comes later in the record, and is
+    /// handled by [`Self::string_if_some`].
     pub(super) fn string_pointer(&mut self, field: Field, text: &mut Option<String>) -> Result {
         let mut is_some = text.is_some();
         self.pointer(field, &mut is_some)?;
@@ -246,7 +250,7 @@ impl<'a> Ndr<'a> {
         text.as_mut().map_or(Ok(()), |text| self.string(field, text))
     }
 
-    /// A conformant and varying string of UTF-8 with its terminator.
+    /// Decodes or encodes a NUL-terminated UTF-8 string, which NDR stores as a "conformant varying" array.
     pub(super) fn string(&mut self, field: Field, text: &mut String) -> Result {
         let own = [text.as_bytes(), &[0]].concat();
         let max_count = self.count(field, own.len())?;
@@ -264,7 +268,8 @@ impl<'a> Ndr<'a> {
         self.check(found.is_ok(), position, field, Problem::NotUtf8)
     }
 
-    /// Decodes the length of the following data, or encodes `own`. Returns the length in the record.
+    /// Reads a length field when decoding, or writes `own` when encoding. Returns the length that was read or
+    /// written.
     pub(super) fn count(&mut self, field: Field, own: usize) -> Result<usize> {
         let mut count = stored_length(own);
         self.u32(field, &mut count)?;
@@ -312,7 +317,7 @@ impl<'a> Ndr<'a> {
         if length > 0 || content.is_some() {
             self.nested(field, content.get_or_insert_default(), length, describe)?;
         }
-        // The length of an encoded blob is known only now.
+        // When encoding, the blob's length is known only now, so go back and fill it in.
         if let Direction::Encode(output) = &mut self.direction {
             let length = stored_length(self.position - start).to_le_bytes();
             output[start - length.len()..start].copy_from_slice(&length);
@@ -320,7 +325,7 @@ impl<'a> Ndr<'a> {
         Ok(())
     }
 
-    /// A structure in a [`Blob`] of its own.
+    /// Decodes or encodes a structure that is marshalled as a separate [`Blob`].
     fn nested<T>(&mut self, field: Field, content: &mut T, length: usize, describe: Describe<T>) -> Result {
         self.check_room(self.position, field, length)?;
         let outer = std::mem::replace(&mut self.blob, Blob::at(self.position, length));

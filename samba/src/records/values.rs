@@ -20,7 +20,8 @@ pub const LOCKING_PRELUDE: shim_protocol::Prelude = shim_protocol::Prelude {
     item_len: WATCHER_LEN as u16,
 };
 
-/// Implements `decode` and `encode` from a table of each type's database and description.
+/// Implements `decode` and `encode` for record types. Each row names a type, its database, and the function
+/// that lists its fields.
 macro_rules! values {
     ($($type:ident in $database:ident: $describe:path;)+) => {$(
         impl $type {

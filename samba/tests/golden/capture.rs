@@ -91,8 +91,8 @@ fn lease_break_in_progress_is_described() {
     }
 }
 
-/// smbd stores the current position when it disconnects the client. Until then, its stores contain an old
-/// one.
+/// smbd stores the current file position only when the client disconnects. Until then, the records that it
+/// writes contain an outdated position.
 #[test]
 fn position_set_by_a_client_stays_until_smbd_stores_one() {
     for layout in Layout::ALL {
@@ -347,7 +347,7 @@ fn image_follows_a_clean_loss_and_a_reclaim() {
         assert_eq!(image.update_open_global(lost.value(Database::OpenGlobal)), Ok(ImageChange::Changed));
         assert_eq!(image, lost.image());
 
-        // The claim is stored first, before the entry gets a process again.
+        // At a reclaim, smbd stores the open's own record first, and then updates the share-mode entry.
         let back = Situation::load(layout, "rwh_v2_locks_reclaimed");
         assert_eq!(image.update_open_global(back.value(Database::OpenGlobal)), Ok(ImageChange::Changed));
         let claimed = image.clone();
@@ -369,7 +369,7 @@ fn image_is_converted_to_every_other_layout() {
             let before = image.describe(share());
             let after = turned.describe(share());
             assert_eq!(after.image[..], turned.encode()[..]);
-            // Only the newest version records whether the file existed. A reclaim does not need that.
+            // Ignore `create_action`: older layouts do not record it, and a reclaim does not need it.
             let expected =
                 OpenDescription { image: after.image.clone(), create_action: after.create_action, ..before };
             assert_eq!(after, expected, "{name} of {from} in {to}");
@@ -399,7 +399,7 @@ fn image_that_is_converted_twice_is_placed_as_before() {
     }
 }
 
-/// The security tokens cannot be converted.
+/// A mark for deletion contains security tokens, which cannot be converted between layouts.
 #[test]
 fn mark_for_deletion_is_not_converted() {
     for (from, to) in pairs_of_layouts() {
@@ -484,8 +484,8 @@ fn image_of_a_file_with_a_reused_inode_ignores_the_deleted_file() {
         assert_eq!(image.data().changed_write_time, NtTime(if layout.delays_write_time { 5 } else { 0 }));
         assert!(image.data().delete_tokens.marks.is_empty());
 
-        // Changes of the file itself are recognised: its own mark, and a rename in two steps, as smbd stores
-        // it.
+        // Changes to the new file itself must still be picked up: its own mark for deletion, and a rename,
+        // which smbd stores in two steps.
         share_modes_of(&mut record).data.as_mut().unwrap().delete_tokens.marks[0].name_hash = own_hash;
         image.update_locking(Some(&record.encode(layout))).unwrap();
         image.restore_name(path, name_hash);

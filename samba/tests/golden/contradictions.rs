@@ -20,7 +20,7 @@ const OTHER_PROCESS: ServerId = ServerId { pid: 4711, task_id: 0, vnn: 1, unique
 /// When all other opens were made.
 const LATER: UnixMicros = UnixMicros { seconds: 5_000_000_000, micros: 0 };
 
-/// An orphan with this access and a lease in this state, which shares everything.
+/// An orphan with the given lease state and access mask. Its share mode allows all access by others.
 fn leased_orphan(layout: Layout, state: u32, access: u32) -> OpenImage {
     let situation = Situation::load(layout, "rwh_v2_locks");
     let mut image = situation.image();
@@ -41,7 +41,7 @@ fn with_access(mut image: OpenImage, access: u32) -> OpenImage {
     image
 }
 
-/// Another client's open without an oplock, which shares everything.
+/// Another client's open, which has no oplock and allows all access by others.
 fn other(image: &OpenImage, access: u32) -> ShareModeEntry {
     ShareModeEntry {
         server_id: OTHER_PROCESS,
@@ -116,7 +116,7 @@ fn share_modes_exclude_in_both_directions() {
 fn caching_that_would_have_been_broken_contradicts() {
     for layout in Layout::ALL {
         for (orphan, access, entry_access, lease, connected, disconnected) in [
-            // An open of attributes breaks nothing.
+            // An open that can access only attributes breaks no caching.
             (RWH, WRITES, STAT, None, false, false),
             (RWH, WRITES, STAT | AccessMask::READ_CONTROL, None, false, false),
             (RH, READS, STAT, Some(RH), false, false),
@@ -124,7 +124,8 @@ fn caching_that_would_have_been_broken_contradicts() {
             // Write caching excludes all other opens that reach the data.
             (RWH, WRITES, READS, None, true, true),
             (RH, READS, READS, Some(RWH), true, true),
-            // Read caching allows readers, and writers as long as they do not write.
+            // Read caching is compatible with other readers, and with disconnected writers, which cannot
+            // write.
             (RH, READS, READS, None, false, false),
             (RH, WRITES, READS, Some(RH), false, false),
             (RH, READS, WRITES, None, true, false),
@@ -225,7 +226,7 @@ fn orphans_that_existed_together_do_not_contradict_each_other() {
     }
 }
 
-/// A comparison of each lock with each other lock and each open would take minutes.
+/// Guards against a quadratic check: comparing every lock with every other lock and open would take minutes.
 #[test]
 fn an_orphan_is_checked_against_very_many_opens_and_locks_of_its_lease() {
     const COUNT: u64 = 100_000;

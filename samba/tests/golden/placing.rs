@@ -30,7 +30,7 @@ fn lease_of(image: &OpenImage) -> BTreeSet<(ClientGuid, LeaseKey)> {
     image.entry().lease().into_iter().collect()
 }
 
-/// The reference is the record that the same smbd has stored for the same open after a clean loss of the
+/// Compares the placed records with those that a real smbd stored for the same open after it lost the
 /// connection.
 #[test]
 fn orphan_looks_as_smbd_leaves_an_open_after_a_clean_loss() {
@@ -43,13 +43,14 @@ fn orphan_looks_as_smbd_leaves_an_open_after_a_clean_loss() {
             let cookie = expected.backend_cookie.as_ref().unwrap();
             let mut placed =
                 stored(place_open_global(None, &image, expected.disconnect_time, alive).unwrap());
-            // Only the process knows how often it has stored the record, that the file was written, and which
-            // locks had a sequence number.
+            // Copy the fields that only the smbd process can know: how often it stored the record, whether
+            // the file was written, and which locks had a sequence number.
             placed.seqnum = expected.seqnum;
             placed.lock_sequence_array = expected.lock_sequence_array;
             let placed_cookie = placed.backend_cookie.as_mut().unwrap();
             placed_cookie.update_write_time_triggered = cookie.update_write_time_triggered;
-            // The metadata are read at the reclaim, unless smbd has stored them itself.
+            // The placed cookie tells the shim to read the file's metadata at the reclaim, unless smbd has
+            // already stored them at a disconnect.
             assert_eq!(placed_cookie.stat.mode, shim_protocol::MODE_TO_BE_READ);
             let mut lost_before = image.clone();
             lost_before.update_open_global(lost.value(Database::OpenGlobal)).unwrap();
@@ -160,7 +161,7 @@ fn orphans_of_one_file_share_its_records_and_leave_it_one_by_one() {
     }
 }
 
-/// The combined flags of all opens: the most access, the least sharing, the most caching.
+/// A file's flags summarise all its opens: access and caching are combined by OR, and sharing by AND.
 #[test]
 fn flags_are_summed_up_over_all_opens() {
     for layout in Layout::ALL {
@@ -247,7 +248,8 @@ fn claimed_open_is_not_removed() {
         let local = situation.open_global();
         assert_eq!(remove_open_global(Some(&local), alive), (Edit::Delete, Removed::Removed));
 
-        // Its entry and its locks belong to a process, so they are not found.
+        // The entry and the locks of a reclaimed open belong to a process again, so the removal leaves them
+        // alone.
         let situation = Situation::load(layout, "rwh_v2_locks_reclaimed");
         let image = situation.image();
         let record = situation.locking();
@@ -257,7 +259,8 @@ fn claimed_open_is_not_removed() {
     }
 }
 
-/// An existing lease may have been broken since. It is not changed.
+/// A lease that already exists on this node may have been broken since the image was captured, so placing
+/// must not overwrite its state.
 #[test]
 fn lease_of_this_node_is_not_overwritten() {
     for image in images("rwh_v2_locks") {
@@ -272,7 +275,7 @@ fn lease_of_this_node_is_not_overwritten() {
     }
 }
 
-/// CTDB has brought back the record from before the holder has acknowledged the break.
+/// A CTDB recovery has brought back a lease record from before the client acknowledged the break.
 #[test]
 fn lease_from_before_the_acknowledgement_is_replaced() {
     let rh = LeaseState(LeaseState::READ | LeaseState::HANDLE);
@@ -297,7 +300,8 @@ fn lease_from_before_the_acknowledgement_is_replaced() {
     }
 }
 
-/// A process of the surviving node itself has died with the open. Its remains are replaced, not duplicated.
+/// An smbd process on this node has died while it held the open. The records that it left are replaced, not
+/// duplicated.
 #[test]
 fn remains_of_a_dead_process_are_replaced() {
     for situation in situations("rwh_v2_locks") {
@@ -334,11 +338,13 @@ fn an_older_copy_of_the_share_modes_gets_the_write_time_that_the_client_has_set(
     let mut image = situation.image();
     let mut older = LockingRecord::decode(layout, &[]).unwrap();
     assert_eq!(place_entry(&mut older, &image, none(&image)), Ok(true));
-    // The older copy may also have an entry that looks connected, of a deleted file with the same inode.
+    // The older copy may also contain a seemingly connected entry, left over from a deleted file with the
+    // same inode.
     let mut stale = image.entry().clone();
     stale.share_file_id += 1;
     share_modes_of(&mut older).entries.push(stale);
-    // The copy has no write time at first, and then an earlier one.
+    // In the first round the copy has no write time. In the second it has the outdated time from the first
+    // round.
     for set in [NtTime(5), NtTime(3)] {
         let mut newer = situation.locking();
         share_modes_of(&mut newer).data.as_mut().unwrap().changed_write_time = set;

@@ -46,8 +46,8 @@ fn every_truncation_is_an_error_that_names_record_and_offset() {
                     assert_eq!(error.record, database, "{name}");
                     assert!(error.offset <= length, "{name}, {length}: {error}");
                 }
-                // Some lengths are complete records of another form: no locks, a lock without share modes, or
-                // one entry less.
+                // A truncated record can still be valid: it may simply have no locks, a lock without share
+                // modes, or fewer entries.
                 Ok(again) => {
                     assert!(matches!(database, Database::Locking | Database::Brlock), "{name}, {length}");
                     assert_eq!(again, &value[..length], "{name}, {length}");
@@ -57,7 +57,7 @@ fn every_truncation_is_an_error_that_names_record_and_offset() {
     });
 }
 
-/// A damaged byte is either detected, or it gives the field another valid value, which is kept.
+/// A damaged byte either makes decoding fail, or yields another valid record that encodes to the same bytes.
 #[test]
 fn damaged_byte_is_detected_or_kept() {
     for_each_record(|name, layout, database, value| {
@@ -87,7 +87,7 @@ fn is_brlock_padding(layout: Layout, offset: usize) -> bool {
 }
 
 proptest! {
-    /// Any record is either refused, or decoded and kept.
+    /// A randomly damaged record either fails to decode, or encodes to the same bytes again.
     #[test]
     fn overwritten_record_is_refused_or_kept(
         layout in prop::sample::select(Layout::ALL.to_vec()),
@@ -107,7 +107,7 @@ proptest! {
     }
 }
 
-/// The shim finds the locks in a record by their length.
+/// The shim relies on this length to split a record into its locks.
 #[test]
 fn length_of_a_lock_is_known() {
     for layout in Layout::ALL {

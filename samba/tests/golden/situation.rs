@@ -22,7 +22,7 @@ pub(crate) fn entry_placed(
     Ok(if is_changed { Edit::Store(record) } else { Edit::Keep })
 }
 
-/// The share modes of an orphan's file with only the orphan.
+/// A share-mode record in which the orphan is the only open.
 pub(crate) fn placed_alone(image: &OpenImage) -> LockingRecord {
     stored(entry_placed(None, image, Traces::of_record(image.durable_file_id(), None)).unwrap())
 }
@@ -132,7 +132,7 @@ impl Situation {
             .collect()
     }
 
-    /// The other records, as the shim would return them.
+    /// The values of the requested records, as the shim would return them.
     pub(crate) fn answers(&self, keys: &[RecordKey]) -> BTreeMap<RecordKey, Option<Vec<u8>>> {
         let find = |key: &RecordKey| {
             let mut records = self.records.iter();
@@ -180,8 +180,8 @@ impl Situation {
     }
 }
 
-/// Whether there is a type for this record. Since 4.23, Samba keeps its replay cache among the opens,
-/// under keys with another length.
+/// Whether this crate can decode the record with this key. It cannot decode the replay cache, which Samba
+/// 4.23 and later keep in the database of opens, under keys of a different length.
 pub(crate) fn is_known(database: Database, key: &[u8]) -> bool {
     database != Database::OpenGlobal || key.len() == size_of::<u32>()
 }

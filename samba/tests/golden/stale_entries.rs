@@ -85,8 +85,8 @@ fn only_stale_locks_are_removed() {
     }
 }
 
-/// Two copies of an orphan's records have different ages. One names the last process that had the open, the
-/// other one an earlier process.
+/// The image names the last process that held the open, while the recovered records are older and name an
+/// earlier process.
 #[test]
 fn orphan_is_found_in_older_records_than_its_own() {
     for situation in situations("rwh_v2_locks") {

@@ -20,7 +20,7 @@ const SHARES: u64 = 16;
 /// How many requests of an SMB server are unanswered at the same time.
 const OUTSTANDING: u64 = 64;
 
-/// How many opens can be added later.
+/// Spare capacity in the list of ids, for opens that are added later.
 const ROOM: u64 = 4096;
 
 /// A state, and the SMB server that adds opens to it. Each open is durable v2, and has a lease with RWH.
@@ -45,7 +45,7 @@ impl Population {
         population
     }
 
-    /// A cluster without opens, whose limits allow this many.
+    /// An empty cluster with room for `opens` opens.
     pub(crate) fn empty(opens: usize, image_len: usize) -> Self {
         let limits = Limits { state_bytes_max: u64::MAX, user_bytes_max: u64::MAX, ..Limits::DEFAULT };
         let mut population = Self {
@@ -67,7 +67,8 @@ impl Population {
         self.apply(&Command::RegisterNode { node, instance, arbiter: Arbiter::SmbServer });
     }
 
-    /// A request for one more open. As when it is read from the log, it shares no memory with other requests.
+    /// Builds a request for one more open. Like a request that was read from the log, it shares no memory
+    /// with other requests.
     pub(crate) fn request_open(&mut self) -> Command {
         let id = DurableFileId(self.rng.random::<u64>() >> 1);
         self.open.push(id);
@@ -93,7 +94,7 @@ impl Population {
         assert!(!matches!(outcome, Outcome::Rejected(_)), "{command}: {outcome}");
     }
 
-    /// Drops the changes and events, which a node stores and sends.
+    /// Discards the accumulated changes, events and transitions, which a real node would consume.
     pub(crate) fn forget_changes(&mut self) {
         self.state.take_changes();
         self.state.take_events();

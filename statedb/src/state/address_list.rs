@@ -1,7 +1,8 @@
 //! The list of the cluster's public addresses.
 //!
-//! The state only stores the list. Each node checks it before use, and keeps an earlier one if the check
-//! fails. So no rule may depend on the entries: the owner of a removed address releases that address itself.
+//! The state only stores the list. Each node verifies the list before use, and keeps its previous list if the
+//! verification fails. Nodes may therefore use different lists, so no rule may depend on the entries. For
+//! example, when an address is removed from the list, its owner has to release it.
 
 use std::sync::Arc;
 
@@ -24,7 +25,7 @@ impl AddressList {
 }
 
 impl State {
-    /// The list of public addresses, unchecked. `None` until a node has proposed the first one.
+    /// The list of public addresses, which the caller must verify. `None` until a node has proposed a list.
     #[must_use]
     pub fn address_list(&self) -> Option<&AddressList> {
         self.address_list.as_ref()

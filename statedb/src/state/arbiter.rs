@@ -6,9 +6,11 @@ use derive_more::Display;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Display)]
 #[display(rename_all = "kebab-case")]
 pub enum Arbiter {
-    /// The SMB server itself, for its own opens. It does not know other servers' opens, so a share has one
-    /// serving node. The cluster refuses an open that conflicts with an open of another server.
+    /// Each SMB server resolves conflicts among its own opens. It cannot see the opens of other servers, so
+    /// only one node at a time may serve a share. The cluster refuses an open that conflicts with an open of
+    /// another server.
     SmbServer,
-    /// SMB servers that agree among themselves, as Samba does under CTDB. Their reports are recorded.
+    /// The SMB servers resolve conflicts together, as Samba does under CTDB. The cluster only records what
+    /// they report.
     SmbCluster,
 }

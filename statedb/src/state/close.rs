@@ -46,7 +46,7 @@ impl State {
             // The serving node may close an orphan of its share. It does so if another client wants the file,
             // or if the orphan cannot be placed.
             None if self.serves_files_of(owner, &open.description.share) => Some(CloseReason::Purged),
-            // SMB servers with common records may close each other's opens.
+            // SMB servers that share their records (CTDB) may close each other's opens.
             _ if self.has_records_of(owner, open) => Some(CloseReason::Purged),
             holder => return Err(Rejection::NotOwner { open: id, holder }),
         })
@@ -55,7 +55,8 @@ impl State {
     /// Closes an open for an operator. Refuses a connected open, which only its SMB server can close.
     pub(super) fn close_by_operator(&mut self, id: DurableFileId) -> Result<Outcome, Rejection> {
         let open = |state: &Self| state.opens.get(id).cloned().ok_or(Rejection::OpenNotFound(id));
-        // An open of a dead incarnation may not be an orphan yet.
+        // If the open still belongs to a dead incarnation, orphan it first, so that it does not count as
+        // connected.
         self.orphan_opens_of_file(open(self)?.description.file);
         if let Some(owner) = open(self)?.connected_through() {
             return Err(Rejection::OpenConnected { open: id, owner });
@@ -138,7 +139,7 @@ impl State {
         Some(until)
     }
 
-    /// The open, if `owner` is its owner or keeper.
+    /// Returns the open if it belongs to `owner`, whether or not its client is connected.
     pub(super) fn held_open(&self, owner: Owner, id: DurableFileId) -> Result<&Open, Rejection> {
         let open = self.opens.get(id).ok_or(Rejection::OpenNotFound(id))?;
         match open.holder() {

@@ -20,9 +20,9 @@ pub enum CloseReason {
     FileRolledBack,
     /// Its file was not found.
     FileMissing,
-    /// Its file has another device number on the node of the reclaim.
+    /// The open's file has a different device number on the node where the client tried to reclaim it.
     OtherDevice,
-    /// Its share has another path on the node of the reclaim.
+    /// The open's share has a different path on the node where the client tried to reclaim it.
     OtherSharePath,
     /// The file has other opens, and this version of Samba refuses a reclaim in that case.
     SeveralOpens,

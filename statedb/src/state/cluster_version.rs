@@ -2,7 +2,7 @@
 
 use derive_more::Display;
 
-/// The commands, rules and fields that the cluster uses: those of this version and of all earlier ones.
+/// Determines which commands, rules and fields the cluster may use. Each version includes all earlier ones.
 ///
 /// The version is one of the settings. A new cluster begins with 0. The leader raises the version when every
 /// node supports a newer one, and never lowers it. So all replicas start to apply a new rule at the same log

@@ -34,9 +34,9 @@ pub enum Command {
         node: NodeId,
         /// The dead incarnation. Later ones are not affected.
         incarnation: Incarnation,
-        /// The missed heartbeats for which the leader declares the incarnation down. `None` if the node's own
-        /// sidecar has reported the end of its SMB service. If this is set, the node's `clusterd` is expelled
-        /// too. The values themselves are only for the failover history.
+        /// Set if the leader declares the incarnation down because its heartbeats have stopped. In that case
+        /// the node's `clusterd` is expelled too. `None` if the node's own sidecar has reported that its SMB
+        /// service has ended. The values inside are used only for the failover history.
         silence: Option<Silence>,
     },
     /// Closes the disconnected opens whose deadline has passed. One entry handles at most
@@ -73,7 +73,7 @@ pub enum Command {
         /// The node.
         node: NodeId,
     },
-    /// A drained node may have clients again.
+    /// Ends the drain of a node, so that it accepts clients again.
     UndrainNode {
         /// The node.
         node: NodeId,
@@ -99,17 +99,18 @@ pub enum Command {
     ChangeStorage {
         /// The node whose access to the storage changes.
         node: NodeId,
-        /// The client's [`changed_at`](super::StorageClient::changed_at), or 0 if the node has no client.
-        /// With another value, the command has no effect.
+        /// For compare-and-swap: the expected [`changed_at`](super::StorageClient::changed_at) of the node's
+        /// storage state, or 0 if the node has no such state. The command has no effect if the value differs.
         after: u64,
         /// The step.
         change: StorageChange,
     },
     /// A node records what other nodes need to know to fence it. Needs [`ClusterVersion::REMEDIATION`].
     ChangeFenceTarget(TargetChange),
-    /// A step against a node's fault. Needs [`ClusterVersion::REMEDIATION`].
+    /// Orders a corrective step for a faulty node. Needs [`ClusterVersion::REMEDIATION`].
     Remediate(Box<Remedy>),
-    /// How release 0.2.0 begins and ends an automatic drain. Refused from [`ClusterVersion::REMEDIATION`] on.
+    /// Begins or ends an automatic drain, as release 0.2.0 does. This command is refused once the cluster has
+    /// reached [`ClusterVersion::REMEDIATION`].
     SetSick {
         /// The node, which proposes this itself.
         node: NodeId,
@@ -118,7 +119,7 @@ pub enum Command {
     },
     /// Sets [`Node::clients_wait`](super::Node::clients_wait). Needs [`ClusterVersion::STORAGE_FENCE`].
     ClientsWait {
-        /// The SMB service. No effect unless it is up.
+        /// The SMB service whose clients are affected. The command has no effect unless this service is up.
         owner: Owner,
         /// The new value.
         wait: bool,
@@ -196,8 +197,9 @@ pub enum Request {
     /// The open is closed, or purged because another client wants the file. The serving node of a share can
     /// purge its orphans.
     Close(DurableFileId),
-    /// A client wants to connect to the share through the proposer, which becomes the serving node. Opens of
-    /// the share that other nodes keep become orphans. Refused while another node has a connected open there.
+    /// A client wants to connect to the share through the proposer, which becomes the serving node.
+    /// Disconnected opens that other nodes still hold in the share become orphans. Refused while another node
+    /// has a connected open there.
     ServeShare(ShareName),
     /// The proposer has no tree connect to the share any more.
     ReleaseShare(ShareName),
@@ -213,13 +215,14 @@ pub enum Request {
     /// is complete only after [`Self::GrantClaim`]. If the proposer sends [`Self::Disconnect`] instead, the
     /// client can retry.
     Claim(Reclaim),
-    /// Claims the opens of a returning client before it asks for them: all of them, or none. The proposer
-    /// follows each with [`Self::GrantClaim`] or [`Self::Disconnect`]. Needs cluster version 5.
+    /// Claims several opens of a reconnecting client before the client asks for them. Either all claims
+    /// succeed or none does. The proposer later sends [`Self::GrantClaim`] or [`Self::Disconnect`] for each
+    /// open. Needs cluster version 5.
     ClaimAhead {
         /// Orphans in shares that the proposer serves.
         opens: Vec<DurableFileId>,
     },
-    /// The SMB server is about to grant a claimed reclaim.
+    /// The SMB server has checked an open that it claimed, and is about to give it back to the client.
     GrantClaim {
         /// The open.
         open: DurableFileId,

@@ -4,11 +4,11 @@
 //!
 //! # What must stay true
 //!
-//! - A member is removed only while the SMB service of its node is down. `smbd` uses the records of its node
-//!   without asking, so it must be fenced before other members take these records.
-//! - A member joins only while the SMB service of its node is down. So an incarnation belongs to one member,
-//!   and its `NodeDown` cannot expel a later one.
-//! - A transaction is applied only to the sequence number that its writer has read.
+//! - A member is removed only while the SMB service of its node is down. `smbd` uses its node's local records
+//!   without asking `clusterd`, so it must have stopped before other members take over those records.
+//! - A member joins only while the SMB service of its node is down. Each incarnation therefore runs with only
+//!   one member, and its `NodeDown` cannot expel a member that joined later.
+//! - A transaction is applied only if the database still has the sequence number that the writer read.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ pub(super) const STAGED: &str = "";
 /// The `clusterd`s that share Samba's databases.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DatabaseCluster {
-    /// How many joins and removals there have been.
+    /// The version of the membership. It increases whenever members join or are removed.
     pub view: u64,
     /// How many changes there have been, including transactions.
     pub revision: u64,
@@ -48,7 +48,7 @@ pub struct DatabaseCluster {
     pub staged: Option<Staged>,
 }
 
-/// One start of a `clusterd`.
+/// A member of the database cluster: one run of a node's `clusterd`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DatabaseMember {
     /// Its node.
@@ -113,14 +113,15 @@ pub enum DatabaseChange {
         node: NodeId,
         /// Its id.
         instance: Instance,
-        /// The view for which the new member has connected to all other members. It must still be the current
-        /// view.
+        /// The view whose members the joining member has connected to. The join has no effect if the view has
+        /// changed since.
         view: u64,
-        /// Identifies its key, which must be the cluster's.
+        /// Identifies the joining member's encryption key, which must match the cluster's key.
         key_id: Vec<u8>,
     },
-    /// Expels the member of a node. If that node's SMB service is up, `by` must itself have a member that is
-    /// not expelled. This keeps two members that cannot reach each other from expelling each other.
+    /// Expels the member of a node. If that node's SMB service is up, the proposing node (`by`) must itself
+    /// be a member that is not expelled. This keeps two members that cannot reach each other from expelling
+    /// each other.
     #[display("expel-from-databases {node} by={by} view={view}")]
     Expel {
         /// The member's node.
@@ -157,7 +158,7 @@ pub enum DatabaseChange {
         /// The drained node.
         node: NodeId,
     },
-    /// Sets the key for new rows and for joins.
+    /// Changes the encryption key, which is used for new rows and which joining members must have.
     #[display("change-key view={view}")]
     ChangeKey {
         /// Identifies the key.
@@ -177,8 +178,8 @@ pub enum DatabaseChange {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Databases {
     pub(super) cluster: DatabaseCluster,
-    /// The newest transaction of each database. A writer waits for all members, so this is usually all that a
-    /// member needs to catch up.
+    /// The newest transaction of each database. A writer waits for all members after each transaction, so a
+    /// member is rarely more than this one transaction behind.
     pub(super) newest: BTreeMap<Arc<str>, Transaction>,
     pub(super) rows: BTreeMap<RowKey, Arc<[u8]>>,
     bytes: u64,
@@ -487,7 +488,7 @@ mod tests {
     fn a_member_outlives_its_smbd_but_not_its_node() {
         let mut log = Log::serving();
         log.down(1, false);
-        // The same incarnation is declared down again, late.
+        // A second, delayed `NodeDown` for the same incarnation must not expel the member.
         log.down(1, true);
         log.down(2, true);
         assert_eq!(log.members(), [(1, false)]);
@@ -544,7 +545,7 @@ mod tests {
         // The writer of the large transaction dies.
         assert_eq!([(2, 0), (1, 1)].map(|(member, part)| stage(&mut log, member, 2, part)), [1, 1]);
         log.down(2, true);
-        // Parts are repeated, and a row is deleted before it has moved.
+        // Some parts are sent twice, and a row is deleted while it is still staged.
         assert_eq!([1, 1, 0, 0, 1].map(|part| stage(&mut log, 1, 2, part)), [1, 1, 1, 1, 3001]);
         assert!(log.commit(1, 3, 255, 0));
         assert_eq!([1, 0, 1].map(|part| stage(&mut log, 1, 2, part)), [3000; 3]);

@@ -22,7 +22,7 @@ pub struct DeletePending {
     pub share: ShareName,
     /// The path in that share.
     pub path: Arc<str>,
-    /// The arbiter of its opens.
+    /// The arbiter of the file's opens.
     pub arbiter: Arbiter,
     /// The image of the open that requested the deletion. Another SMB server uses it to identify the file.
     pub image: Arc<[u8]>,
@@ -36,8 +36,8 @@ pub struct DeletePending {
 }
 
 impl DeletePending {
-    /// The bytes that the deletion counts against the budgets. Never more than those of the closed
-    /// open.
+    /// The bytes that the deletion counts against the budgets. This never exceeds the size of the open that
+    /// requested the deletion.
     pub(super) fn held_bytes(&self) -> u64 {
         OpenDescription::FIXED_BYTES + (self.path.len() + self.image.len()) as u64
     }

@@ -1,7 +1,8 @@
 //! Drained nodes: an operator keeps clients away from them, for example before maintenance.
 //!
 //! The SMB service of a drained node disconnects its clients, and gets no further share. Its clients reclaim
-//! their opens through other nodes, as after a lost connection. With all nodes active, it then stops.
+//! their opens through other nodes, as after a lost connection. In the topology with all nodes active, the
+//! drained SMB service then stops.
 
 use crate::state::{EventKind, NodeId, Outcome, Owner, Rejection, State, StorageState};
 
@@ -74,8 +75,8 @@ impl State {
 
     /// Sets or clears the drain of a node. Returns the node's newest incarnation.
     fn set_drained(&mut self, id: NodeId, drained_at: Option<u64>) -> Result<Owner, Rejection> {
-        // Invalidate any release of the storage that is still in flight. A release is valid only for the
-        // drain that emptied the node.
+        // Invalidate any `Release` of the storage that is still in flight. The node sent it because of an
+        // earlier drain, and may have had clients again since.
         self.restate_attached(id, StorageState::Attached);
         self.nodes.get_mut(&id).ok_or(Rejection::NodeNotFound(id))?.drained_at = drained_at;
         self.mark_unhealthy(id, false)

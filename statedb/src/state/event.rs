@@ -11,7 +11,8 @@ use crate::state::{
     State, Step, Timestamp,
 };
 
-/// Something that happened, for the SMB server that has to act on it and for all listeners.
+/// Something that has happened in the cluster. All listeners receive it, and one SMB server may have to act
+/// on it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
     /// Its number. The events of the cluster are numbered without gaps.
@@ -132,7 +133,7 @@ pub enum EventKind {
         /// are 0.
         left: u64,
     },
-    /// Remediation has taken a step against a node's fault, or has withheld a step.
+    /// Remediation has taken a corrective step for a faulty node, or has decided to withhold a step.
     Remediation {
         /// The newest incarnation of the node.
         owner: Owner,

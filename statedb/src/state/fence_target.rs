@@ -16,7 +16,7 @@ pub const SESSIONS_MAX: usize = 32_768;
 pub struct FenceTarget {
     /// When and how the node is fenced.
     pub terms: FenceTerms,
-    /// The sessions of its `smbd` with CephFS. Some may have ended.
+    /// The CephFS sessions that the node's `smbd` uses. Some of them may have ended already.
     pub sessions: BTreeSet<StorageSession>,
     /// Its machine. `None` until the node has recorded it.
     pub machine: Option<FencedMachine>,
@@ -40,8 +40,8 @@ pub struct FencedMachine {
     "grace={grace} orders_writes={orders_writes} is_identified={is_identified} is_stopped={is_stopped}"
 )]
 pub struct FenceTerms {
-    /// How long the node may stay silent after it is declared down, before a fence discards its buffered
-    /// writes.
+    /// The grace period between declaring the node down and fencing it. The node gets this time to return,
+    /// because a fence discards its buffered writes.
     pub grace: Millis,
     /// Whether the storage itself prevents a delayed write from overwriting newer data. If so, the fence only
     /// speeds up the failover, and only the dead node's files wait for it.
@@ -64,8 +64,8 @@ pub struct StorageSession {
     pub boot: Arc<str>,
     /// The entry of `[storage] mounts` that uses this session. Empty if there is no such entry.
     pub mount_point: Arc<str>,
-    /// Whether the session outlives `smbd`, as that of a mount or of libcephfsd does. Such a session may
-    /// still be able to flush its buffers.
+    /// Whether the session outlives `smbd`, which is the case if it belongs to a mount or to libcephfsd. Such
+    /// a session may still be able to flush its buffers.
     pub is_shared: bool,
     /// The process that has the session, if the node's sidecar can see one.
     pub process: Option<u32>,

@@ -27,15 +27,16 @@ pub struct FileStamp {
 pub struct FileState {
     /// The newest state that is known to be on stable storage.
     pub synced: FileStamp,
-    /// Changes are announced up to this time. 0 if no change was announced since `synced`.
+    /// The time until which an SMB server has announced that it may change the file. 0 if no change was
+    /// announced since `synced`.
     pub changing_until_ns: i64,
     /// Whether the client has received acknowledgements for changes that are not on stable storage.
     pub is_dirty: bool,
     /// Whether another client has changed the data while this open's client still caches reads.
     pub is_stale: bool,
-    /// Whether the cluster confirms that the open is dirty before a quorum has synced that log entry. Such an
-    /// open is assumed to be dirty whenever the log may have lost entries, as after a power failure. Needs
-    /// cluster version 5.
+    /// Whether the open uses relaxed durability. The log entry that marks such an open as dirty is
+    /// acknowledged before a quorum has synced it. The open is therefore assumed to be dirty whenever the log
+    /// may have lost entries, as after a power failure. Needs cluster version 5.
     pub is_relaxed: bool,
     /// The device number of the share's root, as the SMB server sees it. 0 if it is unknown.
     pub root_device: u64,
@@ -48,7 +49,7 @@ pub struct FileChanging {
     pub file: FileKey,
     /// The opens of the file that this process serves. There may be none.
     pub opens: Vec<DurableFileId>,
-    /// The end of the announcement. The process must announce again before any later change.
+    /// When this announcement expires. To change the file after that time, the process must announce again.
     pub until_ns: i64,
     /// Whether the data change, and not only the metadata.
     pub changes_data: bool,
@@ -71,8 +72,8 @@ pub struct FileSynced {
 }
 
 impl FileState {
-    /// Why the open cannot be reclaimed even if its file is unchanged: it is stale or dirty. Otherwise
-    /// `None`.
+    /// Returns the reason to close the open if it is stale or dirty. Such an open cannot be reclaimed, even
+    /// if its file appears unchanged.
     pub(crate) fn loss(&self) -> Option<CloseReason> {
         let stale = self.is_stale.then_some(CloseReason::FileChanged);
         stale.or(self.is_dirty.then_some(CloseReason::Dirty))

@@ -31,7 +31,8 @@ impl State {
         event_numbers_only_grow(before, self);
         for open in self.opens() {
             if let Some(earlier) = before.open(open.description.durable_file_id) {
-                // One command can close an open of a dead node and use its id again.
+                // One command can close a dead node's open and reuse its id. The two opens are then
+                // unrelated, so skip the comparison.
                 let may_be_closed = before.declared_down_at(earlier).is_some();
                 if may_be_closed && !earlier.description.is_same_open(&open.description) {
                     continue;
@@ -69,7 +70,8 @@ fn id(open: &Open) -> DurableFileId {
     open.description.durable_file_id
 }
 
-/// Every holder is up, except for dead incarnations whose opens are not orphans yet.
+/// Every open's holder is up, awaits its storage fence, or is a dead incarnation whose opens are still being
+/// orphaned.
 fn opens_are_held_by_a_live_incarnation(state: &State, found: &mut Vec<String>) {
     for open in state.opens() {
         if let Some(holder) = open.holder()
@@ -100,8 +102,8 @@ fn opens_of_a_served_share_are_held_by_its_serving_node(state: &State, found: &m
     }
 }
 
-/// Every orphan is reclaimable. Opens that have a keeper are not checked. Nor are orphans of SMB servers with
-/// common records: such an orphan may have lost its handle caching, and a server is then about to close it.
+/// Every orphan must be reclaimable. Orphans of SMB servers that share their records are exempt: such an
+/// orphan may have lost its handle caching, in which case a server is about to close it.
 fn orphans_outlive_their_connection(state: &State, found: &mut Vec<String>) {
     for open in state.opens().filter(|open| open.arbiter != Arbiter::SmbCluster) {
         if open.holder().is_none() && !open.description.outlives_its_connection() {
@@ -279,8 +281,9 @@ fn opens_stay_the_same_open(earlier: &Open, later: &Open) {
     assert!(earlier.description.is_same_open(&later.description), "open {} has another identity", id(later));
 }
 
-/// An open must become an orphan before it moves from a live incarnation to another incarnation. Only SMB
-/// servers with common records can reclaim a disconnected open through a node other than its keeper.
+/// An open must become an orphan before it moves from a live incarnation to another incarnation. The
+/// exception is SMB servers that share their records: a disconnected open can move directly from one of them
+/// to another.
 fn opens_are_orphans_before_they_move(before: &State, earlier: &Open, later: &Open) {
     let may_be_fetched = later.arbiter == Arbiter::SmbCluster && earlier.connected_through().is_none();
     if let (Some(from), Some(to)) = (earlier.holder(), later.holder())

@@ -29,8 +29,9 @@ pub struct Limits {
     /// The maximum number of opens that one log entry expires, or disconnects after the death of their node.
     /// Further entries handle the rest. At least 1.
     pub opens_per_entry_max: u64,
-    /// Five limits of release 0.1.0 that no rule reads. A node of that release has them in its settings, and
-    /// so in the digest of its state. Every replica must therefore store the values that the log gives it.
+    /// Five obsolete limits from release 0.1.0. No rule reads them, but nodes of that release include them in
+    /// the digest of their state. Every replica must keep the values from the log, or the digests would
+    /// differ.
     pub retired: [u64; 5],
 }
 

@@ -8,7 +8,8 @@
 //! # What must stay true
 //!
 //! - There are orphans only in `Protect`. In the other modes, the cluster forgets the opens of a dead SMB
-//!   server, and deletes no file for them. Nothing stops that server, so it may still have the opens.
+//!   server, and deletes no file for them. Without the self-fence, that server may still be running and using
+//!   the opens.
 //! - When `Protect` begins, there are no opens, and no incarnation from observe mode is up.
 
 use crate::state::{CloseReason, DurableFileId, Mode, NodeState, Open, Owner, State};
@@ -29,8 +30,9 @@ impl State {
         self.mode() == Mode::Protect
     }
 
-    /// Drops the opens and pending deletions of dead SMB servers, at the switch to observe mode. The work of
-    /// this log entry is not bounded, but the switch is rare, and no service lease waits for it.
+    /// Drops the opens and pending deletions of dead SMB servers, at the switch to observe mode. Unlike other
+    /// log entries, this one may handle any number of opens. That is acceptable because the switch is rare,
+    /// and no service lease waits for it.
     pub(super) fn end_protection(&mut self) {
         self.abandon_fences();
         for id in self.ids_of_opens(|open| open.holder().is_none_or(|holder| !self.is_up(holder))) {

@@ -20,7 +20,7 @@ const SUPERSEDED_INSTANCES_MAX: usize = 16;
 /// Whether the SMB service of a node may act.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Display)]
 pub enum NodeState {
-    /// Its current incarnation serves.
+    /// The node's current incarnation may serve clients.
     #[display("up")]
     Up,
     /// Its current incarnation was declared down, and may no longer act. A new incarnation may register.
@@ -34,19 +34,19 @@ pub enum NodeState {
 /// A node, and the cached responses for retries of its proposer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Node {
-    /// The newest start of its SMB service.
+    /// The newest incarnation of the node's SMB service.
     pub incarnation: Incarnation,
-    /// The random id of this start.
+    /// The random id of the newest incarnation.
     pub instance: Instance,
     /// The most recent superseded instances. They may not register again, because other nodes may have their
     /// opens by now.
     pub superseded: BTreeMap<Incarnation, Instance>,
-    /// The arbiter of its opens.
+    /// The party that resolves conflicts between the node's opens.
     pub arbiter: Arbiter,
     /// Whether its SMB service may act.
     pub state: NodeState,
-    /// The dead incarnations whose opens are not all orphans yet, each with the time of its `NodeDown`, or
-    /// of its storage fence.
+    /// The node's dead incarnations that still have opens to be orphaned. Each maps to the time at which its
+    /// failover began: its `NodeDown`, or the end of its storage fence.
     pub dead_incarnations: BTreeMap<Incarnation, Timestamp>,
     /// The log index at which the current incarnation registered. The SMB service with the longest uptime has
     /// the smallest index.
@@ -68,7 +68,7 @@ pub struct Node {
     pub fence_target: Option<Box<FenceTarget>>,
     /// Whether clients of its SMB service wait for the sidecar, for CTDB or for the storage.
     pub clients_wait: bool,
-    /// What remediation has done about it. `None` before its first remedy.
+    /// The corrective steps that remediation has taken for this node. `None` if there has been no remedy yet.
     pub remediation: Option<Box<Remediation>>,
 }
 
@@ -242,8 +242,8 @@ impl State {
         }
         let (disconnected, closed) =
             if self.may_write(owner) { <_>::default() } else { self.hand_over(owner) };
-        // Without protection, emit no `NodeDown` event, because no hook may run and no failover may be
-        // reported.
+        // Emit the `NodeDown` event only in protect mode. In the other modes, no hook may run and no failover
+        // may be reported.
         if protects {
             let [waiting, gone, left] =
                 [disconnected.len(), closed.len(), self.open_counts(owner).len()].map(|len| len as u64);
@@ -289,7 +289,7 @@ mod tests {
             (10, 0, Ok(()), 10),
             (13, 10, Ok(()), 10),
             (14, 10, Err(Rejection::TooManyOutstanding { limit: 4 }), 10),
-            // A response cannot be acknowledged before it is given.
+            // A request cannot acknowledge its own response, so the window stops at the request's sequence.
             (14, 99, Ok(()), 14),
             (u64::MAX, u64::MAX, Ok(()), u64::MAX),
         ] {

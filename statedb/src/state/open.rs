@@ -48,7 +48,7 @@ pub enum CreateAction {
     Overwritten,
 }
 
-/// What the client was promised about its open.
+/// The kind of durability that the client was granted for its open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Display)]
 #[display(rename_all = "kebab-case")]
 pub enum Durability {
@@ -80,7 +80,8 @@ impl ImageDigest {
 /// like `Open` of MS-SMB2 3.3.1.10.
 ///
 /// No rule reads `app_instance`, `create_action`, `lock_sequence_array`, `position` or `allocation_size`.
-/// They are for the server that rebuilds the open. Samba's opens have them, so they are part of the digest.
+/// These fields are stored for the server that rebuilds the open. They are set in Samba's opens, so they are
+/// part of the state's digest.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OpenDescription {
     /// The persistent half of its FileId.
@@ -111,7 +112,7 @@ pub struct OpenDescription {
     pub oplock: Oplock,
     /// Whether a break of the oplock or lease is in progress.
     pub oplock_state: OplockState,
-    /// What its client was promised.
+    /// The kind of durability that the client was granted.
     pub durability: Durability,
     /// How long the open outlives its connection. The client was told this timeout (v2), or relies on the
     /// server's constant (v1). So the open must not expire earlier.
@@ -241,7 +242,8 @@ pub enum OpenState {
 pub struct Open {
     /// What its SMB server reported last.
     pub description: OpenDescription,
-    /// The arbiter of the open's latest holder. It has checked the open against the other opens of the file.
+    /// The party that has checked this open for conflicts with the file's other opens. It is the arbiter with
+    /// which the open's latest holder registered.
     pub arbiter: Arbiter,
     /// Whether it is connected, and which SMB server has it.
     pub state: OpenState,
@@ -305,8 +307,8 @@ mod tests {
     use crate::fixtures::{description, lease};
     use crate::state::LeaseState;
 
-    /// The table of MS-SMB2 3.3.7.1: for each oplock, whether a durable open with it is kept if no break is
-    /// in progress.
+    /// Checks the rules of MS-SMB2 3.3.7.1. The table says for each oplock whether a durable open survives a
+    /// disconnect, provided that no break is in progress.
     #[test]
     fn outlives_its_connection_as_the_protocol_says() {
         let r = LeaseState::READ;

@@ -168,7 +168,7 @@ impl OpenTable {
         holders.filter_map(|(owner, counts)| Some(((*owner)?, *counts)))
     }
 
-    /// The opens that an SMB server has, by id.
+    /// The ids of the opens that an SMB server holds, in ascending order.
     pub(super) fn held_by(&self, owner: Owner) -> Vec<DurableFileId> {
         let opens = self.slots.sorted(self.by_holder.get(&owner), Index::Holder);
         opens.map(|open| open.description.durable_file_id).collect()
@@ -220,7 +220,7 @@ impl OpenTable {
         };
         let known = self.slots.get(slot);
         self.usage.change(&known.description.durable_owner, known.description.held_bytes(), 0);
-        // Most changes affect no index.
+        // Most changes affect no index key, so reindex the open only if necessary.
         let has_same_keys = known.state == open.state
             && deletes_in_smb_cluster(known) == deletes_in_smb_cluster(&open)
             && keys(known) == keys(&open);
@@ -378,7 +378,7 @@ impl OpenCounts {
     }
 }
 
-/// Removes an open in this state from the count of `holder`.
+/// Decrements the count of `holder`'s connected or disconnected opens, depending on `state`.
 fn subtract_one<K: Ord>(counts: &mut BTreeMap<K, OpenCounts>, holder: K, state: OpenState) {
     let left = counts.get_mut(&holder).expect("the open is one of its holder's");
     *left.number_of(state) -= 1;

@@ -5,9 +5,9 @@
 //! [`opens_per_entry_max`](super::Limits::opens_per_entry_max) opens. If there are more, the leader proposes
 //! further entries until none is left ([`Command::OrphanOpens`](super::Command::OrphanOpens)).
 //!
-//! # What must stay true in between
+//! # What must stay true until all opens are orphaned
 //!
-//! - Before a request about a file is decided, the opens that dead incarnations have of that file become
+//! - Before a request about a file is decided, any opens of that file that belong to dead incarnations become
 //!   orphans. So each response is the same as if all `OrphanOpens` entries had been applied already.
 //! - Deadlines count from the `NodeDown` entry, no matter when an open becomes an orphan.
 //! - A share gets a new serving node only after all its opens are orphaned or closed.
@@ -68,8 +68,8 @@ impl State {
         }
     }
 
-    /// Disconnects the opens of dead incarnations on each file in `touched_files`. Release 0.1.0 does this at
-    /// the end of each command, and all replicas must create the same orphans in the same entry.
+    /// Disconnects the opens of dead incarnations on each file in `touched_files`. This must run at the end
+    /// of each command, as it does in release 0.1.0. Otherwise replicas of different releases would diverge.
     pub(super) fn orphan_opens_of_touched_files(&mut self) {
         while let Some(file) = self.touched_files.pop_first() {
             self.orphan_opens_of_file(file);

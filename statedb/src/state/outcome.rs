@@ -8,7 +8,7 @@ use crate::state::{DurableFileId, Incarnation, Rejection, Timestamp};
 #[derive(Clone, Debug, PartialEq, Eq, Display)]
 #[display(rename_all = "kebab-case")]
 pub enum Outcome {
-    /// The SMB service may act, as this incarnation.
+    /// The SMB service is registered, and may send requests under the given incarnation.
     #[display("registered incarnation={incarnation} first_sequence={first_sequence}")]
     Registered {
         /// A new incarnation for a new instance. An instance that registers again keeps its incarnation.

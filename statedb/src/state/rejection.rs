@@ -130,7 +130,7 @@ with_ntstatus! {
         ShareServedElsewhere {
             /// The share.
             share: ShareName,
-            /// The incarnation on that node.
+            /// The SMB service that is using the share.
             owner: Owner,
         } => FILE_NOT_AVAILABLE,
         /// The opens of all users together would exceed the cluster's budget.
@@ -177,7 +177,7 @@ with_ntstatus! {
         /// The state has changed since the leader decided on a remedy.
         #[error("the remedy does not fit the state of the cluster any more")]
         RemedyOutdated => INTERNAL_ERROR,
-        /// A remedy may switch off a machine whose vote is needed.
+        /// The remedy could power off a machine that the cluster needs for its quorum.
         #[error("without node {0}, the cluster would have no quorum")]
         CostsQuorum(NodeId) => INTERNAL_ERROR,
         /// The node has never registered an SMB service.

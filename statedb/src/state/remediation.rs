@@ -1,8 +1,9 @@
 //! Records the steps that the cluster takes by itself, and refuses those that it must never take.
 //!
 //! The leader chooses a step from the nodes' reports, which are not replicated. Its decision may be outdated
-//! when it is committed. So the rules that only need the log are checked again here: the administrator's
-//! limit, the quorum, and that another node serves.
+//! when it is committed. This module therefore repeats the checks that need only the replicated state: the
+//! step must be within the administrator's limit, must preserve the quorum, and must not drain the last
+//! serving node.
 
 use std::sync::Arc;
 
@@ -35,7 +36,7 @@ impl State {
         self.node(node)?.remediation.as_deref()
     }
 
-    /// The step that keeps clients away from a node.
+    /// The remediation step, if any, that currently keeps clients away from a node.
     #[must_use]
     pub fn step_in_force(&self, node: NodeId) -> Option<&InForce> {
         self.remediation(node)?.in_force.as_ref()
@@ -47,7 +48,7 @@ impl State {
         self.nodes().filter_map(|(id, _)| Some(self.remediation(id)?.changed_at)).max().unwrap_or(0)
     }
 
-    /// The newest step that has moved clients, and the node that they have left.
+    /// The node from which remediation last moved clients away, and the record of that move.
     #[must_use]
     pub fn last_move(&self) -> Option<(NodeId, Repeated)> {
         let moves = self.nodes().filter_map(|(id, _)| Some((id, self.remediation(id)?.last_move?)));

@@ -1,4 +1,5 @@
-//! The steps that the cluster takes by itself against a fault. The rules are in `remediation`.
+//! The corrective steps that the cluster takes automatically when a node is faulty. The rules are in
+//! `remediation`.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -75,7 +76,8 @@ impl RemediationLimit {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Remedy {
     /// The value of [`State::remediated_at`](super::State::remediated_at) when the leader decided. The remedy
-    /// is refused if the value has changed, so that two decisions cannot spend the same budget.
+    /// is refused if the value has changed, because the leader then decided without knowing of the latest
+    /// remedy.
     pub after: u64,
     /// The newest incarnation of the node. The remedy is refused if the node has another one by now.
     pub owner: Owner,
@@ -85,18 +87,20 @@ pub struct Remedy {
     pub probe: Arc<str>,
     /// The reason for the step, as a sentence for operators.
     pub reason: Arc<str>,
-    /// Whether the step disconnects clients, and so counts against the cluster's budget.
+    /// Whether the step disconnects clients. The cluster limits how often it takes such steps.
     pub moves_clients: bool,
-    /// The votes of the cluster, if the step may switch off a machine that votes now.
+    /// The current voters, for checking that the step preserves the quorum. Set only if the step may power
+    /// off a voting machine.
     pub votes: Option<Votes>,
 }
 
-/// Raft's voters as the leader sees them. The replicated state does not have the membership.
+/// Raft's voters as the leader sees them. A remedy has to carry them, because the replicated state does not
+/// contain the Raft membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Votes {
     /// How many votes a quorum needs.
     pub majority: u64,
-    /// The voters that can help to commit.
+    /// The voters that are currently able to take part in a quorum.
     pub working: BTreeSet<NodeId>,
 }
 
@@ -131,14 +135,14 @@ pub struct InForce {
     pub reason: Arc<str>,
 }
 
-/// The newest of a series of actions.
+/// When an action was last taken, and how often it has been repeated. The back-off depends on both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Repeated {
-    /// Its log index.
+    /// The log index of the latest action.
     pub index: u64,
-    /// Its cluster time.
+    /// The cluster time of the latest action.
     pub at: Timestamp,
-    /// How many actions of the series came before it.
+    /// How many times the action has been repeated in the current series. 0 for the first action.
     pub repetitions: u32,
 }
 

@@ -102,8 +102,8 @@ impl State {
         let id = reclaim.durable_file_id;
         let open = self.opens.get(id).ok_or(Rejection::OpenNotFound(id))?;
         check_reclaimable(open, reclaim, self.now)?;
-        // Among SMB servers with common records, a client can reclaim its open through any server, not only
-        // through the keeper.
+        // Only the server that keeps a disconnected open may claim it, unless the servers share their
+        // records. In that case the client can reclaim the open through any of them.
         if let Some(keeper) = open.holder()
             && keeper != owner
             && !(self.has_records_of(owner, open) && self.is_up(keeper))
@@ -111,7 +111,8 @@ impl State {
             return Err(Rejection::NotOwner { open: id, holder: Some(keeper) });
         }
         self.check_serving_node(owner, &open.description.share)?;
-        // A disconnected open is dirty only after `assume_lost_dirty_marks`.
+        // A dirty open must not be reclaimed. It is normally closed at the disconnect, but
+        // `assume_lost_dirty_marks` can mark it as dirty afterwards.
         if open.description.is_dirty() {
             self.close_open(id, Some(CloseReason::Dirty));
             return Err(Rejection::OpenNotFound(id));

@@ -17,8 +17,7 @@ impl OpenDescription {
 }
 
 impl State {
-    /// The files for which entries since the last call have revoked caching that a client could have
-    /// reclaimed.
+    /// Returns the files on which reclaimable caching has been revoked since the last call.
     pub fn take_revocations(&mut self) -> BTreeSet<FileKey> {
         std::mem::take(&mut self.revoked)
     }

@@ -107,8 +107,9 @@ impl Timing {
         Millis(self.leader_lease.0.saturating_add(heartbeats).saturating_add(syncs))
     }
 
-    /// Combines two sets of timeouts so that the promises of both hold: the shorter service lease and the
-    /// longer waits. It takes the shorter heartbeat interval, so that the short lease is renewed in time.
+    /// Combines two sets of timeouts into one that is safe under both, by taking the shorter service lease
+    /// and the longer waits. It takes the shorter heartbeat interval, so that the short lease is renewed in
+    /// time.
     #[must_use]
     pub fn safer(&self, other: &Self) -> Self {
         Self {
@@ -141,7 +142,7 @@ pub struct Settings {
     pub changed_at: u64,
     /// The requested timeouts.
     pub timing: Timing,
-    /// The previous timeouts. They apply together with `timing` until every promise made with them has
+    /// The previous timeouts. They apply together with `timing` until all leases granted under them have
     /// expired. `None` if only `timing` applies.
     pub earlier: Option<Timing>,
     /// The shortest `leader_lease` that the cluster ever had. Nodes that lag behind may still use it.
@@ -212,8 +213,8 @@ pub enum SettingsChange {
         /// The number of nodes.
         nodes: u32,
     },
-    /// From now on only the new timeouts apply, because every promise made with earlier ones has expired.
-    /// Only the leader can know that: see the module's documentation.
+    /// From now on only the new timeouts apply, because all leases granted under the earlier timeouts have
+    /// expired. Only the leader can know that: see the module's documentation.
     Settle,
     /// Raises the cluster version. The leader proposes this once every node supports the new version.
     Upgrade(ClusterVersion),

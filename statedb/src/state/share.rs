@@ -7,8 +7,9 @@
 //! Two shares may contain the same files, because they are nested, or through links or mounts. So a node
 //! reports the directories of each share. Shares with a common directory are never served by different nodes.
 //!
-//! Equal names are one share, even with different directories, as with virtual servers. The name is all that
-//! a `takeover` hook gets, so two nodes would mount one volume. And two paths may lead to the same files.
+//! Shares with the same name count as one share even if their directories differ, as they can with virtual
+//! servers. One reason is that a `takeover` hook receives only the name, so two serving nodes would mount the
+//! same volume. Another is that different paths may lead to the same files.
 //!
 //! SMB servers that agree among themselves need no serving node, and never ask for one. Their opens are in
 //! the same tables.
@@ -58,8 +59,9 @@ impl State {
         Ok(Outcome::ShareServed)
     }
 
-    /// Orphans the opens that an earlier serving node still keeps. This happens in the log entry that gives
-    /// the share to `owner`, so only the serving node ever keeps opens of a served share.
+    /// Orphans the disconnected opens that a previous serving node still holds in the share. This happens in
+    /// the same log entry that gives the share to `owner`, so no other node ever holds opens in a served
+    /// share.
     fn take_over_share(&mut self, owner: Owner, share: &ShareName) {
         if self.opens.holders_in_share(share).any(|(holder, _)| holder != owner) {
             let kept_elsewhere =
@@ -75,8 +77,8 @@ impl State {
         if !self.serves(owner, share) {
             return Outcome::ShareReleased;
         }
-        // Do not release the share: a connected open implies a tree connect, even if the proposer counts
-        // none.
+        // Do not release a share that still has a connected open. Such an open implies a tree connect, even
+        // if the proposer believes that none is left.
         if self.opens.holders_in_share(share).any(|(_, held)| held.connected > 0) {
             return Outcome::ShareServed;
         }
@@ -139,9 +141,9 @@ impl State {
         self.serves(owner, share) || self.directories_of(share).is_some_and(serves_another)
     }
 
-    /// The incarnation, if any, that prevents `owner` from serving a share. There are three cases. The
-    /// incarnation serves the share. Or it has connected opens there, whose oplocks `owner` would not know.
-    /// Or it is down, and its opens there are not orphans yet.
+    /// Returns another incarnation that prevents `owner` from serving a share, if there is one. An
+    /// incarnation does so if it serves the share, if it has connected opens there (whose oplocks `owner`
+    /// would not know), or if it is down and its opens there are not orphans yet.
     #[must_use]
     pub fn used_elsewhere(&self, owner: Owner, share: &ShareName) -> Option<Owner> {
         let serving = self.serving_node(share);

@@ -60,7 +60,7 @@ pub enum SnapshotError {
 #[derive(Clone, Debug)]
 pub struct Snapshot {
     meta: Record,
-    /// The records of all other tables.
+    /// The records of all tables except the opens.
     others: Vec<Record>,
     opens: CopiedOpens,
 }

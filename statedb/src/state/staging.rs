@@ -12,7 +12,8 @@ use crate::state::{Databases, Instance, RowKey, SealedRow, Staged, State, Transa
 /// How many staged rows one log entry moves or discards.
 const ROWS_PER_ENTRY: usize = 1024;
 
-/// A larger transaction is committed in parts of about this many bytes. A log entry has at most 1 MiB.
+/// The approximate maximum size of one part of a transaction, in bytes. A part must fit into a log entry,
+/// which is limited to 1 MiB.
 const PART_LEN: usize = 256 << 10;
 
 /// What the id and the framing add to a row, in bytes.

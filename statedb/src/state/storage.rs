@@ -11,9 +11,9 @@
 //!      └────────────┴──────────────────────┴───────────────────────────┘
 //! ```
 //!
-//! Every change is a compare-and-swap, so a late or repeated command has no effect. `Fencing` can lead
-//! straight to `Released` only before the first attempt, because even a failed attempt may have cut the node
-//! off.
+//! Every change is a compare-and-swap, so a late or repeated command has no effect. A node in `Fencing` can
+//! release the storage only until the first attempt to fence it begins, because even a failed attempt may
+//! have cut the node off.
 
 use std::sync::Arc;
 
@@ -52,8 +52,8 @@ impl State {
         self.awaiting_fence().filter(|dead| !self.fence_terms(dead.node).orders_writes)
     }
 
-    /// Returns up to `max` opens of each incarnation that awaits a fence on storage that orders writes. On
-    /// such storage, only that incarnation's files wait for the fence.
+    /// Returns up to `max` opens of each incarnation that awaits a fence and has `orders_writes` set. On such
+    /// storage, clients wait for the fence only if they use one of the dead incarnation's files.
     pub fn opens_awaiting_fence(&self, max: usize) -> impl Iterator<Item = &Open> {
         let ordered = self.awaiting_fence().filter(|dead| self.fence_terms(dead.node).orders_writes);
         ordered.flat_map(move |dead| self.opens.some_held_by(dead).take(max))
@@ -145,7 +145,7 @@ impl State {
             (Fencing, Change::Release) if client.is_some_and(|client| client.is_only_ordered) => {
                 to(Released, None, "")
             }
-            // Only a remedy starts a fence.
+            // Once the cluster has remediation, only a `Remedy` may start a fence, so ignore these changes.
             (Due, Change::RequestFence | Change::BeginFence { .. }) if self.has_remediation() => {
                 return Outcome::Updated;
             }
@@ -169,7 +169,7 @@ impl State {
     }
 
     /// Sets the storage state of a node that is attached. Even setting `Attached` again has an effect: it
-    /// invalidates the changes that are in flight.
+    /// advances `changed_at`, so any change that is still in flight fails its compare-and-swap.
     pub(super) fn restate_attached(&mut self, id: NodeId, state: StorageState) {
         if let Some(client) = self.storage(id).filter(|client| client.state == StorageState::Attached) {
             self.set_storage(id, Some(StorageClient { state, ..client.clone() }));

@@ -15,7 +15,7 @@ pub struct StorageClient {
     pub state: StorageState,
     /// The newest incarnation that was attached.
     pub incarnation: Incarnation,
-    /// The node whose attempt at the fence is in progress.
+    /// The node that is currently trying to fence this node, if any.
     pub fencer: Option<NodeId>,
     /// Whether a remedy has ordered the fence, but no attempt has begun. Until one begins, the node may still
     /// release the storage by itself.
@@ -30,7 +30,7 @@ pub struct StorageClient {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Display)]
 #[display(rename_all = "kebab-case")]
 pub enum StorageState {
-    /// The node has no writes of an SMB service in flight, and admits no SMB clients.
+    /// The node has no SMB writes in flight, and admits no SMB clients.
     Released,
     /// The node's SMB service is using the storage.
     Attached,
@@ -58,9 +58,9 @@ pub enum StorageChange {
     },
     /// The node reports that it has no writes in flight.
     Release,
-    /// An attempt at the node's fence has failed. Any node may try next.
+    /// An attempt to fence the node has failed. Any other node may try next.
     RequestFence,
-    /// A node begins an attempt at the fence.
+    /// Another node begins an attempt to fence the node.
     #[display("begin-fence by={by}")]
     BeginFence {
         /// The node that makes the attempt.
@@ -72,15 +72,15 @@ pub enum StorageChange {
         /// See [`StorageClient::receipt`].
         receipt: Arc<str>,
     },
-    /// No attempt has succeeded in time.
+    /// Gives up the fence, because no attempt has succeeded in time.
     AbandonFence,
     /// The node's storage needs no fence any more.
     Forget,
 }
 
 impl StorageClient {
-    /// Whether the node's fence target may only grow. This is the case until the node has replaced the
-    /// sessions that a fence cuts off.
+    /// Whether the node's fence target is frozen, except that sessions may be added. It is frozen from the
+    /// start of a fence until the node has replaced the sessions that were cut off.
     #[must_use]
     pub fn keeps_target(&self) -> bool {
         matches!(self.state, StorageState::Fencing | StorageState::Fenced | StorageState::Unfenced)
@@ -92,7 +92,7 @@ impl StorageClient {
         self.state == StorageState::Fencing && !self.is_only_ordered
     }
 
-    /// Whether a failover waits for this client's release or fence.
+    /// Whether a failover is waiting for this node to release the storage or to be fenced.
     #[must_use]
     pub fn awaits_fence(&self) -> bool {
         matches!(self.state, StorageState::Due | StorageState::Fencing)

@@ -51,7 +51,7 @@ pub enum TransitionKind {
     },
 }
 
-/// What an open has lost.
+/// Whether an open has lost its client or its SMB service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Loss {
     /// The open has lost nothing: its client is connected.

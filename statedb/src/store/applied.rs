@@ -2,14 +2,15 @@
 //! is replayed from there. Only committed entries are applied, but after a power loss the checkpoint may be
 //! ahead of the synced part of the log.
 //!
-//! Each checkpoint is a new database, because sled may be unable to read a database after a failed write. It
-//! is synced, and then takes the place of the old one. So a crash or a full disk leaves one of the two.
+//! Each checkpoint is a new database, because sled may be unable to read a database after a failed write. The
+//! new database is synced before it replaces the old one, so after a crash or a full disk one of the two is
+//! intact.
 //!
 //! # Damage
 //!
-//! sled rolls back when it finds damaged data. So the meta record contains the number of records and a digest
-//! of all of them: a state is loaded completely or not at all. Every value has a frame whose checksum covers
-//! its key.
+//! sled silently rolls back when it finds damaged data. To detect that, the meta record contains the number
+//! of records and a digest of them, so a state is loaded either completely or not at all. Every value has a
+//! frame whose checksum covers its key.
 
 use std::fmt;
 use std::fs::{self, File, TryLockError};
@@ -39,14 +40,15 @@ const GENERATION_TREE_PREFIX: &str = "applied-";
 /// The key of the meta record. All other keys begin with another byte.
 const META_KEY: &[u8] = &[0];
 
-/// The size of sled's cache in bytes. It only serves writes, because the state is in memory already.
+/// The size of sled's cache in bytes. The cache matters only for writing, because readers use the state in
+/// memory.
 const CACHE_CAPACITY: u64 = 16 * 1024 * 1024;
 
 /// The free bytes that sled needs besides the records, even to open a database.
 const FREE_MIN: u64 = 8 * 1024 * 1024;
 
-/// A checkpoint can be this many times as large as its records, because sled rewrites records when it splits
-/// a page.
+/// The maximum ratio of a checkpoint's size on disk to the size of its records. sled needs the extra space
+/// because it rewrites records when it splits a page.
 pub const SPACE_FACTOR: u64 = 3;
 
 /// The table of a record. 0 is reserved for the meta record.
@@ -106,7 +108,7 @@ pub struct AppliedStore {
 struct Summary {
     /// The number of records.
     records: u64,
-    /// The wrapping sum of their frames' checksums, which cover key and value.
+    /// The wrapping sum of the records' checksums. Each checksum covers the key and the value.
     digest: u64,
 }
 
@@ -169,7 +171,8 @@ impl AppliedStore {
         records: impl IntoIterator<Item = StoredRecord>,
     ) -> Result<(), StoreError> {
         let [current, next, new] = &self.paths;
-        // No path is used twice, because sled removes files even after a database is closed.
+        // Use a new directory for each checkpoint, because sled may still remove files from a database's
+        // directory after the database is closed.
         self.begun += 1;
         let dir = new.join(self.begun.to_string());
         let written = with_database(&dir, "write the applied state in", |db| {
@@ -181,7 +184,7 @@ impl AppliedStore {
         replaced.map_err(|error| StoreError::io("replace", current, error))
     }
 
-    /// Puts a complete checkpoint in its place, and removes an incomplete one.
+    /// Makes a completely written checkpoint the current one, and removes any partly written checkpoint.
     fn finish_replacing(&self) -> io::Result<()> {
         let [current, next, new] = &self.paths;
         if next.try_exists()? {
@@ -266,13 +269,14 @@ fn with_database<T>(
     })
 }
 
-/// Syncs a file, or a directory with its contents. On Linux, sled 0.34 only calls `sync_file_range`, which
-/// neither syncs the file size nor flushes the disk's cache. It does not sync its other files at all.
+/// Syncs a file, or a directory with its contents. sled's own flush is not enough: on Linux, sled 0.34 only
+/// calls `sync_file_range`, which neither syncs the file size nor flushes the disk's cache. It does not sync
+/// its other files at all.
 fn sync_all(path: &Path) -> io::Result<()> {
     if path.is_dir() {
         fs::read_dir(path)?.try_for_each(|file| sync_all(&file?.path()))?;
     }
-    // sled removes old files at any time.
+    // Ignore a missing file, because sled may remove old files at any time.
     unless_missing(File::open(path).and_then(|file| file.sync_all()))
 }
 
@@ -335,7 +339,7 @@ fn explain_open_error(path: &Path, error: sled::Error) -> StoreError {
         sled::Error::Io(source) if source.kind() == io::ErrorKind::WouldBlock => {
             StoreError::Locked { path: path.to_owned() }
         }
-        // How sled 0.34 reports that it could not lock its file.
+        // sled 0.34 reports a failure to lock its file only through the text of the error.
         sled::Error::Io(source) if source.to_string().contains("could not acquire lock") => {
             StoreError::Locked { path: path.to_owned() }
         }

@@ -39,8 +39,9 @@ const ELECTION_FILE: &str = "election";
 /// before the reserved terms run out.
 const TERMS_AHEAD: u64 = 1000;
 
-/// How far [`ElectionStore::exclude`] advances a peer's start number. To rejoin without a rebuild, the
-/// excluded peer would need this many starts, which takes half a year at one start a second.
+/// How far [`ElectionStore::exclude`] advances a peer's start number. The peer's own number then looks stale,
+/// which forces a rebuild. To catch up by restarting instead, the peer would need half a year at one start
+/// per second.
 const STARTS_AWAY: u64 = 1 << 24;
 
 /// The maximum number of peers whose starts are stored. A cluster has at most 8 nodes.
@@ -49,24 +50,26 @@ const PEERS_MAX: usize = 14;
 /// The length of a vote in its file: the term, the node voted for, and the `committed` flag.
 const VOTE_LEN: usize = 8 + 8 + 1;
 
-/// The length of the first part of a [`Record`] in its file: start, end of the reservation, boot, two flags,
-/// and the peers.
+/// The offset at which the peers end in an encoded [`Record`]. They follow `start`, `terms_end`, `boot`,
+/// `is_stopped` and `forgotten`.
 const PEERS_END: usize = 8 + 8 + 16 + 1 + 1 + PEERS_MAX * 16;
 
-/// The length of a [`Record`]: the first part, two flags, the oldest log, a flag, and 13 unused bytes.
+/// The length of an encoded [`Record`]. The peers are followed by two flags, `oldest_log`, another flag, and
+/// 13 unused bytes.
 const RECORD_LEN: usize = PEERS_END + 1 + 1 + 16 + 1 + 13;
 
-/// Which of its promises to peers a node may have forgotten.
+/// Which votes and acknowledged entries a node may have lost.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LostState {
     /// Nothing.
     #[default]
     Nothing,
-    /// Votes in terms below the end of its reservation. Its log is complete.
+    /// The node may have lost votes in any of its reserved terms. Its log is complete.
     Votes,
-    /// Votes as in [`Self::Votes`], and entries that the node acknowledged before they were synced.
+    /// The node may have lost votes as in [`Self::Votes`], and entries that it acknowledged before syncing
+    /// them.
     NewestEntries,
-    /// Any of its votes and acknowledged entries, synced or not.
+    /// The node may have lost any of its votes and acknowledged entries, even synced ones.
     Everything,
 }
 
@@ -91,7 +94,7 @@ impl Start {
         self.0 >> Self::NONCE_BITS
     }
 
-    /// The random value.
+    /// The random part of the start, which tells apart two starts with the same number.
     #[must_use]
     #[expect(clippy::cast_possible_truncation, reason = "it is the lower half")]
     pub fn nonce(self) -> u32 {
@@ -144,7 +147,7 @@ struct Record {
     start: Start,
     /// True until a peer is told of this start.
     is_start_untold: bool,
-    /// Votes are given only in terms below this one.
+    /// The end of the reserved terms. The node may vote only in lower terms.
     terms_end: u64,
     /// The boot id of the machine when the node was last started.
     boot: u128,
@@ -170,9 +173,9 @@ pub fn newest_start(dir: &Path) -> Result<Start, StoreError> {
 }
 
 impl ElectionStore {
-    /// Opens the files in `dir`, and numbers this start, with a random `nonce`. `boot` identifies the boot of
-    /// the machine, and `log` is the state of the node's log, which is synced. `log_is_restored` says whether
-    /// the log has everything that the last process has written ([`tail`](super::tail)).
+    /// Opens the files in `dir`, and records a new start with the given random `nonce`. `boot` is the
+    /// machine's boot id. `log` is the state of the node's log, which must be synced. `log_is_restored` says
+    /// whether the log has everything that the last process has written ([`tail`](super::tail)).
     ///
     /// # Errors
     ///
@@ -189,7 +192,8 @@ impl ElectionStore {
         let (record_slots, stored) = Record::open(dir)?;
         let voted = voted.map(|bytes| decode_vote(&bytes));
         let newest = voted.max(log.vote);
-        // A vote is written to the vote file before the log, so within one boot the file is never older.
+        // A vote is written to the vote file before it is written to the log. Unless the machine has
+        // rebooted, an older vote in the file therefore means that the file is damaged.
         if stored.as_ref().is_some_and(|before| before.boot == boot) && voted < log.vote {
             return Err(StoreError::damaged(
                 &vote_path,
@@ -335,8 +339,9 @@ impl ElectionStore {
         self.change(|record| record.peers.retain(|peer, _| !is_removed(*peer)))
     }
 
-    /// Records that this data directory is stale: a peer knows the start `known`, or other state of this node
-    /// that the directory lacks. This start gets a number that no peer can know.
+    /// Records that this data directory is stale, because a peer remembers something about this node that the
+    /// directory lacks. `known` is the newest start that the peer remembers. If it supersedes the current
+    /// start, the current start is renumbered to follow it.
     ///
     /// # Errors
     ///
@@ -388,7 +393,7 @@ impl ElectionStore {
         })
     }
 
-    /// Records that this node votes for candidates with any log.
+    /// Lifts the restriction of `elect_from` on the candidates for which this node may vote.
     ///
     /// # Errors
     ///
@@ -483,7 +488,8 @@ impl Record {
         Ok((slots, record.map_err(|what| StoreError::damaged(dir, ELECTION_FILE, what))?))
     }
 
-    /// The known start of a peer. `None` if there is no room for another peer.
+    /// Returns the entry for a peer's start, and creates it if necessary. `None` if there is no room for
+    /// another peer.
     fn start_of(&mut self, peer: u64) -> Option<&mut Start> {
         let has_room = self.peers.len() < PEERS_MAX || self.peers.contains_key(&peer);
         has_room.then(|| self.peers.entry(peer).or_default())
@@ -528,7 +534,7 @@ impl Record {
             other => return Err(format!("invalid lost-state value {other}")),
         };
         let peers = (0..PEERS_MAX).map(|_| (fields.u64(), Start(fields.u64())));
-        // Ids begin at 1.
+        // Node ids begin at 1, so 0 marks an unused entry.
         let peers = peers.filter(|(peer, _)| *peer != 0).collect();
         let acknowledges_early = fields.u8() != 0;
         let has_oldest_log = fields.u8() != 0;

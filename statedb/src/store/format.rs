@@ -80,7 +80,7 @@ pub(super) fn append_sealed(frames: &mut Vec<u8>, kind: Kind, context: &[u8], pa
 ///
 /// # Errors
 ///
-/// What was found, if the frame is damaged, or has another kind or format version.
+/// A description of the problem if the frame is damaged, or has the wrong kind or format version.
 pub fn open<'a>(kind: Kind, context: &[u8], framed: &'a [u8]) -> Result<&'a [u8], String> {
     let Some((header, payload)) = framed.split_first_chunk::<HEADER_LEN>() else {
         return Err(format!("only {} bytes, too short for the {HEADER_LEN}-byte header", framed.len()));

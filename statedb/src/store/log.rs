@@ -13,8 +13,8 @@
 //!
 //! # A full disk
 //!
-//! The space of a chunk is allocated when the chunk begins. So appends go on until its end when another
-//! program fills the disk.
+//! The disk space for a chunk is allocated when the chunk is created. If another program fills the disk,
+//! appends therefore keep working until the chunk is full.
 //!
 //! # Torn tails and damaged bytes
 //!
@@ -68,12 +68,12 @@ const RECORD_OVERHEAD: u64 = 128;
 /// How many unsynced chunks a killed process can leave: the open chunk, and the chunk that it was closing.
 const UNSYNCED_CHUNKS_MAX: usize = 2;
 
-/// How many bytes of payloads are held in memory: the open chunk, and the one before it. So followers that
-/// keep up cause no reads from disk.
+/// How many bytes of payloads are cached in memory. The cache holds the open chunk and the previous one, so
+/// replicating to a follower that keeps up needs no reads from disk.
 const CACHE_SIZE_MAX: usize = 2 * CHUNK_SIZE_MAX;
 
-/// How many payloads are held in memory: as many as [`CACHE_SIZE_MAX`] has room for, if all have the smallest
-/// usual size of 64 bytes.
+/// The maximum number of cached payloads. It is enough to fill [`CACHE_SIZE_MAX`] even with small payloads of
+/// 64 bytes.
 const CACHE_ITEMS_MAX: usize = CACHE_SIZE_MAX / 64;
 
 /// The buffer with which a chunk is read at start. It is allocated once per chunk.
@@ -152,7 +152,7 @@ enum Hurry {
 struct Inner {
     /// `None` when the store is closed.
     raft_log: Option<RaftLog<WalTypes>>,
-    /// The offset in the log of the newest chunk whose space is allocated.
+    /// Identifies the newest chunk for which disk space was preallocated, by the chunk's offset in the log.
     allocated: Option<u64>,
     /// A lower bound on the bytes that still fit into the open chunk.
     left_in_chunk: u64,
@@ -162,7 +162,7 @@ struct Inner {
     waiting: Vec<OnSynced>,
     /// Whether somebody waits for the next sync.
     is_awaited: bool,
-    /// The first failure of a write. After it nothing is accepted.
+    /// The error of the first failed write. Once it is set, the store refuses all further writes.
     failure: Option<StoreError>,
 }
 
@@ -305,8 +305,8 @@ impl LogStore {
         })
     }
 
-    /// Writes the vote. It is on disk when `on_synced` is called; [`election`](super::election) stores it
-    /// earlier.
+    /// Writes the vote. It is on disk when `on_synced` is called. [`election`](super::election) keeps a
+    /// second copy, which is written first.
     ///
     /// # Errors
     ///
@@ -391,7 +391,7 @@ impl Drop for LogStore {
         let raft_log = {
             let mut inner = self.shared.lock();
             if !inner.waiting.is_empty() && inner.failure.is_none() {
-                // If it fails, the callbacks get the error.
+                // Ignore the result: if the sync fails, the callbacks receive the error.
                 let _ = self.shared.start_sync(&mut inner);
             }
             inner.raft_log.take()
@@ -410,7 +410,8 @@ impl fmt::Debug for LogStore {
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        // A thread that panicked while it held the lock may have left a write incomplete.
+        // A thread that panicked while it held the lock may have left a write incomplete, so stop the store
+        // if the lock is poisoned.
         self.inner.lock().unwrap_or_else(|poisoned: PoisonError<_>| {
             let mut inner = poisoned.into_inner();
             inner.fail(StoreError::stopped(&self.dir, "a write to it panicked"));
@@ -454,8 +455,8 @@ impl Shared {
             return Err(inner.why_stopped(&self.dir));
         };
         if let Err(source) = write(raft_log) {
-            // raft-log checks first, and returns "invalid input" for a write that would make the log
-            // inconsistent.
+            // raft-log returns `InvalidInput` for a write that would make the log inconsistent. It checks
+            // this before it changes anything, so the store can carry on.
             if source.kind() == io::ErrorKind::InvalidInput {
                 let path = self.dir.clone();
                 let reason = source.to_string();
@@ -638,7 +639,7 @@ fn check_first_entry(dir: &Path, raft_log: &RaftLog<WalTypes>) -> Result<(), Sto
 fn explain_open_error(dir: &Path, config: &Config, error: io::Error) -> StoreError {
     match error.kind() {
         io::ErrorKind::WouldBlock => StoreError::Locked { path: dir.to_owned() },
-        // What raft-log reports for bytes that it cannot decode, or that contradict each other.
+        // raft-log uses these error kinds for records that it cannot decode, or that contradict each other.
         io::ErrorKind::InvalidData
         | io::ErrorKind::InvalidInput
         | io::ErrorKind::UnexpectedEof

@@ -121,7 +121,7 @@ mod tests {
             assert_eq!(before.map_or(0, |[value, ..]| value), value - 1);
             slots.write(&[value; 3]).expect("written");
         }
-        // A crash in the middle of the next write leaves nothing of it.
+        // Simulate a crash during the next write that leaves its slot empty. The previous value must survive.
         let (slots, _) = open(&path).expect("opens");
         slots.file.write_all_at(&[0; SLOT_LEN], (slots.sequence + 1) % 2 * SLOT_LEN as u64).expect("written");
         assert_eq!(open(&path).expect("opens").1, Some([5; 3]));

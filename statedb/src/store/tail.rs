@@ -1,4 +1,4 @@
-//! The newest changes of the log, in a file system in memory.
+//! A copy of the log's newest changes, kept on tmpfs.
 //!
 //! A node may acknowledge entries before its disk has synced them. The entries must survive if the process is
 //! killed before the sync. The log files cannot ensure this, because a write to them may have to wait for a
@@ -66,7 +66,7 @@ impl Change {
         format::append_sealed(frames, Kind::TailChange, &[], &parts);
     }
 
-    /// `None` if these are not the bytes of a change.
+    /// Decodes a change. Returns `None` if the payload is not a valid change.
     fn decode(payload: &[u8]) -> Option<Self> {
         let ([tag], rest) = payload.split_first_chunk()?;
         let (term, rest) = rest.split_first_chunk()?;
@@ -114,7 +114,7 @@ fn split_payload<'a>(frames: &mut &'a [u8]) -> Option<&'a [u8]> {
     Some(payload)
 }
 
-/// The tail that an earlier process has left. The directory is locked.
+/// The tail that an earlier process has left behind. This value holds the lock on the tail's directory.
 #[derive(Debug)]
 pub struct LeftTail {
     dir: PathBuf,
@@ -128,7 +128,8 @@ impl LeftTail {
     ///
     /// [`StoreError::Locked`] if another process uses it.
     pub fn open(dir: &Path) -> Result<Self, StoreError> {
-        // Entries contain users' file names, so the directory is private. Its parents are shared.
+        // Log entries contain users' file names, so only the owner may read the directory. Its parent
+        // directories get the default permissions.
         let above = dir.parent().map_or(Ok(()), fs::create_dir_all);
         let created = above.and_then(|()| DirBuilder::new().recursive(true).mode(0o700).create(dir));
         created.map_err(|error| StoreError::io("create", dir, error))?;
@@ -316,14 +317,14 @@ impl Tail {
     ///
     /// # Errors
     ///
-    /// If the file system is full. Then the tail is emptied, because a change is missing, and every later
-    /// call fails, too.
+    /// If the file system is full. The tail would then lack a change, so it is emptied, and every later call
+    /// fails too.
     pub fn write(&self, changes: impl IntoIterator<Item = Change>) -> Result<u64, StoreError> {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(tail) = &mut *open else { return Err(StoreError::stopped(&self.dir, "a write has failed")) };
         let written = tail.write(changes);
         if written.is_err() {
-            // Emptying a file in memory needs no space, and cannot fail.
+            // The result can be ignored: truncating a file on tmpfs needs no space, and cannot fail.
             tail.files.iter().for_each(|file| drop(file.file.set_len(0)));
             *open = None;
         }

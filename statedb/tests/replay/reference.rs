@@ -30,7 +30,8 @@ impl Reference {
             Command::RegisterNode { node, instance, arbiter } => {
                 if let Outcome::Registered { incarnation, .. } = outcome {
                     let owner = Owner { node: *node, incarnation: *incarnation };
-                    // The first registration of an instance counts, also after a restart of the sidecar.
+                    // Only the first registration of an instance sets its arbiter. A restarted sidecar cannot
+                    // change it.
                     if !self.instances.contains_key(&(*node, *instance)) && *arbiter == Arbiter::SmbCluster {
                         self.together.insert(owner);
                     }
@@ -49,7 +50,8 @@ impl Reference {
                 let Outcome::Expired { closed } = outcome else { panic!("{command}: {outcome}") };
                 assert!(closed.iter().all(|open| !self.owners.contains_key(open)), "an owned open expired");
             }
-            // A dead owner has no opens any more, even before they are handled.
+            // The reference drops a dead owner's opens at its `NodeDown`, so none of these opens may still
+            // have an owner.
             Command::OrphanOpens { .. } => {
                 let Outcome::NodeDown { disconnected, closed } = outcome else {
                     panic!("{command}: {outcome}")

@@ -1,4 +1,5 @@
-//! Random logs with all kinds of commands, and so few objects that they interact.
+//! Generates random logs with all kinds of commands. They use few nodes, files and opens, so that the
+//! commands interact.
 
 use std::collections::BTreeMap;
 
@@ -12,10 +13,10 @@ use statedb::{
     Owner, PublicAddress, Reclaim, Request, ShareAccess, ShareName, State, fixtures,
 };
 
-/// Two nodes are separate SMB servers, and two agree among themselves.
+/// The arbiter of each node. Two nodes are separate SMB servers, and two share their records, as under CTDB.
 const ARBITERS: [Arbiter; 4] =
     [Arbiter::SmbServer, Arbiter::SmbServer, Arbiter::SmbCluster, Arbiter::SmbCluster];
-/// Ids chosen by SMB servers.
+/// The number of different open ids that requests use.
 const OPENS: u64 = 12;
 const SHARES: [&str; 2] = ["data", "scratch"];
 /// A share without a serving node.
@@ -39,7 +40,7 @@ pub(crate) enum Action {
         node: NodeId,
         /// Whether the SMB service was restarted, and not only its sidecar.
         is_new_instance: bool,
-        /// Whether its configuration has changed.
+        /// Whether the node registers with the next entry of `ARBITERS` instead of its own.
         is_reconfigured: bool,
     },
     Down {
@@ -63,8 +64,8 @@ pub(crate) enum Action {
     Ask {
         node: NodeId,
         incarnations_ago: u64,
-        /// The target of the request among the existing opens, with a suitable owner. Completely random
-        /// requests seldom have an effect.
+        /// If set, selects an existing open as the target of the request, and a suitable node as its sender.
+        /// Completely random requests seldom have an effect.
         aim: Option<Index>,
         /// How many of the newest answers the proposer has not seen yet.
         unseen: u64,
@@ -254,7 +255,8 @@ fn durability() -> impl Strategy<Value = Durability> {
     ]
 }
 
-/// Turns actions into commands. It counts the sequences, so that most requests are new.
+/// Turns actions into commands. It tracks each proposer's sequence number, so that most requests are not
+/// retries.
 #[derive(Default)]
 pub(crate) struct Proposers {
     newest: BTreeMap<NodeId, Incarnation>,
@@ -376,7 +378,8 @@ fn aimed(which: Index, owner: Owner, request: Request, state: &State) -> (Owner,
             (by, Request::Claim(Reclaim { durable_file_id: id(open), ..reclaim }))
         }
         Request::Update(mut update) => {
-            // An update has to name the same open as the grant. A second open stays random.
+            // Give the first open of the update the identity of the target, so that it can be accepted. A
+            // second open stays random.
             if let Some(first) = update.opens.first_mut() {
                 first.durable_file_id = id(open);
                 first.create_guid = target.create_guid;

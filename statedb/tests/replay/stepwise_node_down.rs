@@ -3,9 +3,9 @@
 //! Goal: while the opens of a dead node become orphans one after the other, every request gets the same
 //! answer as if all of them were orphans already.
 //!
-//! Method: two states apply random logs. One handles all opens of a dead node in the entry of the
-//! declaration, the other handles none. The answers are compared. When the second state has handled all opens
-//! too, the states are compared.
+//! Method: two states apply random logs. The first state handles all opens of a dead node in the `NodeDown`
+//! entry, and the second leaves them all for later. The answers are compared. When the second state has
+//! handled all opens too, the states are compared.
 
 use proptest::test_runner::TestCaseError;
 use statedb::{Command, DeletePending, DeleteState, Limits, Open, Outcome, Request, State, Timestamp};
@@ -74,7 +74,8 @@ impl Comparison {
         if !self.at_once.shares().eq(self.stepwise.shares()) {
             return Err(self.failure("shares are served by different nodes"));
         }
-        // The file may become due while another node is up, which is then asked to delete it.
+        // Ignore which node has to delete a file. A deletion can become due at different times in the two
+        // states, and so be assigned to different nodes.
         let deletes = |state: &State| {
             let pending = state.deletes_pending().map(|(file, pending)| {
                 let is_due = pending.state != DeleteState::Pending;
@@ -97,29 +98,29 @@ pub(crate) fn check(steps: Vec<Step>) -> Result<u64, TestCaseError> {
     let mut entries_in_between = 0;
     for Step { elapsed, action, restore } in steps {
         states.now = states.now.max(Timestamp(states.now.0.saturating_add_signed(elapsed)));
-        // The order in which expired opens are closed depends on how many one entry may handle.
+        // Skip expiry, because its result depends on `opens_per_entry_max`, which differs between the two
+        // states.
         if matches!(action, Action::Expire) {
             continue;
         }
-        // If both nodes die, the deletion is recorded from whichever open is handled first, so the states may
-        // differ.
+        // If two dead nodes have delete-on-close opens of one file, the deletion is recorded from whichever
+        // open is handled first. Catch up now, so that both states use the same order.
         if states.is_deleted_by_two_nodes() {
             states.orphan_all()?;
         }
         let command = proposers.command(action, &states.stepwise);
         match &command {
             Command::ExpireOpens => continue,
-            // Only one of several nodes is asked to delete a file, and the two states may choose different
-            // ones.
+            // Skip this request, because the two states may have assigned the deletion to different nodes.
             Command::FromSmbServer { request: Request::FileDeleted(_), .. } => continue,
-            // This is refused until all opens of the share are handled.
+            // A node cannot serve a share until all opens of dead nodes in it are handled, so catch up first.
             Command::FromSmbServer {
                 request: Request::ServeShare(_) | Request::ServeShareAt { .. }, ..
             } => {
                 states.orphan_all()?;
             }
-            // An unserved share's directories are forgotten when its last open goes, which happens later in
-            // the stepwise state.
+            // An unserved share's directories are forgotten when its last open is closed. The stepwise state
+            // has not reached that point yet, so catch up before adding an open.
             Command::FromSmbServer { request: Request::Grant(open), .. }
                 if states.at_once.directories_of(&open.share).is_none()
                     && states.stepwise.directories_of(&open.share).is_some() =>

@@ -80,7 +80,7 @@ pub(crate) fn open_id(value: &str) -> Result<DurableFileId> {
     Ok(value.parse()?)
 }
 
-/// A short name as 16 bytes. `zero` is all zeros.
+/// Pads a short name with zeros to 16 bytes. The name `zero` stands for all zeros.
 pub(crate) fn bytes16(name: &str) -> [u8; 16] {
     let mut bytes = [0; 16];
     if name != "zero" {
@@ -89,7 +89,7 @@ pub(crate) fn bytes16(name: &str) -> [u8; 16] {
     bytes
 }
 
-/// `stat`: only FILE_READ_ATTRIBUTES and SYNCHRONIZE.
+/// Parses an access mask. The only known value is `stat`, which means FILE_READ_ATTRIBUTES and SYNCHRONIZE.
 pub(crate) fn access(value: &str) -> Result<AccessMask> {
     match value {
         "stat" => Ok(AccessMask(AccessMask::READ_ATTRIBUTES | AccessMask::SYNCHRONIZE)),

@@ -45,7 +45,7 @@
 //! a request    sequence=N (else the next), first_outstanding=N (else its own: all before it are answered)
 //! ```
 //!
-//! Identities of 16 bytes are short names in scripts.
+//! Scripts use short names in place of 16-byte ids such as GUIDs.
 
 mod arguments;
 mod requests;
@@ -132,7 +132,8 @@ fn testscripts() -> PathBuf {
 
 struct Runner {
     state: State,
-    /// Applies the same entries, and is replaced by a restored snapshot of itself after every command.
+    /// A second replica that applies the same entries. After every command, it is rebuilt from its own
+    /// snapshot.
     restored: State,
     at: Timestamp,
     term: u64,

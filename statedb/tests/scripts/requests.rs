@@ -40,7 +40,8 @@ pub(crate) fn request(
         "update" => {
             let id = open(args)?;
             let known = state.open(id).map(|open| open.description.clone());
-            // Changes one lock instead of describing the whole open.
+            // With `takes-lock` or `releases-lock`, the update changes only that lock instead of describing
+            // the whole open.
             let [taken, released] = ["takes-lock", "releases-lock"].map(|name| args.take(name, number));
             let [taken, released]: [Vec<_>; 2] =
                 [taken?, released?].map(|number| number.map(byte_range_lock).into_iter().collect());
@@ -89,7 +90,7 @@ pub(crate) fn request(
     })
 }
 
-/// The description in a report: `base` with the changes in the script.
+/// Builds the description of an open from `base`, overriding the fields that the script names.
 fn describe(base: OpenDescription, args: &mut Arguments<'_>, files: &mut Files) -> Result<OpenDescription> {
     Ok(OpenDescription {
         create_guid: args.take("create_guid", create_guid)?.unwrap_or(base.create_guid),
@@ -123,7 +124,7 @@ fn create_guid(name: &str) -> Result<CreateGuid> {
     Ok(CreateGuid(bytes16(name)))
 }
 
-/// A level, or the state of the one lease that the scripts with reports use.
+/// Parses an oplock level or a lease state. All leases in scripts have the same key.
 fn oplock(value: &str) -> Result<Oplock> {
     let mut oplocks = vec![Oplock::None, Oplock::LevelII, Oplock::Exclusive, Oplock::Batch];
     oplocks.extend((0..=fixtures::RWH).map(|state| fixtures::lease(0x33, state)));
@@ -145,7 +146,7 @@ fn locks(count: u64) -> Vec<ByteRangeLock> {
     (0..count).map(byte_range_lock).collect()
 }
 
-/// Each number has its own range.
+/// An exclusive lock on a range that is derived from `number`. Locks with different numbers do not overlap.
 fn byte_range_lock(number: u64) -> ByteRangeLock {
     ByteRangeLock { offset: number * 10, length: 10, exclusive: true }
 }

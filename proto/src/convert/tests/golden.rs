@@ -72,8 +72,8 @@ fn user() -> Sid {
     Sid("S-1-5-21-1-2-3-1000".into())
 }
 
-/// An open as the first release has stored it. Each of its fields has a different value, so that exchanged
-/// fields are noticed. Newer fields have the value for "not set".
+/// An open as the first release stored it. Each field has a different value, so that the test notices swapped
+/// fields. Fields that were added later are unset.
 pub(super) fn first_description() -> OpenDescription {
     OpenDescription {
         durable_file_id: OPEN,
@@ -539,7 +539,7 @@ fn settings() -> Settings {
     }
 }
 
-/// Times that differ from each other.
+/// Timeouts with a different value in each field, so that the test notices swapped fields.
 fn timing(plus: u64) -> Timing {
     Timing {
         heartbeat_interval: Millis(101 + plus),
@@ -551,7 +551,7 @@ fn timing(plus: u64) -> Timing {
     }
 }
 
-/// Limits that differ from each other.
+/// Limits with a different value in each field, so that the test notices swapped fields.
 fn limits() -> Limits {
     Limits {
         open_bytes_max: 122,
@@ -642,7 +642,8 @@ fn data_of_earlier_releases_can_still_be_read() {
     check_message("AppliedMeta", "meta-unix-origin", &pb::AppliedMeta { unix_origin_ms, ..meta });
 }
 
-/// Release 0.1.0 has stored these messages for a gRPC server that let the cluster decide conflicts.
+/// Release 0.1.0 stored these messages for an SMB server that used the gRPC API and let the cluster decide
+/// its conflicts.
 #[test]
 fn state_of_a_grpc_server_of_0_1_0_is_refused_with_advice() {
     let read = |name| {

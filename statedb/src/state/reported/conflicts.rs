@@ -56,8 +56,8 @@ impl State {
     }
 
     /// Whether the report adds no access or caching to a known open, and so cannot cause a conflict. This
-    /// matters during a close: the open has already left its lease, and would appear to conflict with the
-    /// lease's other opens.
+    /// matters while Samba closes an open: it first removes the open from its lease, after which the open
+    /// would appear to conflict with the lease's other opens.
     fn gains_nothing(&self, reported: &OpenDescription) -> bool {
         self.opens.get(reported.durable_file_id).is_some_and(|Open { description: before, .. }| {
             let cached = before.oplock.caching();

@@ -1,8 +1,8 @@
 //! How the announcements and sync reports of an SMB server change the [`FileState`] of opens.
 //!
-//! - An announcement is recorded in the opens of the announcing process, of their leases, and of the same
-//!   server's records. It is not recorded in other opens, so the comparison of the file fails at their
-//!   reclaim.
+//! - An announcement is recorded in the opens of the announcing process, in opens with the same lease, and in
+//!   all opens whose records the same SMB server has. Other opens do not expect the change, so their reclaim
+//!   fails when the file is compared.
 //! - A change of the data affects every open of another client that caches reads. A disconnected one is
 //!   closed. A connected one is stale until it gives up read caching.
 //! - A sync report makes the opens of the reporting process clean. It ends the announcement, unless there is
@@ -43,7 +43,8 @@ enum Relation {
     /// or it used to serve this open: a killed process's last request may be committed after its opens are
     /// disconnected.
     SameClient,
-    /// The open belongs to the process's SMB server, which has decided whether to break the open's caching.
+    /// The open belongs to another client, but the process's SMB server knows it, and has already decided
+    /// whether to break its oplock or lease.
     Known,
     /// The open is an orphan, or belongs to a separate SMB server.
     Unknown,

@@ -122,7 +122,7 @@ fn child_that_writes_until_it_cannot() {
     for n in std::env::var(CHILD_START).map_or(start, |text| text.parse().expect("a number")).. {
         if let Err(error) = write(&mut store, n) {
             eprintln!("failed {error}");
-            // sled may not be able to shut down in order, either.
+            // Exit at once, because sled may be unable to shut down cleanly after a failed write.
             std::process::exit(0);
         }
         if n == start {
@@ -170,7 +170,7 @@ fn sigkill_leaves_an_earlier_state() {
 #[test]
 fn a_full_disk_is_an_error() {
     let dir = written(1);
-    // The limit is 2 MiB, and the records have more.
+    // Simulate a full disk by limiting files to 2 MiB, which is too small for the records.
     let limit = format!("trap '' XFSZ; ulimit -f 4096; export {CHILD_START}=3000;");
     let output = child(dir.path(), &limit).output().expect("it ends by itself");
     let text = String::from_utf8_lossy(&output.stderr);

@@ -43,7 +43,7 @@ fn after_a_crash_of_the_machine_votes_are_given_beyond_every_lost_one() {
     let dir = tempfile::tempdir().expect("a directory");
     let store = open(dir.path(), BOOT, &log(4)).expect("opens");
     let synced = std::fs::read(dir.path().join("vote")).expect("readable");
-    // More terms than are reserved at once.
+    // Vote in more terms than one reservation covers.
     let lost: Vec<_> = (5..5 + 3 * TERMS_AHEAD).map(vote).collect();
     for vote in &lost {
         store.save_vote(*vote).expect("written");

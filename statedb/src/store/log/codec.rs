@@ -44,7 +44,7 @@ pub(super) struct StoreHeader {
     pub(super) version: u32,
 }
 
-/// Writes a letter, the fields and a crc32 of both.
+/// Writes a tag letter, the fields, and a crc32 that covers both.
 fn encode_checked<W: io::Write>(mut writer: W, letter: u8, fields: &[&[u8]]) -> io::Result<usize> {
     let mut hasher = crc32fast::Hasher::new();
     writer.write_all(&[letter])?;
@@ -141,7 +141,8 @@ impl Decode for StoreHeader {
 }
 
 impl Encode for Payload {
-    /// The length with a crc32 of its own, then the frame of [`format`](mod@format).
+    /// Writes the length and a crc32 of the length, followed by the payload in a [`format`](mod@format)
+    /// frame.
     ///
     /// The length and its crc32 take eight bytes, like the checksum that `raft-log` adds to every record. So
     /// if a damaged record is wrongly decoded as having a payload, this check fails before EOF is reached.

@@ -90,8 +90,9 @@ fn a_reopened_log_is_as_it_was() {
 
 #[test]
 fn every_damaged_byte_is_found_and_reported() {
-    // Covers every type of record, in closed chunks and in the open one. In each byte, one bit is changed and
-    // then all of them, so that lengths, tags and types become larger and smaller.
+    // Covers every type of record, in closed chunks and in the open one. Each byte is damaged twice, by
+    // flipping one bit and by flipping all bits, so that lengths, tags and types become both larger and
+    // smaller.
     let dir = tempfile::tempdir().expect("a directory");
     write_varied_log(dir.path());
     let files = chunk_files(dir.path());
@@ -213,8 +214,8 @@ fn entries_that_nobody_waits_for_share_a_sync_until_somebody_waits() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let log = LogStore::open(dir.path()).expect("opened");
     append(&log, [entry(1, 0)]).expect("appended");
-    // The sync thread is in its pause, or about to begin it. Syncs run one after the other, so callbacks
-    // that find the same number of entries appended were part of the same one.
+    // The sync thread is now pausing between two syncs, or is about to. Each callback reports how many
+    // entries have been appended so far. Callbacks that report the same number are counted as one sync.
     let appended = Arc::new(AtomicUsize::new(0));
     let (synced, found) = mpsc::channel();
     for index in 1..=100 {

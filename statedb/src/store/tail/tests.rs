@@ -26,7 +26,7 @@ fn make(log: &LogStore, change: &Change) {
     .expect("a valid change");
 }
 
-/// Turns numbers into changes that leaders can cause.
+/// Turns random numbers into a sequence of log changes that could occur under Raft.
 fn changes(choices: &[(u8, u8)]) -> Vec<Change> {
     let mut term = 1;
     let mut purged = None;
@@ -44,7 +44,7 @@ fn changes(choices: &[(u8, u8)]) -> Vec<Change> {
                 changes.push(Change::Truncate { from: next(&entries, purged) });
                 term += 1;
             }
-            // The effects of some entries are stored.
+            // Some entries are purged, as after a checkpoint.
             1 if !entries.is_empty() => {
                 let upto = entries[usize::from(*amount) % entries.len()];
                 entries.retain(|entry| entry.index > upto.index);
@@ -142,7 +142,7 @@ fn only_a_complete_tail_of_the_same_process_counts() {
     assert!(left.restore(WRITER, &log).expect("restores"));
     assert_eq!(content(&log), (None, vec![entry(1, 0)]));
 
-    // Entries before the tail are missing.
+    // A gap between the end of the log and the start of the tail makes the restore fail.
     let tail = left.replace(WRITER).expect("begins");
     tail.write([Change::Append(entry(1, 5))]).expect("written");
     drop(tail);
