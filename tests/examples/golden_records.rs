@@ -5,7 +5,7 @@
 //! cargo run -p harness --example golden_records -- 4.25
 //! ```
 //!
-//! It has to run as root, and needs a root directory with that version.
+//! The program must run as root, and needs a root directory in which that version of Samba is installed.
 
 #![expect(clippy::print_stdout, reason = "which files it has written is to be read on a terminal")]
 
@@ -192,7 +192,7 @@ impl Scene {
         let (other, share) = self.smbd.connect(&self.client(10)).await?;
         let waiting = tokio::spawn(async move { share.create(plain("wanted.txt")).await });
         breaks.next(TIMEOUT).await.ok_or("the lease is not broken")?;
-        // The waiting smbd stores the record once more after it has sent the break.
+        // The waiting smbd stores the record once more after it has sent the break. Give it time to do so.
         time::sleep(Duration::from_secs(1)).await;
         self.write(
             "stores_of_a_lease_break",
@@ -228,7 +228,8 @@ impl Scene {
         Ok((session, opens))
     }
 
-    /// Writes the records after the connection was lost, and again after the open was reclaimed.
+    /// Drops the connection and then reclaims the open. Writes the golden records after each of the two
+    /// steps.
     async fn lose_and_reclaim(
         &self,
         name: &str,
@@ -266,7 +267,7 @@ impl Scene {
         Ok(())
     }
 
-    /// Creates the file of a request, so that the shim can be told to report the stores of its records.
+    /// Creates the file that `request` will open, and tells the shim to report writes to that file's records.
     fn watch(&self, request: &CreateRequest, client: u8) -> Result<()> {
         let path = self.site.share_dir().join(&request.path);
         fs::write(&path, "")?;
@@ -332,7 +333,7 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// A sidecar that lets every store proceed, and records it.
+/// A stand-in for the sidecar, which allows and records every write to Samba's databases.
 struct Recorder {
     page: Mutex<PageWriter>,
     stores: Mutex<Vec<String>>,
@@ -340,7 +341,7 @@ struct Recorder {
 
 impl Recorder {
     fn start(run_directory: &Path) -> Result<Arc<Self>> {
-        // Without a minimum length, the shim reports every store of an open, durable or not.
+        // This stand-in tracks only a few opens, so the smallest shared page is enough.
         let limits = Limits { fence_tick_ns: 1_000_000_000, opens_max: 0 };
         shim_protocol::make_private_dir(run_directory)?;
         let page = Mutex::new(PageWriter::open(&run_directory.join(shim_protocol::PAGE_FILE), limits)?);
@@ -357,7 +358,7 @@ impl Recorder {
         Ok(recorder)
     }
 
-    /// From now on, the stores of this file and this lease are recorded too.
+    /// Starts recording the writes to the records of this file and this lease.
     fn watch(&self, file: &[u8], lease: Option<&[u8]>) {
         let mut page = self.page.lock().expect("no thread panicked");
         page.insert(FilterKey::File(file));
@@ -399,7 +400,8 @@ fn serve(mut stream: UnixStream, Recorder { page, stores }: &Recorder) {
                     page.lock().expect("no thread panicked").lease().bind(&service, u64::MAX);
                     Reply::Welcome
                 }
-                // Every change counts as announced.
+                // Reply that a change has been announced without a time limit, so that the shim accepts the
+                // file even if it has changed.
                 Request::StoreOpen { intent: shim_protocol::Intent::Claim, .. } => Reply::Claimed {
                     known: Some(FileState { changing_until_ns: i64::MAX, ..FileState::default() }),
                 },

@@ -1,11 +1,11 @@
-//! A minimal SMB server of your own beside a sidecar, and a failover to a second one.
+//! Shows how an SMB server other than Samba uses a sidecar, and how an open fails over to a second server.
 //!
 //!     cargo run -p harness --example smb_server -- unix:/run/one.sock unix:/run/two.sock
 //!
-//! The arguments are the sockets (`[node] handle_socket`) of two sidecars on this machine, which belong to a
-//! running cluster and do not serve a Samba. In plain text, http://HOST:PORT is possible too. The program
-//! acts as the server beside each of them. `tests/src/smb_server.rs` contains the client of the sidecar, and
-//! `docs/operating/grpc.md` explains the steps.
+//! The arguments are the sockets (`[node] handle_socket`) of two sidecars on this machine. The sidecars must
+//! belong to a running cluster and must not serve Samba. If the cluster runs without TLS, you can also pass
+//! http://HOST:PORT. The program acts as the SMB server of both sidecars. `tests/src/smb_server.rs` contains
+//! the gRPC client, and `docs/operating/grpc.md` explains the steps.
 
 #![expect(clippy::print_stdout, reason = "to be read on a terminal is what an example is for")]
 
@@ -18,7 +18,7 @@ use harness::{
 };
 use statedb::{Instance, LocksChange};
 
-/// Time limit for the whole program. It waits for a quorum if there is none.
+/// The time limit for the whole program, which would otherwise wait forever if the cluster has no quorum.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Two SMB servers, and a client that fails over from the first to the second.

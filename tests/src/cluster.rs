@@ -86,11 +86,11 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 /// expiry.
 const CERTIFICATES_VALID_FOR: Duration = Duration::from_secs(100 * 24 * 60 * 60);
 
-/// Where a sidecar on a machine of its own listens for its peers, and for HTTP.
+/// The ports on which a sidecar listens for its peers and for HTTP, if it has a machine of its own.
 const SIDECAR_PORT: u16 = 7400;
 const HTTP_PORT: u16 = 7480;
 
-/// The file in the directory of a node that makes the syncs of its sidecar hang.
+/// The syncs of a sidecar hang while a file with this name exists in its node's directory.
 const SYNCS_HANG: &str = "syncs-hang";
 
 const WITHOUT_SAMBA: &str = "this cluster was started without Samba";
@@ -146,7 +146,7 @@ impl Release {
 pub struct Disks {
     /// Additional delay of each sync of the sidecars' files.
     pub sync_delay: Duration,
-    /// Whether the nodes have a `memory_dir`, so that nothing waits for these disks.
+    /// Whether the nodes have a `memory_dir`, which lets commits complete without waiting for the disks.
     pub memory_dir: bool,
 }
 
@@ -170,8 +170,8 @@ pub struct ClusterOptions {
     pub spares: usize,
     /// The last `voters` nodes only vote, and serve no files. This is not supported with ctdbd.
     pub voters: usize,
-    /// The program to run as a sidecar. It must call [`crate::sidecar_main_if_asked`]. This is the running
-    /// program, except in integration tests.
+    /// The program to run as a sidecar. It must call [`crate::sidecar_main_if_asked`]. Except in integration
+    /// tests, this is the current executable.
     pub program: PathBuf,
     /// The release of Holdfast with which all nodes start.
     pub release: Release,
@@ -179,7 +179,8 @@ pub struct ClusterOptions {
     pub samba: Option<SambaTools>,
     /// Whether the `smbd`s share their records.
     pub clustering: Clustering,
-    /// Whether protected nodes have a `clusterd`. Separate `smbd`s then share their users.
+    /// Whether nodes with Holdfast run `clusterd`. If the `smbd`s are separate servers, they then share their
+    /// user accounts, but not their opens.
     pub clusterd: bool,
     /// Tunables of CTDB that differ from its defaults.
     pub ctdb_tunables: Vec<(&'static str, u32)>,
@@ -187,16 +188,16 @@ pub struct ClusterOptions {
     pub protected: bool,
     /// Whether the nodes have certificates and use TLS. Otherwise they use plain text.
     pub tls: bool,
-    /// Whether the nodes reach each other through relays, so that [`Cluster::cut_off`] works. Relays delay
-    /// every message a little, and CTDB has no cluster lock then.
+    /// Whether the nodes reach each other through relays, which [`Cluster::cut_off`] requires. With relays,
+    /// every message is delayed a little, and CTDB runs without a cluster lock.
     pub wires: bool,
     /// The delay that the relays add in each direction.
     pub wire_delay: Duration,
     /// The machines of the nodes. If this is empty, all nodes run on the local machine. Separate machines
     /// need [TLS](Self::tls).
     pub machines: Vec<Arc<Machine>>,
-    /// The public addresses: a list of tables, as in the configuration. Only the nodes on
-    /// [machines](Self::machines) can have them.
+    /// The public addresses, as a list of TOML tables in the syntax of the configuration file. They work only
+    /// if the nodes run on their own [machines](Self::machines).
     pub public_addresses: String,
     /// The disks of the nodes.
     pub disks: Disks,
@@ -204,7 +205,7 @@ pub struct ClusterOptions {
     pub volumes: Vec<(String, FileSystem)>,
     /// The cluster file system of the shares. It creates its own [machines](Self::machines).
     pub fs: Option<FsOptions>,
-    /// The lines of `[storage]`. By default, they are derived from [`Self::fs`].
+    /// The contents of the sidecars' `[storage]` section. By default, they are derived from [`Self::fs`].
     pub storage: Option<String>,
     /// Number of user accounts.
     pub users: usize,
@@ -286,7 +287,7 @@ impl ClusterOptions {
         [self.clone().unprotected(), self]
     }
 
-    /// Puts a share on a file system of its own. Any name but [`SHARE`] adds a share.
+    /// Puts a share on a file system of its own. If the name is not [`SHARE`], this also adds the share.
     #[must_use]
     pub fn with_volume(mut self, share: &str, file_system: FileSystem) -> Self {
         if share != SHARE {
@@ -403,7 +404,7 @@ struct Node {
 struct Addresses {
     /// Where the sidecars listen.
     own: Vec<SocketAddr>,
-    /// Where the sidecars reach each other: the same addresses, or those of the relays.
+    /// The addresses at which the sidecars reach each other: the relays' addresses, or `own` without relays.
     seen: Vec<SocketAddr>,
     ctdbds: Option<CtdbAddresses>,
 }
@@ -466,8 +467,8 @@ impl Cluster {
             let SmbdOptions { more_shares, shares_apart, share_options, more_lines, .. } = &mut options.smbd;
             let shared = iter::once(SHARE).chain(more_shares.iter().map(String::as_str));
             let apart = shares_apart.iter().map(|name| (name.as_str(), Path::new("apart").join(name)));
-            // Where a section is repeated, Samba forgets the share's parametric options, such as
-            // `holdfast:durability`. The last section must therefore repeat all lines.
+            // If a share's section appears twice in `smb.conf`, Samba forgets the parametric options of the
+            // first, such as `holdfast:durability`. The last section must therefore repeat all options.
             for (share, directory) in shared.map(|name| (name, SHARE.into())).chain(apart) {
                 let header = format!("[{share}]\n");
                 let mut section = fs.share_section(share, &directory);
@@ -543,7 +544,8 @@ impl Cluster {
         self.protected
     }
 
-    /// The share with its users and files. It can be kept while the cluster changes.
+    /// The site that the nodes serve, with its users and files. The result does not borrow the cluster, so a
+    /// test can keep it while it kills and starts nodes.
     ///
     /// # Panics
     /// If the cluster has no Samba. This holds for all methods that concern Samba.
@@ -566,7 +568,7 @@ impl Cluster {
         self.smbd(node).share()
     }
 
-    /// Connects a client to a node and to the share.
+    /// Connects a client to the default share on a node.
     pub async fn connect(&self, client: &Client, node: usize) -> Result<(Session, Tree), SmbError> {
         self.smbd(node).connect(client).await
     }
@@ -686,12 +688,12 @@ impl Cluster {
         &self.nodes[node].config
     }
 
-    /// The log of a node's sidecar, over all its starts.
+    /// The log of a node's sidecar, including its earlier runs.
     pub fn sidecar_log(&self, node: usize) -> String {
         fs::read_to_string(&self.nodes[node].log).unwrap_or_default()
     }
 
-    /// Makes the reader of a sidecar's log hang, or continue.
+    /// Blocks or unblocks the reader of a sidecar's log pipe.
     ///
     /// # Panics
     /// In a cluster without [pipes](ClusterOptions::log_pipes).
@@ -721,7 +723,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// A command of `holdfast` with the configuration of a node.
+    /// Builds a `holdfast` command that uses a node's configuration.
     pub fn holdfast(&self, node: usize, verb: &[&str]) -> Command {
         let mut command = Command::new(&self.program);
         command.env(RUN_AS, RUN_AS_HOLDFAST).args(verb).arg("--config").arg(&self.nodes[node].config);
@@ -783,8 +785,8 @@ impl Cluster {
         self.ctdb_recovered().await
     }
 
-    /// Waits until every running `ctdbd` reports that exactly the running ones are healthy, and that there is
-    /// no recovery in progress. Returns at once without CTDB.
+    /// Waits until every running `ctdbd` reports that no recovery is in progress, and that the healthy nodes
+    /// are exactly those with a running `ctdbd`. Returns at once without CTDB.
     pub async fn ctdb_recovered(&mut self) -> Result<()> {
         let running = self.running_ctdbds();
         self.ctdbds_agree_on(&running).await
@@ -847,14 +849,16 @@ impl Cluster {
         until!(self, self.start_smbd_once(node).await?, "an smbd of node {node} that stays")
     }
 
-    /// Returns false if the `smbd` ends before it counts as up.
+    /// Makes one attempt to start a node's `smbd`. Returns false if it exits before the cluster counts it as
+    /// up.
     async fn start_smbd_once(&mut self, node: usize) -> Result<bool> {
         let newest = if self.protected { self.incarnation(node).await } else { 0 };
         if !self.join_databases(node).await? {
             return Ok(true);
         }
         let Node { smbd: Some(smbd), clusterd, .. } = &mut self.nodes[node] else { return Ok(true) };
-        // The cluster may not know yet that the previous `smbd` has ended.
+        // When starting a new `smbd`, wait for a new incarnation. The cluster may still count the old one as
+        // up.
         let wanted = if smbd.is_running() { newest } else { newest + 1 };
         match smbd.start().await {
             // The node's `clusterd` was expelled while `smbd` was starting.
@@ -880,9 +884,9 @@ impl Cluster {
         )
     }
 
-    /// Starts every `smbd` again that has ended by itself while its sidecar runs, as a service manager does
-    /// after a self-fence. Paused nodes are left alone. Does not wait until the cluster counts the `smbd` as
-    /// up.
+    /// Restarts every `smbd` that has exited by itself and whose sidecar is running, as a service manager
+    /// does after a self-fence. Paused nodes are left alone. Does not wait until the cluster counts the
+    /// `smbd` as up.
     pub async fn restart_self_fenced(&mut self) {
         self.restart_expelled().expect("it has been started before");
         for Node { smbd, sidecar, is_paused, clusterd, .. } in &mut self.nodes {
@@ -907,7 +911,8 @@ impl Cluster {
         self.start_smbd(node).await
     }
 
-    /// The newest incarnation of a node's SMB service that any sidecar knows; 0 before the first.
+    /// The newest incarnation of a node's SMB service that any sidecar knows, or 0 if the service has never
+    /// started.
     async fn incarnation(&self, node: usize) -> u64 {
         let mut newest = 0;
         let id = node_id(node);
@@ -928,15 +933,16 @@ impl Cluster {
         self.kill_together(node..=node)
     }
 
-    /// Drops the page cache of all [volumes](ClusterOptions::volumes), as the power cut of a killed node
-    /// does. Returns when they are mounted again. No client may enter their shares meanwhile.
+    /// Drops the page cache of all [volumes](ClusterOptions::volumes), to simulate a power cut on a killed
+    /// node. Returns when the volumes are mounted again. Until then, no client may connect to their shares.
     ///
-    /// The nodes have one page cache, so the processes of other `smbd`s that use a volume are killed too.
+    /// All nodes share one page cache, so this also kills the `smbd` processes of other nodes that use a
+    /// volume.
     pub fn lose_page_cache(&self) -> Result<()> {
         self.lose_page_cache_of(|_| true)
     }
 
-    /// Empties the `memory_dir` of all nodes, which must have been killed.
+    /// Empties every node's `memory_dir`. Kill all nodes before calling this.
     pub fn lose_memory_dirs(&self) -> Result<()> {
         Ok(fs::read_dir(self.memory.path())?.try_for_each(|dir| fs::remove_dir_all(dir?.path()))?)
     }
@@ -995,8 +1001,8 @@ impl Cluster {
         self.start_sidecar(node)
     }
 
-    /// Like [`Self::install`], and restarts `smbd` and `clusterd` too, as the guide to upgrades says. `smbd`
-    /// loses the environment from its options.
+    /// Like [`Self::install`], but also stops `smbd` and `clusterd`, so that they run the new release at
+    /// their next start. The environment variables from `smbd`'s options are discarded.
     pub async fn upgrade(&mut self, node: usize, release: Release) -> Result<()> {
         let env = protecting(&self.nodes[node].config.with_file_name("run"), &release)?;
         self.smbd_mut(node).stop().await?;
@@ -1028,9 +1034,9 @@ impl Cluster {
         self.nodes[node].ctdbd.as_mut().map_or(Ok(()), Ctdbd::kill)
     }
 
-    /// Cuts a node off from all others, both its sidecar and its `ctdbd`. It continues to run, and clients
-    /// and operators still reach it. The `ctdbd`s of such a cluster have no cluster lock, so those on both
-    /// sides continue.
+    /// Cuts a node's sidecar and `ctdbd` off from all other nodes. The node keeps running, and clients and
+    /// operators can still reach it. With relays, CTDB has no cluster lock, so it keeps working on both sides
+    /// of the partition.
     ///
     /// # Panics
     /// In a cluster without [wires](ClusterOptions::wires).
@@ -1084,7 +1090,7 @@ impl Cluster {
         self.wires.as_ref().expect(WITHOUT_WIRES).drop_large_packets(node, drops);
     }
 
-    /// Lets all syncs of a node's sidecar hang, or return again.
+    /// Makes all syncs of a node's sidecar hang, or releases them.
     ///
     /// # Panics
     /// If the disk is in that state already.
@@ -1165,7 +1171,7 @@ impl Cluster {
         answer.map(drop).with_context(|| no_answer(node))
     }
 
-    /// Waits until `wanted` holds for the newest failover, as a node's sidecar knows it, and returns it.
+    /// Waits until the newest failover that `node` reports satisfies `wanted`, and returns that failover.
     pub async fn wait_for_failover(
         &mut self,
         node: usize,
@@ -1255,8 +1261,8 @@ impl Cluster {
 
     /// Waits until a node says that every durable handle is protected.
     pub async fn wait_for_protection(&mut self, node: usize) -> Result<StatusResponse> {
-        // Sidecars without an SMB service never report protection. For them, it is enough that one node may
-        // fail.
+        // Sidecars without an SMB service never report protection, so for them, wait until the cluster can
+        // tolerate a node failure.
         let has_samba = self.site.is_some();
         let is_green =
             |status: &StatusResponse| status.is_protected || (!has_samba && status.failure_tolerance > 0);
@@ -1269,7 +1275,7 @@ impl Cluster {
             .await
     }
 
-    /// Waits until the cluster has a version.
+    /// Waits until every node reports the given cluster version.
     pub async fn wait_for_version(&mut self, version: ClusterVersion) -> Result<()> {
         for node in 0..self.len() {
             let what = format!("cluster version {version} at node {node}");
@@ -1362,7 +1368,8 @@ impl Node {
         }
         config += &format!("]\nobserve = {}\n", options.observe);
         config += &format!("public_addresses = [{}]\n[cluster.timing]\n", options.public_addresses);
-        // Write all values, so that an earlier release with other defaults uses the same timing.
+        // Write out every timing value, so that an older release with different defaults uses the same
+        // timing.
         config += &toml::to_string(&options.timing).expect("they are numbers");
         config += "[cluster.limits]\n";
         for (name, value) in &options.limits {
@@ -1435,7 +1442,7 @@ impl Node {
     }
 }
 
-/// Gives a file server the key, as `holdfast join` does.
+/// Installs the file servers' shared key on a node, as `holdfast join` does.
 fn give_key(config: &str) -> Result<()> {
     let config: node::config::Config = toml::from_str(config)?;
     let key = config.key_file();
@@ -1457,7 +1464,8 @@ fn protecting(run_dir: &Path, release: &Release) -> Result<[(String, String); 2]
         holdfast_tdb::built_library_path().context("cannot find the library that smbd is to preload")?;
     let beside = release.program(&shim).0.with_file_name("libholdfast_tdb.so");
     let shim = if beside.exists() { beside } else { shim };
-    // `tests/sanitizer` names an instrumented shim and its runtime.
+    // `tests/sanitizer` sets this variable to preload an instrumented shim and the sanitizer's runtime
+    // instead.
     let shim = std::env::var_os("HOLDFAST_TEST_PRELOAD").map_or(shim, PathBuf::from);
     let variable = |name: &str, path: &Path| (name.to_owned(), path.display().to_string());
     Ok([variable("LD_PRELOAD", &shim), variable("HOLDFAST_RUN_DIR", run_dir)])

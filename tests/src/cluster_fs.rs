@@ -54,14 +54,15 @@ impl FsKind {
 pub struct FsOptions {
     /// The storage.
     pub kind: FsKind,
-    /// The type of a GlusterFS volume with three bricks. Empty for a distributed one.
+    /// The type of the GlusterFS volume, which has three bricks. An empty string selects a distributed
+    /// volume.
     pub volume_type: &'static str,
     /// Whether the bricks are on the file servers. When a node dies, its brick is only disconnected, not
     /// killed.
     pub has_local_bricks: bool,
-    /// Whether GlusterFS has the options of the guide, and not its defaults.
+    /// Whether GlusterFS uses the options from `docs/operating/glusterfs.md` instead of its defaults.
     pub is_tuned: bool,
-    /// Whether the sidecars have `[storage]`.
+    /// Whether the sidecars' configuration has a `[storage]` section.
     pub is_declared: bool,
 }
 
@@ -86,8 +87,8 @@ pub struct ClusterFs {
     _unsealed: Unsealed,
 }
 
-/// Clears the immutable flag that the sidecars set on the mount point when this is dropped, so that the
-/// directory can be removed.
+/// When dropped, clears the immutable flag that the sidecars set on the mount point, so that the directory
+/// can be removed.
 #[derive(Debug)]
 struct Unsealed(PathBuf);
 
@@ -139,7 +140,8 @@ impl ClusterFs {
                 .arg("-k")
                 .arg(etc.join("keyring"));
         } else {
-            // The empty directory also hides the packaged hooks, which would edit /etc/samba/smb.conf.
+            // Mounting a tmpfs over glusterd's directory also hides its packaged hooks, which would otherwise
+            // edit /etc/samba/smb.conf.
             let start = "cp -r /var/lib/glusterd/groups /run; mount -t tmpfs none /var/lib/glusterd
                 mv /run/groups /var/lib/glusterd; glusterd";
             server.sh(start);
@@ -219,7 +221,7 @@ impl ClusterFs {
         format!("[{share}]\npath = {}\nvfs objects = {module}\n", path.display())
     }
 
-    /// The lines of `[storage]`.
+    /// The contents of the sidecars' `[storage]` section, if they have one.
     pub(crate) fn storage_section(&self) -> Option<String> {
         let FsOptions { kind, is_declared, .. } = self.options;
         let mounts = Vec::from_iter(kind.is_mounted().then_some(&self.point));
@@ -232,8 +234,9 @@ impl ClusterFs {
         self.machines[node].cut_from(&self.server, is_cut);
     }
 
-    /// Drops all packets between a node and all other machines, or delivers them again. Its SMB clients still
-    /// get its resets, as they would from the node that takes over its address.
+    /// Drops all packets between a node and the other machines, or delivers them again. The node's TCP resets
+    /// still reach its SMB clients. In production, the node that takes over the address would send these
+    /// resets.
     pub fn cut_off(&self, node: usize, is_cut: bool) {
         self.cut_storage_link(node, is_cut);
         for (_, other) in self.machines.iter().enumerate().filter(|(other, _)| *other != node) {
@@ -241,20 +244,20 @@ impl ClusterFs {
         }
     }
 
-    /// The processes behind a node's mount.
+    /// The FUSE client processes that serve a node's mount.
     pub fn clients(&self, node: usize) -> Vec<i32> {
         self.machines[node].processes(|name| ["ceph-fuse", "glusterfs"].contains(&name))
     }
 
-    /// Sends a signal to the processes behind a node's mount.
+    /// Sends a signal to the FUSE client processes that serve a node's mount.
     pub fn signal_client(&self, node: usize, signal: Signal) {
         for pid in self.clients(node) {
             let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), signal);
         }
     }
 
-    /// Puts the clock of a node's machine this many seconds ahead, for the processes that start from now on.
-    /// The Samba of a root directory keeps the true time.
+    /// Sets the clock of a node's machine `ahead_s` seconds ahead, for processes that start from now on. A
+    /// Samba that runs in its own root directory is not affected.
     pub fn set_clock(&self, node: usize, ahead_s: i32) {
         let clock = Preload::clock(ahead_s).expect("the library compiles");
         self.machines[node].sh(&format!(

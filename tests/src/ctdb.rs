@@ -37,7 +37,7 @@ const HELPER_DIR: &str = "/usr/libexec/ctdb";
 /// The distribution's `ctdb.conf`. Each node appends to a copy.
 const SHIPPED_CONFIG: &str = "/etc/ctdb/ctdb.conf";
 
-/// The directory of a node in which its sidecar looks for programs first.
+/// A directory of each node that comes first in its sidecar's PATH, so that tests can replace `ctdb`.
 const PROGRAM_DIR: &str = "programs";
 
 /// The port of every `ctdbd`. It is not configurable.
@@ -49,7 +49,7 @@ const QUESTION_TIMEOUT_S: u32 = 5;
 /// The addresses of the `ctdbd`s of a cluster.
 #[derive(Clone, Debug)]
 pub struct CtdbAddresses {
-    /// Where each one listens, and the source address of its connections.
+    /// The address at which each `ctdbd` listens. It is also the source address of that daemon's connections.
     own: Vec<Ipv4Addr>,
     /// The address under which the other nodes know each `ctdbd`. This is its own address, or that of its
     /// relay.
@@ -76,7 +76,8 @@ impl CtdbAddresses {
     pub fn over(wires: &mut RelayNetwork, nodes: usize) -> Result<Self> {
         let Self { own, .. } = Self::direct(nodes);
         let seen: Vec<_> = (0..nodes).map(|_| net::free_address(PORT)).collect();
-        // `ctdbd` identifies a peer by its source address, which has to be in its list of nodes.
+        // `ctdbd` accepts a peer only if the source address is in its node list, so each relay must connect
+        // from the address under which the caller is listed.
         let callers = own.iter().zip(&seen).enumerate();
         let callers = callers.map(|(node, (&own, &shown_as))| (own, Caller { node, shown_as })).collect();
         let callers = Callers::Addresses(callers);
@@ -106,9 +107,9 @@ pub struct CtdbStatus {
     pub disabled: Vec<bool>,
     /// The number of the newest recovery; `None` before the first.
     pub generation: Option<u32>,
-    /// Whether no recovery is in progress or pending: exactly the healthy nodes took part in the newest one.
-    /// After a death it takes `ctdbd` up to seconds to start a recovery, and requests for records wait
-    /// meanwhile.
+    /// Whether no recovery is in progress or pending. A recovery is pending if the healthy nodes differ from
+    /// the nodes that took part in the last recovery. After a node dies, `ctdbd` can take seconds to start
+    /// the recovery, and requests for records block meanwhile.
     pub recovered: bool,
     /// The node that leads recoveries, if there is one.
     pub leader: Option<usize>,
@@ -290,7 +291,7 @@ impl Ctdbd {
         ]
     }
 
-    /// Lets the next `ctdb VERB` of this node's sidecar fail.
+    /// Makes `ctdb VERB` fail the next time that this node's sidecar runs it.
     pub fn fail_once(&self, verb: &str) -> io::Result<()> {
         let program = self.base.join(PROGRAM_DIR).join("ctdb");
         fs::create_dir_all(self.base.join(PROGRAM_DIR))?;
@@ -319,7 +320,8 @@ fn parse_status(text: &str) -> Option<CtdbStatus> {
     let state_of = |line| str::split_whitespace(str::strip_prefix(line, "pnn:")?).nth(2);
     let states: Vec<&str> = text.lines().filter_map(state_of).collect();
     let healthy: Vec<bool> = states.iter().map(|state| ["OK", "DISABLED"].contains(state)).collect();
-    // A recovery distributes the records among the nodes that take part in it.
+    // A recovery distributes the records among the participating nodes, so the `lmaster` lines show which
+    // nodes took part.
     let divided_among = text.lines().filter_map(|line| line.strip_prefix("hash:")?.split_once("lmaster:"));
     let took_part: BTreeSet<usize> = divided_among.filter_map(|(_, node)| node.trim().parse().ok()).collect();
     let recovered_all = (0..healthy.len()).all(|node| healthy[node] == took_part.contains(&node));

@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Error, Result};
 
-/// Adds the file or directory to an error.
+/// Returns a function that adds `path` to an I/O error as context.
 pub(crate) fn prepare(path: &Path) -> impl FnOnce(io::Error) -> Error {
     move |source| Error::new(source).context(format!("cannot prepare {}", path.display()))
 }

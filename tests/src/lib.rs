@@ -37,10 +37,10 @@ use cluster::Release;
 use node::support::tasks::spawn_lasting;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Runs this process as `holdfast` if the harness started it for that, and returns its exit code.
+/// If the harness started this process to act as `holdfast`, runs `holdfast` and returns its exit code.
 ///
-/// The `main` of every program of the harness calls this first. So a [`cluster::Cluster`] needs no separate
-/// `holdfast` binary, which `cargo run --bin` would not build.
+/// Every program of the harness calls this first in its `main`. This lets a [`cluster::Cluster`] run without
+/// a separate `holdfast` binary, which `cargo run --bin` would not build.
 pub fn sidecar_main_if_asked() -> Option<ExitCode> {
     let release = match &*std::env::var(cluster::RUN_AS).ok()? {
         cluster::RUN_AS_HOLDFAST => Release::Current,

@@ -1,4 +1,4 @@
-//! A pipe between a program and its log file, whose reader can hang as journald can.
+//! A pipe between a program and its log file. Tests can block the reader to simulate a hung journald.
 
 use std::{
     fs::File,
@@ -59,7 +59,8 @@ impl LogPipe {
         let mut filler = File::options().write(true).custom_flags(libc::O_NONBLOCK).open(path)?;
         let mut fill = || while filler.write(&[b'\n'; 4096]).is_ok() {};
         if is_blocked {
-            // The reader takes one more buffer out of the pipe before it stops.
+            // The reader drains one more buffer before it stops, so keep filling the pipe until it has
+            // stopped.
             wait::try_blocking_until!(
                 {
                     fill();

@@ -1,9 +1,9 @@
 //! Simulated machines with their own network stacks. Tests can disconnect them and move addresses between
 //! them.
 //!
-//! Each machine is a network namespace. A bridge connects them, like a switch. They share everything else, so
-//! a [`Cluster`](crate::cluster::Cluster) on them is started and killed like any other. Only root can make
-//! them.
+//! Each machine is a network namespace, and a bridge connects the machines like a switch. They share all
+//! other resources, so a [`Cluster`](crate::cluster::Cluster) on them is started and killed in the usual way.
+//! Creating machines requires root.
 
 use std::{
     fs::{self, File},
@@ -28,11 +28,11 @@ use nix::{
     unistd::Pid,
 };
 
-/// The host number of the bridge, which the harness and its clients use. The networks are 192.0.2.0/24 and
-/// 2001:db8::/64, which are reserved for examples (RFC 5737, RFC 3849).
+/// The host part of the bridge's addresses, from which the harness and its clients connect. The networks are
+/// 192.0.2.0/24 and 2001:db8::/64, which are reserved for examples (RFC 5737, RFC 3849).
 const HARNESS: u8 = 1;
 
-/// A machine, seen from the network.
+/// A simulated machine with its own network namespace.
 #[derive(Debug)]
 pub struct Machine {
     namespace: File,
@@ -45,7 +45,8 @@ pub struct Machine {
 struct Separate {
     mounts: File,
     host_name: File,
-    /// Kills the machine's processes when its standard input is closed, even by the death of the harness.
+    /// A shell that kills the machine's processes when the shell's standard input closes. This also happens
+    /// if the harness dies.
     guard: Child,
 }
 
@@ -53,8 +54,8 @@ struct Separate {
 const GUARD: &str = r#"read -r _
     for round in 1 2 3; do kill -9 $(find /proc/[0-9]*/ns/net -lname "net:?$0?" | cut -d/ -f3); done"#;
 
-/// Moves the calling thread into a new network and new mounts, for [separate](Machine::separate) machines.
-/// See [`Machine::connected`].
+/// Moves the calling thread into new network and mount namespaces, which [separate](Machine::separate)
+/// machines require. See [`Machine::connected`].
 ///
 /// # Errors
 /// If this process is not root.
@@ -74,9 +75,9 @@ impl Drop for Machine {
 }
 
 impl Machine {
-    /// Moves the calling thread into a new network with this many machines. The network is isolated.
-    /// Everything that this thread starts later is there, too, so an asynchronous test needs a runtime that
-    /// is started by this thread.
+    /// Moves the calling thread into a new, isolated network with `count` machines. Only threads and
+    /// processes that this thread starts afterwards inherit the network, so an asynchronous test must start
+    /// its runtime from this thread.
     ///
     /// # Panics
     /// If the machines cannot be connected.
@@ -96,8 +97,8 @@ impl Machine {
         (HARNESS + 1..).take(count.into()).map(|number| Arc::new(Self::connect(number))).collect()
     }
 
-    /// A further machine in this thread's network, with its own mounts and host name. Its processes end with
-    /// it, even daemons.
+    /// Adds a machine with its own mounts and host name to this thread's network. Dropping the machine kills
+    /// all its processes, including daemons.
     ///
     /// # Panics
     /// If it cannot be connected.
@@ -197,8 +198,8 @@ impl Machine {
         Self::ipv6_address_of(100)
     }
 
-    /// Gives a further address to this machine. Like a cluster manager, it also tells the harness where the
-    /// address is now.
+    /// Adds an address to this machine. Also flushes the address from the harness's neighbour cache, which
+    /// has the same effect as a cluster manager's announcement.
     ///
     /// # Panics
     /// If the `ip` command fails.
@@ -208,7 +209,8 @@ impl Machine {
         Self::look_anew_for(address);
     }
 
-    /// Lets the harness forget which machine has an address, and ask for it anew.
+    /// Flushes `address` from the harness's neighbour cache, so that the next packet goes to its current
+    /// owner.
     ///
     /// # Panics
     /// If the `ip` command fails.
@@ -216,7 +218,7 @@ impl Machine {
         run(Command::new("ip").args(["neighbour", "flush", "to", &address.to_string()]));
     }
 
-    /// Takes a further address away.
+    /// Removes an address that was added to this machine.
     ///
     /// # Panics
     /// If the machine does not have it.
@@ -225,7 +227,7 @@ impl Machine {
         self.ip(&format!("address delete {address}/{prefix_len} dev eth0"));
     }
 
-    /// Makes an address permanent, which the kernel would otherwise remove when its lifetime ends.
+    /// Makes an address permanent, so that the kernel does not remove it when its lifetime ends.
     ///
     /// # Panics
     /// If the machine does not have it.
@@ -236,7 +238,7 @@ impl Machine {
         ));
     }
 
-    /// Whether this machine has an address, its own or a further one.
+    /// Whether `address` is currently assigned to this machine.
     pub fn has_address(&self, address: IpAddr) -> bool {
         let mut list = self.enter(Path::new("ip"));
         let output = list.args(["-oneline", "address", "show"]).output().expect("iproute2 is installed");
@@ -276,7 +278,8 @@ impl Machine {
         run(Command::new("ip").args(["link", "set", &format!("port{}", self.number), state]));
     }
 
-    /// A command that runs a program on this machine, or in the network of the harness if there is none.
+    /// Builds a command that runs a program on `machine`, or in the harness's own network if `machine` is
+    /// `None`.
     pub(crate) fn command(machine: Option<&Arc<Self>>, program: &Path) -> Command {
         match machine {
             Some(machine) => machine.enter(program),

@@ -1,14 +1,14 @@
-//! A very large number of opens, created over gRPC like those of an SMB server. Work that grows with their
-//! number must not cost any server its service lease.
+//! Tests a cluster with a very large number of opens, which simulated SMB servers create over gRPC. No
+//! operation on that many opens may take so long that a server loses its service lease.
 //!
-//! There are three servers, one beside each sidecar. Two of them hold half of the opens each, and one of
-//! these is beside the leader. Then:
+//! There are three servers, one beside each sidecar. The leader's server and one follower's server each hold
+//! half of the opens. The test has three steps:
 //!
 //! 1. several operators list all opens at the same time,
-//! 2. the sidecar of the other one is killed and started again, and has to load all opens,
+//! 2. that follower's sidecar is killed and restarted, and has to load all opens,
 //! 3. the leader's node dies, and its clients reclaim their opens at the third server.
 //!
-//! After each step, every living server must still have its first lease. Each step can be run alone.
+//! After each step, no surviving server may have lost its service lease. Each step can also be run alone.
 
 use std::{
     fmt,
@@ -37,10 +37,10 @@ const PIPELINED: usize = 512;
 /// Time limit for any answer. A longer wait counts as no answer.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How long a server stays attached after a step before its lease counts as kept: longer than any lease here.
+/// How long to wait after a step before checking that the servers still have their service leases.
 const STAY: Duration = Duration::from_secs(1);
 
-/// The memory of an idle sidecar grows by fewer bytes than this during [`STAY`].
+/// A sidecar's memory usage counts as stable if it grows by fewer bytes than this during [`STAY`].
 const GROWTH_IGNORED: u64 = 1 << 20;
 
 /// A cluster, its servers and their opens.
@@ -57,7 +57,7 @@ pub struct ManyOpens {
     opens: usize,
 }
 
-/// Indices of nodes.
+/// The index of the node that plays each role in the test.
 #[derive(Clone, Copy, Debug)]
 struct Roles {
     /// The node that leads the cluster, holds half of the opens, and dies.
@@ -119,7 +119,7 @@ impl fmt::Display for Step {
 }
 
 impl ManyOpens {
-    /// Starts a cluster and its servers. Two of these open `opens` files.
+    /// Starts a cluster and its servers. Two of the servers open a total of `opens` files.
     pub async fn make(mut options: ClusterOptions, opens: usize) -> Result<(Self, Step)> {
         // All opens belong to one user. Each is charged at most 3 KiB, and new opens may fill only three
         // quarters of a budget. So 4 KiB for each open is enough.
@@ -178,7 +178,7 @@ impl ManyOpens {
         Ok(self.step("a sidecar restarted, a file opened there", begun, times, 0).await)
     }
 
-    /// Kills the leader's node, which holds half of the opens. Their clients reclaim them at another one.
+    /// Kills the leader's node, which holds half of the opens, and reclaims these opens on another node.
     pub async fn lose_node(&mut self) -> Result<Step> {
         let Roles { dying, taking, .. } = self.roles;
         let begun = Instant::now();
@@ -254,8 +254,8 @@ impl ManyOpens {
         Step { what, elapsed, times, leases_lost, opens_lost, peak_memory: self.peak_memory().await }
     }
 
-    /// The peak memory of the largest sidecar, once no peak grows any more. After a failover, the sidecars
-    /// still have to store their state.
+    /// Waits until the sidecars' memory usage has stopped growing, and returns the highest peak. The wait is
+    /// needed because the sidecars are still storing their state after a failover.
     async fn peak_memory(&self) -> u64 {
         let sidecars = || (0..self.cluster.len()).flat_map(|node| self.cluster.sidecar_processes(node));
         let peaks = || sidecars().map(peak_memory).collect::<Vec<_>>();
@@ -279,7 +279,7 @@ async fn unless_stopped<T, F: Future<Output = Result<T, SmbServerError>>>(
         match within("answering a server", request()).await? {
             Ok(answer) => return Ok(Some(answer)),
             Err(SmbServerError::Stopped | SmbServerError::Rejected(_)) => return Ok(None),
-            // The sidecar ended before it answered, or is not up yet.
+            // Retry: the sidecar exited before it answered, or is not up yet.
             Err(SmbServerError::AnswerLost) => {}
             Err(other) => return Err(other).context(format!("a server cannot {what}")),
         }

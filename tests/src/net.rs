@@ -1,9 +1,9 @@
-//! Loopback addresses that no two tests share, and the sockets of connections.
+//! Hands out loopback addresses that no two tests share, and finds the socket of a TCP connection.
 //!
-//! Every harness process has its own address in 127.0.0.0/8, derived from its process id. So no other process
-//! of a test run can take a port after it was chosen and before a server is bound to it. Within the process,
-//! no port is used twice. Servers with a fixed port get an address of their own, from another part of the
-//! network.
+//! Every harness process has its own address in 127.0.0.0/8, derived from its process id. Other test
+//! processes therefore cannot take a port between the moment it is chosen and the moment a server binds it.
+//! Within a process, no port is used twice. A server with a fixed port gets an address of its own, from a
+//! different part of 127.0.0.0/8.
 
 use std::{
     io,
@@ -18,8 +18,8 @@ use tokio::{
     net::TcpStream,
 };
 
-/// Ports are taken from here up to [`PORT_MAX`]: above the privileged ones, and below Linux' ephemeral ones
-/// (32768), which outgoing connections may use on any address.
+/// The harness uses the ports from this one up to [`PORT_MAX`]. The range avoids both the privileged ports
+/// and Linux's ephemeral ports (from 32768), which outgoing connections may use on any address.
 const PORT_MIN: u16 = 10_000;
 const PORT_MAX: u16 = 32_000;
 
@@ -32,7 +32,7 @@ pub fn loopback_address() -> Ipv4Addr {
     Ipv4Addr::from(NETWORK | (process::id() & PID_BITS))
 }
 
-/// An unused address and port. It is returned only once.
+/// Returns an unused address and port. No two calls return the same port.
 ///
 /// # Panics
 /// If the process has used up all its ports.
@@ -41,7 +41,7 @@ pub fn free_endpoint() -> SocketAddr {
         let port = NEXT_PORT.fetch_add(1, Ordering::Relaxed);
         assert!(port < PORT_MAX, "one process has asked for all ports from {PORT_MIN} to {PORT_MAX}");
         let endpoint = SocketAddr::new(IpAddr::V4(loopback_address()), port);
-        // A server of an earlier process with the same id may still run.
+        // Check that the port is free. An earlier process with the same id may have left a server running.
         if TcpListener::bind(endpoint).is_ok() {
             return endpoint;
         }

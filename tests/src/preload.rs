@@ -6,7 +6,8 @@ use tempfile::TempDir;
 
 use crate::process::stdout_of;
 
-/// The loader's variable. [`Smbd`](crate::samba::Smbd) joins all values that it is given for it.
+/// The environment variable for preloaded libraries. If the options of an [`Smbd`](crate::samba::Smbd) set it
+/// several times, the values are joined.
 pub(crate) const LD_PRELOAD: &str = "LD_PRELOAD";
 
 /// A compiled library. Dropping it removes the file.
@@ -28,7 +29,7 @@ impl Preload {
         Self::compile(&format!("#define AHEAD {ahead_s}\n{}", include_str!("preload/clock.c")))
     }
 
-    /// The environment variable that preloads it.
+    /// The name and value of the environment variable that preloads this library.
     pub fn variable(&self) -> (String, String) {
         (LD_PRELOAD.to_owned(), self.0.path().join("preload.so").display().to_string())
     }

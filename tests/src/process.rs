@@ -1,10 +1,10 @@
 //! Processes that end with the harness, together with all their descendants.
 //!
 //! Each program runs in its own process group, so that one `kill(2)` reaches all its processes at once,
-//! including those just forked. A guard process, a small shell that waits on a pipe, kills the group if the
-//! harness ends without doing so: after a panic, Ctrl-C or SIGKILL. The harness is the sub-reaper of all of
-//! them. If a killed `smbd` child were not reaped, `kill(pid, 0)` would still find it, and Samba uses that
-//! call before it grants the dead process's opens to others.
+//! including those just forked. A *guard*, which is a small shell that waits on a pipe, kills the group if
+//! the harness ends without cleaning up, as after a panic, Ctrl-C or SIGKILL. The harness also makes itself a
+//! subreaper, so that it can reap all descendants. This matters because Samba tests with `kill(pid, 0)`
+//! whether the owner of an open is dead, and would take an unreaped `smbd` child to be alive.
 
 use std::{
     fs, io,
@@ -45,7 +45,8 @@ pub struct ProcessGroup {
     guard: Child,
     /// The exit status of the first process, once it was reaped.
     exit_status: Option<ExitStatus>,
-    /// All processes were reaped, so the id may belong to another group now.
+    /// Whether all processes have been reaped. If so, the group's id may have been reused, and must not be
+    /// signalled.
     gone: bool,
     is_paused: AtomicBool,
 }
@@ -67,7 +68,7 @@ impl ProcessGroup {
             .process_group(0)
             .spawn()
             .inspect_err(|_| {
-                // Without a guard, the group must not continue.
+                // Kill the group, because without a guard it could outlive the harness.
                 let _ = killpg(leader, Signal::SIGKILL);
             })
             .context("cannot start /bin/sh")?;
@@ -125,7 +126,7 @@ impl ProcessGroup {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        // Reaps the guard too.
+        // The group has ended, but the guard still has to be killed and reaped.
         self.kill()
     }
 
@@ -162,8 +163,8 @@ impl ProcessGroup {
     /// [`ProcessGroup::kill`] afterwards, which also reaps.
     pub fn send_kill(&self) {
         if !self.gone {
-            // The id is still ours: the kernel does not reuse it while the group has a member, even a zombie.
-            // ESRCH means that there is none left.
+            // The group's id cannot have been reused while the group has a member, even a zombie. An error
+            // (ESRCH) only means that no member is left.
             let _ = killpg(self.leader, Signal::SIGKILL);
         }
     }
@@ -179,15 +180,15 @@ impl ProcessGroup {
         let _ = self.guard.kill();
         let _ = self.guard.wait();
 
-        // The harness inherits the children of the first process before it can reap that process. So the
-        // group has ended when the harness has no child left in it.
+        // The harness inherits the children of the first process before it can reap that process. It is
+        // therefore enough to wait until the harness has no child left in the group.
         wait::try_blocking_until!(!self.reap(self.whole_group()), "its end")
             .map_err(|_| self.unkillable())?;
         self.gone = true;
         Ok(())
     }
 
-    /// Sends SIGKILL, and returns at once whether the whole group has ended.
+    /// Sends SIGKILL without waiting. Returns whether the whole group has already ended.
     pub fn try_kill(&mut self) -> bool {
         self.send_kill();
         self.gone || !self.reap(self.whole_group())
@@ -210,8 +211,8 @@ impl ProcessGroup {
         let _ = killpg(self.leader, Signal::SIGCONT);
     }
 
-    /// Reaps all of these processes that have ended. Returns false if none of them is a child of ours any
-    /// more.
+    /// Reaps the exited processes that `which` selects, as in `waitpid(2)`. Returns false once the harness
+    /// has no such child left.
     fn reap(&mut self, which: Pid) -> bool {
         loop {
             let (pid, status) = match waitpid(which, Some(WaitPidFlag::WNOHANG)) {
@@ -263,7 +264,8 @@ pub(crate) fn last_lines(logs: &[&Path]) -> String {
     lines[lines.len().saturating_sub(LINES)..].join("\n")
 }
 
-/// Runs a program to its end, and returns its standard output. If it fails, the error has its messages.
+/// Runs a program to completion, and returns its standard output. If the program fails, the error contains
+/// its standard error output.
 pub(crate) fn stdout_of(command: &mut Command) -> io::Result<String> {
     let output = command.output()?;
     if output.status.success() {
@@ -331,8 +333,8 @@ mod tests {
         let mut command = Command::new("/bin/sh");
         command.args(["-c", "trap 'kill $!; exit 0' TERM; sleep 60 & wait"]);
         let mut group = ProcessGroup::spawn(command).unwrap();
-        // Until the child has become `sleep`, it is a copy of the shell with its handler, and would ignore
-        // the signal.
+        // Wait until the child has executed `sleep`. Before that it still has the shell's signal handler, and
+        // would ignore the signal.
         let is_sleep = |pid: &i32| {
             fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name.trim_end() == "sleep")
         };

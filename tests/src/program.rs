@@ -11,8 +11,8 @@ use crate::{cluster::ClusterOptions, cluster_fs::FsKind, samba::SambaTools};
 /// The conventional exit code after SIGINT.
 const INTERRUPTED: u8 = 130;
 
-/// Runs this process as `holdfast` if the harness started it for that. Otherwise parses the arguments and
-/// runs `work`.
+/// If the harness started this process to act as `holdfast`, runs `holdfast`. Otherwise parses the arguments
+/// and runs `work`.
 ///
 /// SIGINT drops `work`, which ends all servers that it has started and removes their files.
 pub fn main<A, W>(work: impl FnOnce(A) -> W) -> ExitCode

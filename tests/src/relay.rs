@@ -1,5 +1,5 @@
-//! Relays between the nodes of a cluster, which can cut the connections. Clients and operators do not use
-//! them.
+//! TCP relays between the nodes of a cluster, with which tests can partition the network. Clients and
+//! operators bypass the relays.
 //!
 //! A cut is silent: connections stay open, no data arrives, and sent data waits. A real network behaves in
 //! this way until one end gives up. There is one difference: the relay accepts new connections during a cut,
@@ -46,10 +46,12 @@ const IN_FLIGHT_MAX: usize = 64;
 /// The largest chunk, in bytes, that passes a link which drops large packets.
 const SMALL_LEN_MAX: usize = 1400;
 
-/// Pause before the next attempt if a relay cannot accept: the process has run out of file descriptors.
+/// How long a relay pauses after a failed accept, which means that the process has run out of file
+/// descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// The process behind a connection is looked up after this time, or earlier if there is a cut.
+/// How old a connection must be before the relay looks up which process opened it. A cut triggers the lookup
+/// at once.
 const LOOK_UP_AFTER: Duration = Duration::from_millis(200);
 
 /// The relays run at the same priority as the sidecars. With a lower priority, the busy sidecars of other
@@ -67,7 +69,7 @@ pub struct RelayNetwork {
     delay: Duration,
 }
 
-/// The cuts at present.
+/// The network faults that are currently in effect.
 #[derive(Debug, Default)]
 struct Cuts {
     /// Nodes that are cut off from all others.
@@ -100,8 +102,8 @@ impl Cuts {
 pub enum Callers {
     /// The node is recognised by its process, as set with [`RelayNetwork::note_process`].
     Processes,
-    /// The node is recognised by its source address. The other node sees the address given here as the
-    /// source, not the relay's own.
+    /// The calling node is recognised by its source address. The relay then connects to its target from the
+    /// caller's `shown_as` address.
     Addresses(BTreeMap<Ipv4Addr, Caller>),
 }
 
@@ -110,7 +112,7 @@ pub enum Callers {
 pub struct Caller {
     /// The index of the node.
     pub node: usize,
-    /// The source address that the relay uses for it.
+    /// The source address from which the relay forwards this node's connections.
     pub shown_as: Ipv4Addr,
 }
 
@@ -120,8 +122,8 @@ impl RelayNetwork {
         Self { cuts: <_>::default(), processes: <_>::default(), runtime: None, delay }
     }
 
-    /// Creates a relay: other nodes reach `node`, which listens at `target`, through `address`. Call it in a
-    /// Tokio runtime.
+    /// Creates a relay that listens at `address` and forwards to `target`, where `node` listens. Call this in
+    /// a Tokio runtime.
     pub fn lead_to(
         &mut self,
         node: usize,
@@ -141,7 +143,8 @@ impl RelayNetwork {
             delay: self.delay,
             lookups: Handle::current(),
         };
-        // Without the privilege, the sidecars have the normal priority too.
+        // Raising the priority needs a privilege. A failure is harmless, because the sidecars then run at
+        // normal priority too.
         let raise_priority = || _ = rustix::process::setpriority_process(None, NICENESS);
         let start = || {
             Builder::new_multi_thread().worker_threads(1).on_thread_start(raise_priority).enable_all().build()
@@ -152,7 +155,7 @@ impl RelayNetwork {
         Ok(())
     }
 
-    /// Adds a process of a node.
+    /// Records that process `pid` belongs to `node`, so that cuts apply to its connections.
     pub fn note_process(&self, node: usize, pid: i32) {
         let mut processes = self.processes.lock().expect("no thread panics while holding it");
         processes.retain(|pid, _| shim_protocol::proc_stat::lives(pid.cast_unsigned().into()));
@@ -174,7 +177,7 @@ impl RelayNetwork {
         });
     }
 
-    /// Stops the data from one node to another, or carries it again.
+    /// Blocks or unblocks the traffic from node `from` to node `to`.
     pub fn drop_packets(&self, from: usize, to: usize, drops: bool) {
         self.cuts.send_modify(|cuts| {
             _ = if drops { cuts.links.insert((from, to)) } else { cuts.links.remove(&(from, to)) };
@@ -197,7 +200,7 @@ struct Relay {
     processes: Arc<Mutex<BTreeMap<i32, usize>>>,
     cuts: watch::Receiver<Cuts>,
     delay: Duration,
-    /// Looks up processes, at the normal priority.
+    /// The runtime on which processes are looked up. Unlike the relays' runtime, it has normal priority.
     lookups: Handle,
 }
 
@@ -245,14 +248,14 @@ impl Relay {
             let _ = caller.set_zero_linger();
             return;
         };
-        // Nodes wait for each small message, and Nagle's algorithm would delay every one.
+        // Disable Nagle's algorithm, which would delay each of the nodes' small messages.
         let _ = caller.set_nodelay(true);
         let _ = target.set_nodelay(true);
         let (from_caller, to_caller) = caller.into_split();
         let (from_target, to_target) = target.into_split();
-        // Look the process up ahead of time. On a busy machine, looking up all connections at a cut takes a
-        // second or more, which would also stall the links that are not cut. Short-lived connections are
-        // skipped, because there are hundreds each second while a node is down.
+        // Look up the calling process before any cut. On a busy machine, looking up all connections at the
+        // moment of a cut takes a second or more, and would also stall the links that are not cut. The delay
+        // skips short-lived connections, of which there are hundreds per second while a node is down.
         let from = wire.from.clone();
         let look_up = async {
             tokio::time::sleep(LOOK_UP_AFTER).await;
@@ -346,7 +349,7 @@ impl Wire {
         let mut buffer = vec![0; BUFFER_LEN];
         loop {
             let read = from.read(&mut buffer).await;
-            // A close does not get through a cut either.
+            // Wait even if nothing was read, because a cut must also hold back the close of a connection.
             self.mended(*read.as_ref().unwrap_or(&0)).await;
             match read {
                 Ok(len) if len > 0 && to.write_all(&buffer[..len]).await.is_ok() => {}
@@ -357,7 +360,8 @@ impl Wire {
     }
 }
 
-/// Copies each piece of data `delay` after its arrival. Later pieces are in flight meanwhile.
+/// Forwards each piece of data `delay` after its arrival. Reading continues meanwhile, so the delays do not
+/// add up.
 async fn delayed(mut from: OwnedReadHalf, mut to: DuplexStream, delay: Duration) -> io::Result<()> {
     // Use a timerfd, because tokio's timers have a resolution of only a millisecond.
     let timer = TimerFd::new(ClockId::CLOCK_MONOTONIC, TimerFlags::TFD_NONBLOCK | TimerFlags::TFD_CLOEXEC)?;
@@ -398,7 +402,8 @@ mod tests {
     /// How long a test waits before it concludes that no data will arrive.
     const SILENCE: Duration = Duration::from_millis(200);
 
-    /// A connection through a relay, from this process as node 0 to itself as node 1.
+    /// Opens a connection through a relay, and returns both ends. This process acts as both the caller (node
+    /// 0) and the target (node 1).
     async fn connection(
         wires: &mut RelayNetwork,
         callers: Callers,

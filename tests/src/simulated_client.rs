@@ -1,5 +1,5 @@
-//! Clients as an SMB server sees them: the opens that a server would report to its sidecar. For tests of the
-//! cluster without SMB.
+//! Simulated clients, for testing the cluster without SMB. They produce the opens that an SMB server would
+//! report to its sidecar.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -31,7 +31,7 @@ impl SimulatedClient {
         Self { guid: ClientGuid(rand::random()), share: ShareName::new(share) }
     }
 
-    /// A durable v2 open with an RWH lease. It is the same at each call with this path.
+    /// Describes a durable v2 open with an RWH lease. The same path always gives the same description.
     #[must_use]
     pub fn description(&self, path: &str) -> OpenDescription {
         let id = hash((self.guid.0, path));

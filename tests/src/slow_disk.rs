@@ -1,10 +1,10 @@
-//! Simulates disks that take long for a sync.
+//! Simulates disks with slow syncs.
 //!
-//! The harness's programs also run as sidecars ([`crate::sidecar_main_if_asked`]), and a function defined in
-//! a program takes precedence over the function of the same name in the C library. So the standard library,
-//! and with it all parts of a sidecar, sync their files through the functions below. They make the same
-//! system calls as the C library, after a pause that an environment variable sets. An `smbd` preloads the
-//! same functions.
+//! This module overrides `fsync` and `fdatasync`: a function defined in a program takes precedence over the C
+//! library's function of the same name. The harness's programs also run as sidecars
+//! ([`crate::sidecar_main_if_asked`]), so a sidecar's syncs go through these functions. They pause for a time
+//! that an environment variable sets, and then make the real system call. For `smbd`, a preloaded library
+//! does the same.
 
 #![expect(unsafe_code, reason = "these are C functions")]
 
@@ -35,14 +35,14 @@ static SYNC_DELAY: LazyLock<Duration> = LazyLock::new(|| {
     Duration::from_millis(milliseconds.unwrap_or(0))
 });
 
-/// Makes a program of the harness sync its files more slowly, and not at all while the file `hang_while`
-/// exists. Call it before the program is started.
+/// Configures `command`, which must be a program of the harness, so that each sync takes `delay` longer, and
+/// hangs while the file `hang_while` exists.
 pub(crate) fn delay_syncs(command: &mut Command, delay: Duration, hang_while: &Path) {
     command.env(SYNC_DELAY_MS, delay.as_millis().to_string()).env(SYNCS_HANG_WHILE, hang_while);
 }
 
-/// A library that makes an `smbd` sync its files and directories more slowly, in all its threads. Each sync
-/// for which a client may wait appends its times to the file `log`, which all users must be able to write.
+/// Compiles a library that delays every sync of `smbd`, in all its threads. For each sync that a client may
+/// wait for, the library appends the start and end times to `log`. That file must be writable by all users.
 pub fn for_smbd(delay: Duration, log: &Path) -> io::Result<Preload> {
     Preload::compile(&format!(
         "#define DELAY_US {}\n#define LOG {log:?}\n#define BACKGROUND_THREAD {:?}\n{}",

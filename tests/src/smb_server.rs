@@ -1,23 +1,24 @@
-//! The example of an SMB server other than Samba: the part that talks to the sidecar. Read it together with
-//! `docs/operating/grpc.md`. The rest of the harness is not needed to understand or use it.
+//! An example of how an SMB server other than Samba talks to its sidecar. Read it together with
+//! `docs/operating/grpc.md`. You can understand and use it without the rest of the harness.
 //!
 //! | event at the server | call |
 //! |---|---|
 //! | start; serve until [`SmbServer::stopped`] returns | [`SmbServer::attach`] |
 //! | the first tree connect to a share | [`SmbServer::serve_share`] |
-//! | the end of the last one | [`SmbServer::release_share`] |
+//! | the last client leaves a share | [`SmbServer::release_share`] |
 //! | CREATE, CLOSE | [`SmbServer::grant`], [`SmbServer::close`] |
 //! | LOCK, a change of a lease, a request for resiliency | [`SmbServer::update`] |
 //! | a client is lost, and reconnects | [`SmbServer::disconnect`], [`SmbServer::reclaim`] |
 //!
-//! What concerns the file system or SMB on the wire is left out, and so are the decisions about conflicts.
+//! The example leaves out file system access, the SMB protocol itself, and the handling of conflicts between
+//! opens.
 //!
 //! # What must stay true
 //!
-//! - After the service lease has ended, clients get no answers. A later answer of the sidecar is dropped,
-//!   because other clients may have the opens by then.
-//! - A lease that has ended is never continued, whatever arrives later.
-//! - Every queue is bounded, and every wait ends with the lease at the latest.
+//! - Once the service lease has ended, the server must not respond to clients. It discards any later answer
+//!   from the sidecar, because the opens may have other owners by then.
+//! - An expired service lease is never resumed, even if an extension arrives afterwards.
+//! - Every queue is bounded, and no wait outlasts the service lease.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::CString;
@@ -46,7 +47,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Status, Streaming};
 
-/// Maximum number of unanswered requests. The sidecar does not read more from one server.
+/// The maximum number of unanswered requests. At this limit, the sidecar stops reading from the server.
 const REQUESTS_MAX: usize = 4096;
 
 /// Pause between two attempts to reach a sidecar that is restarting, or to get a share.
@@ -58,12 +59,12 @@ pub enum SmbServerError {
     /// The cluster refused the request.
     #[error("refused: {0}")]
     Rejected(Rejection),
-    /// The stream ended before the answer arrived, so the request may have been carried out. The server
-    /// serves the share again, and compares the listing with its own records.
+    /// The stream ended before the answer arrived, so the request may have been carried out. To find out, the
+    /// server should call `serve_share` again and compare the result with its own records.
     #[error("the sidecar was lost before it answered")]
     AnswerLost,
-    /// This incarnation must not serve any more. The server disconnects all its clients. A new instance may
-    /// attach.
+    /// This incarnation must stop serving. The server has to disconnect all its clients, and may then attach
+    /// again as a new instance.
     #[error("this incarnation is over")]
     Stopped,
     /// The sidecar is not running, or the address is invalid.
@@ -139,15 +140,15 @@ impl SmbServer {
         self.owner
     }
 
-    /// Returns when this server has to stop: it was declared down, or its service lease has ended. The result
-    /// is the time at which that happened, because a busy machine may wake the caller late.
+    /// Waits until this server has to stop, because it was declared down or its service lease has ended.
+    /// Returns the time of that event, since a busy machine may wake the caller much later.
     pub async fn stopped(&self) -> Instant {
         self.lease.clone().over().await
     }
 
-    /// Makes this server the one that serves a share. Call this before the first client gets its tree
-    /// connect. Waits for as long as another server has the share: that server may be dead, and not declared
-    /// down yet. Drop the future to give up.
+    /// Makes this server the one that serves a share. Call this before responding to the first tree connect.
+    /// If another server has the share, this waits instead of failing, because that server may be dead but
+    /// not yet declared down. Drop the future to give up.
     pub async fn serve_share(&self, share: &ShareName) -> Result<ShareContents, SmbServerError> {
         let directories = [Directory::new(&format!("/srv/{share}"))].into();
         let serve = Request::ServeShareAt { share: share.clone(), directories };
@@ -185,12 +186,12 @@ impl SmbServer {
         self.request(Request::ReleaseShare(share.clone())).await.map(drop)
     }
 
-    /// Reports a new open. The client gets its response when this returns.
+    /// Reports a new open. Do not respond to the client until this returns.
     pub async fn grant(&self, open: &OpenDescription) -> Result<(), SmbServerError> {
         self.request(Request::Grant(Box::new(open.clone()))).await.map(drop)
     }
 
-    /// Reports changes of opens, or of their locks. The client gets its response when this returns.
+    /// Reports changes to opens or to their locks. Do not respond to the client until this returns.
     pub async fn update(&self, update: impl Into<Update>) -> Result<(), SmbServerError> {
         self.request(Request::Update(update.into())).await.map(drop)
     }
@@ -200,8 +201,8 @@ impl SmbServer {
         Ok(self.request(Request::Disconnect(open)).await? != Outcome::Closed)
     }
 
-    /// Gives a disconnected open back to its client. The server has compared the client's request with the
-    /// open: the user, the CreateGuid, the ClientGuid, the lease key and the path.
+    /// Gives a disconnected open back to its client. The caller must first check that the client's request
+    /// matches the open's user, CreateGuid, ClientGuid, lease key and path.
     pub async fn reclaim(&self, open: &Open) -> Result<(), SmbServerError> {
         let OpenDescription { durable_file_id, create_guid, .. } = open.description;
         let (_, now) = self.ask(Request::Claim(Reclaim { durable_file_id, create_guid })).await?;
@@ -269,8 +270,8 @@ async fn attach(
     }
 }
 
-/// Converts the end of a lease from ns of the monotonic clock, which this server shares with its sidecar. The
-/// result does not depend on when the message is read.
+/// Converts the end of a service lease to an `Instant`. The sidecar sends it as an absolute time on the
+/// machine's monotonic clock, so a delayed message cannot prolong the lease.
 fn end_of_lease(until_monotonic_ns: u64) -> Instant {
     // Read the two clocks in this order, so that a pause in between shortens the lease instead of extending
     // it.
@@ -283,22 +284,22 @@ fn end_of_lease(until_monotonic_ns: u64) -> Instant {
 #[derive(Clone, Debug)]
 struct Lease {
     instance: Instance,
-    /// The path of the sidecar's page, if the server uses the unix socket. The lease in the page is extended
-    /// even while the sidecar is busy or restarts.
+    /// The path of the sidecar's shared page, if the server uses the unix socket. The lease in this page is
+    /// extended even while the sidecar is busy or restarting.
     page: Option<CString>,
     /// The end of the lease according to the sidecar's messages.
     told: watch::Receiver<Instant>,
 }
 
 impl Lease {
-    /// Returns when the lease has ended, with the time of its end.
+    /// Waits until the lease has ended, and returns the time at which it ended.
     async fn over(mut self) -> Instant {
         let mut end = *self.told.borrow_and_update();
         loop {
             tokio::select! {
-                // The expiry is checked first, because an expired lease is never extended: `keep_attached`
-                // stops reading extensions then. However, a caller that was not polled for a while may have
-                // missed extensions that arrived in time, so look for those before giving up.
+                // Check for expiry first. An expired lease must never be extended, so `keep_attached` stops
+                // reading extensions when this function returns. However, a task that was not polled for a
+                // while may have missed extensions that arrived in time, so look for those before giving up.
                 biased;
                 () = sleep_until(end) => match self.told_beyond(end).or_else(|| self.in_page()) {
                     Some(later) => end = later,
@@ -366,14 +367,16 @@ async fn converse(sidecar: Channel, mut asked: mpsc::Receiver<Asked>) {
             continue;
         };
         let mut responses = stream.into_inner();
-        // Dropping this tells all waiting requests that their answers are lost.
+        // The reply channels of the unanswered requests. When the stream ends, this map is dropped, which
+        // tells the callers that their answers are lost.
         let mut waiting = HashMap::new();
         loop {
             tokio::select! {
                 next = asked.recv(), if waiting.len() < REQUESTS_MAX => {
                     let Some(Asked { request, reply }) = next else { return };
                     waiting.insert(request.request_id, reply);
-                    // There is capacity, because every request in the channel is also in `waiting`.
+                    // The channel cannot be full: each request in it is also in `waiting`, which has the same
+                    // limit.
                     if requests.try_send(request).is_err() {
                         break;
                     }

@@ -74,7 +74,8 @@ pub async fn run(site: &SambaSite, server: SocketAddr, test: &str, timeout: Dura
         .arg(format!("--user={}%{}", credentials.user, credentials.password))
         .arg(format!("--configfile={}", config.display()))
         .arg(format!("--basedir={path}"))
-        // The lock tests depend on how the server treats unacknowledged breaks. This is Samba's behaviour.
+        // The lock tests depend on how the server treats unacknowledged breaks. Tell them to expect Samba's
+        // behaviour.
         .arg("--option=torture:use_unacked_timeout=yes")
         .arg(test)
         .stdout(append_to(&output_file)?)
@@ -91,8 +92,8 @@ pub async fn run(site: &SambaSite, server: SocketAddr, test: &str, timeout: Dura
     Ok(Report { result: result_in(&output), output })
 }
 
-/// Returns the worst result in the output. A run contains one test and prints one result. If there is none,
-/// the run was aborted.
+/// Extracts the test's result from the output of `smbtorture`. If there are several results, the worst
+/// counts. If there is none, the run was aborted, which counts as an error.
 fn result_in(output: &str) -> TestResult {
     let said = |keyword: &str| output.lines().any(|line| line.starts_with(keyword));
     if said("error: ") {
@@ -108,7 +109,7 @@ fn result_in(output: &str) -> TestResult {
     }
 }
 
-/// The reason why a test did not pass, which follows its result in brackets.
+/// Extracts the reason why a test did not pass. `smbtorture` prints it in brackets after the result.
 pub fn explanation(output: &str) -> Option<String> {
     let mut lines = output.lines().skip_while(|line| {
         !["failure: ", "error: ", "skip: "].iter().any(|keyword| line.starts_with(keyword))

@@ -1,6 +1,6 @@
-//! File systems for tests: mounted twice, small, with another device number, or frozen. Processes that write
-//! to a frozen file system are blocked in the kernel, where signals do not reach them. The same happens
-//! during a failover of a storage path.
+//! File systems that tests can mount twice, fill up, give another device number, or freeze. A process that
+//! writes to a frozen file system blocks in the kernel, where signals do not reach it, just as it would
+//! during the failover of a storage path.
 
 use std::{
     ffi::OsStr,
@@ -24,7 +24,8 @@ const LEN: u64 = 32 << 20;
 pub struct Storage {
     mounted_at: PathBuf,
     is_frozen: bool,
-    /// The devices through which it can be mounted, if there are several. The first is in use.
+    /// The two devices between which `change_device` alternates, with the mounted device first. The list is
+    /// empty until the first change.
     devices: Vec<PathBuf>,
 }
 
@@ -70,8 +71,8 @@ impl Storage {
         Ok(Self { mounted_at: at.to_owned(), is_frozen: false, devices: Vec::new() })
     }
 
-    /// Mounts the file system through its other device, like storage that has different device numbers on two
-    /// machines. The next call changes back.
+    /// Remounts the file system through a second device, to imitate storage that has different device numbers
+    /// on two machines. The next call switches back.
     ///
     /// # Errors
     /// If the file system is in use, or there is no second device.
@@ -80,7 +81,8 @@ impl Storage {
         if self.devices.is_empty() {
             let options = ["--noheadings", "--output", "SOURCE"].map(OsStr::new);
             let first = run("findmnt", options.into_iter().chain([at]))?;
-            // The second device has the first one as its backing file, and keeps it in use.
+            // Stack a second loop device on the first. This also keeps the first device from being released
+            // by the unmount.
             let options = ["--find", "--show"].map(OsStr::new);
             let second = run("losetup", options.into_iter().chain([OsStr::new(&first)]))?;
             self.devices = vec![first.into(), second.into()];
@@ -147,8 +149,8 @@ impl Mounted {
         Self(at)
     }
 
-    /// Makes later mounts below a directory appear in the mount namespaces that are created from now on, such
-    /// as that of a Samba in a root directory.
+    /// Makes `dir` a shared mount. Later mounts below it then propagate into mount namespaces that are
+    /// created after this call, such as the namespace of a Samba in a root directory.
     pub(crate) fn propagating(dir: &Path) -> io::Result<Self> {
         run("mount", [OsStr::new("--bind"), OsStr::new("--make-shared"), dir.as_os_str(), dir.as_os_str()])?;
         Ok(Self(dir.to_owned()))
@@ -174,8 +176,9 @@ pub fn private_mounts() -> io::Result<()> {
     run("mount", ["--make-rprivate", "/"].map(OsStr::new)).map(drop)
 }
 
-/// A file for which every system call hangs, as on a cluster file system that waits for a dead client. It is
-/// covered by a FUSE mount whose server never answers. Dropping this lets the calls fail.
+/// A file on which every system call hangs, as on a cluster file system that waits for a dead client. The
+/// file is covered by a FUSE mount whose server never answers. Dropping this value makes the hanging calls
+/// fail.
 #[derive(Debug)]
 pub struct HangingFile {
     // This field is dropped first, because `umount` examines the file and would hang too.
@@ -184,7 +187,7 @@ pub struct HangingFile {
 }
 
 impl HangingFile {
-    /// Covers a file.
+    /// Mounts the unresponsive FUSE file system over `file`.
     ///
     /// # Errors
     /// If this process cannot use FUSE.
@@ -202,7 +205,7 @@ impl HangingFile {
 
 impl Drop for Mounted {
     fn drop(&mut self) {
-        // Removes the mount point at once. The file system is unmounted when no process uses it any more.
+        // A lazy unmount detaches the file system at once, even if a process is still using it.
         let _ = run("umount", [OsStr::new("--lazy"), self.0.as_os_str()]);
     }
 }
@@ -212,7 +215,7 @@ impl Drop for Storage {
         if self.is_frozen {
             let _ = self.thaw();
         }
-        // Removes the mount point at once. The file system is unmounted when no process uses it any more.
+        // A lazy unmount detaches the file system at once, even if a process is still using it.
         let _ = run("umount", [OsStr::new("--lazy"), self.mounted_at.as_os_str()]);
         // The kernel releases the devices when they are no longer in use.
         for device in self.devices.iter().rev() {

@@ -31,7 +31,7 @@ pub enum FileSystem {
     Ext4,
     /// XFS.
     Xfs,
-    /// btrfs. It gets another device number at every mount, so it is not suited for a power cut.
+    /// btrfs. Its device number changes at every mount, so it cannot be used for tests with power cuts.
     Btrfs,
 }
 
@@ -52,8 +52,8 @@ impl FileSystem {
         }
     }
 
-    /// The mount options. For ext4, they turn off the journal commit every five seconds and the implicit
-    /// syncs, so that a power cut loses the same changes in every run.
+    /// The mount options. For ext4, they suppress the periodic journal commits and the implicit syncs, so
+    /// that a power cut loses the same changes in every run.
     fn mount_options(self) -> &'static str {
         match self {
             Self::Ext4 => "commit=600,noauto_da_alloc,noinit_itable",
@@ -110,13 +110,14 @@ impl Volume {
     /// # Errors
     /// If the device fails.
     pub fn sync(&self) -> io::Result<()> {
-        // Unlike a sync, a freeze restarts the timer with which XFS writes its log. No mount option controls
-        // that timer.
+        // Freeze instead of syncing, because a freeze also restarts the timer with which XFS writes its log.
+        // No mount option controls that timer.
         let fsfreeze = |option| run("fsfreeze", [OsStr::new(option), self.mounted_at.as_os_str()]).map(drop);
         fsfreeze("--freeze").and_then(|()| fsfreeze("--unfreeze"))
     }
 
-    /// How often the device was told to flush its cache. On ext4 every sync does that, also of a clean file.
+    /// How often the device has been told to flush its cache. On ext4, every sync causes a flush, even if the
+    /// file is clean.
     ///
     /// # Errors
     /// If the kernel does not count that.
@@ -156,7 +157,8 @@ impl Volume {
         self.mount_again()
     }
 
-    /// Copies the device, after a sync. Nothing may write meanwhile.
+    /// Syncs the file system, and returns a copy of its device. The caller must ensure that nothing writes
+    /// meanwhile.
     ///
     /// # Errors
     /// If there is no space for the copy.
@@ -167,7 +169,7 @@ impl Volume {
         Ok(snapshot)
     }
 
-    /// Goes back to a [snapshot](Self::snapshot), including all times of the files.
+    /// Restores a [snapshot](Self::snapshot), including all timestamps of the files.
     ///
     /// # Errors
     /// If a process goes on using the file system.
@@ -177,9 +179,9 @@ impl Volume {
         self.mount_again()
     }
 
-    /// Mounts the file system again, and retries while the device is busy. A process that another thread
-    /// forks inherits the exclusive open of [`Self::shut_down`]. The device is then busy until that process
-    /// has executed its program.
+    /// Mounts the file system again, and retries while the device is busy. It can be busy if another thread
+    /// forked while [`Self::shut_down`] had the device open exclusively: the child keeps that descriptor
+    /// until it calls exec.
     fn mount_again(&self) -> io::Result<()> {
         let options = self.file_system.mount_options();
         let at = &self.mounted_at;

@@ -1,7 +1,8 @@
 //! Client machines that open files, record what they were promised, and reclaim everything later.
 //!
-//! This record is the oracle of the failover tests. It contains an open once its CREATE was answered, and a
-//! lock or a write once that was answered. Requests that were in flight when the node died are not in it.
+//! The failover tests check the cluster against what the clients have recorded. An open, a lock or a write is
+//! recorded once the server has acknowledged it. Requests that were in flight when the node died are not
+//! recorded.
 
 use std::{
     env,
@@ -15,10 +16,10 @@ use futures::{StreamExt, TryStreamExt, stream};
 
 use crate::smb_client::{Client, CreateRequest, LockElement, NtStatus, Opened, Session, SmbError, Tree};
 
-/// Requests that one client has in flight.
+/// How many requests one client has in flight at a time.
 const PIPELINED: usize = 4;
 
-/// The range that clients lock.
+/// The requests that take and release the clients' byte-range lock.
 const LOCK: LockElement = LockElement::exclusive(10, 5);
 const UNLOCK: LockElement = LockElement::unlock(10, 5);
 
@@ -41,7 +42,7 @@ pub fn idle_time(default: Duration) -> Duration {
 pub struct PlannedOpen {
     /// The CREATE. It has to ask for an open that survives the death of a node.
     pub request: CreateRequest,
-    /// Whether to lock a range.
+    /// Whether to take a byte-range lock.
     pub lock: bool,
     /// Data to write at the start of the file.
     pub write: Option<Vec<u8>>,
@@ -62,8 +63,8 @@ impl PlannedOpen {
         Self { request, lock: number.is_multiple_of(3), write }
     }
 
-    /// Opens the file, locks and writes. An error means that the open was not granted. A failed lock or write
-    /// is not an error; it is just not promised.
+    /// Opens the file, and then locks and writes as planned. Returns an error only if the open is not
+    /// granted. A failed lock or write is simply not recorded, and so is not checked after a reclaim.
     ///
     /// # Panics
     /// If the open is granted without durability: there would be nothing to test.
@@ -84,14 +85,15 @@ impl PlannedOpen {
 pub struct GrantedOpen {
     /// The open.
     pub open: Opened,
-    /// Whether the range is locked.
+    /// Whether the open holds the byte-range lock `LOCK`.
     pub locked: bool,
     /// What was written at the start of the file.
     pub written: Option<Vec<u8>>,
 }
 
 impl GrantedOpen {
-    /// Reclaims the open on another connection. The error says what is not as promised.
+    /// Reclaims the open on another connection, and checks its lock and the written data. Checking the lock
+    /// releases it.
     pub async fn reclaim(&self, share: &Tree) -> Result<Opened, ReclaimError> {
         let reclaimed = reclaim(share, &self.open).await?;
         let id = self.open.file_id().persistent;
@@ -119,14 +121,14 @@ impl GrantedOpen {
         Ok(Self { open, locked: self.locked, written: self.written.clone() })
     }
 
-    /// Releases the range, if it is locked.
+    /// Releases the open's byte-range lock, if it holds one.
     pub(crate) async fn unlock(&mut self) -> Result<(), SmbError> {
         if std::mem::take(&mut self.locked) { self.open.lock(&[UNLOCK]).await } else { Ok(()) }
     }
 }
 
-/// Reclaims an open on another connection. The error says what differs if it is not the same open with the
-/// same oplock or lease.
+/// Reclaims an open on another connection. Fails unless the server returns the same open with the same oplock
+/// or lease.
 pub async fn reclaim(share: &Tree, open: &Opened) -> Result<Opened, ReclaimError> {
     let id = open.file_id().persistent;
     let reclaimed = share.create(open.reconnect_request()).await.map_err(refused(id, "reclaim"))?;
@@ -158,7 +160,7 @@ fn refused(id: u64, what: &'static str) -> impl FnOnce(SmbError) -> ReclaimError
     move |err| ReclaimError { id, what: format!("{what}: {err}") }
 }
 
-/// Why an open was not reclaimed as it was.
+/// Why an open could not be reclaimed, or how it had changed.
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 #[display("open {id}: {what}")]
 pub struct ReclaimError {
@@ -234,7 +236,8 @@ impl ClientWithOpens {
     /// Tries to reclaim all opens once more while they are connected. Returns the ids of those that were
     /// granted a second time.
     pub async fn reclaim_again(&self, server: SocketAddr, share: &str) -> Result<Vec<u64>, SmbError> {
-        // This session must not replace the one that holds the opens.
+        // Use `connect` instead of `reconnect`, so that the server does not end the session that holds the
+        // opens.
         let session = self.client.connect(server).await?;
         let share = session.tree_connect(share).await?;
         let mut twice = Vec::new();
@@ -254,8 +257,8 @@ impl ClientWithOpens {
 pub struct ReclaimedOpens {
     /// The session that holds the opens.
     pub session: Session,
-    /// Opens that are as promised.
+    /// The opens that were reclaimed unchanged.
     pub reclaimed: Vec<Opened>,
-    /// What is missing or different, for each of the others.
+    /// An error for each open that was lost or had changed.
     pub failed: Vec<ReclaimError>,
 }

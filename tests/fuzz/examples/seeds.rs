@@ -1,4 +1,5 @@
-//! Writes the seeds of every target to `DIRECTORY/TARGET/`: `seeds DIRECTORY`. Other files there stay.
+//! `seeds DIRECTORY` writes the seeds of every fuzz target to `DIRECTORY/TARGET/`, and leaves the other files
+//! in those directories alone.
 
 use std::path::PathBuf;
 use std::{env, fs, io};

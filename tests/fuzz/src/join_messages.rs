@@ -8,7 +8,7 @@ use proto::pb::join::v1 as pb;
 use crate::Seed;
 use crate::wire_conversions::{converts, message};
 
-/// Decodes the input in all three ways.
+/// Decodes the input as a token, as a request and as a response.
 pub fn check(input: &[u8]) {
     if let Ok(token) = String::from_utf8_lossy(input).parse::<Token>() {
         assert_eq!(token.to_string().parse(), Ok(token));

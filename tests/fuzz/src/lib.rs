@@ -1,5 +1,5 @@
-//! The checks of the fuzz targets, one module for each. They read bytes from sockets, disks or Samba's
-//! databases, which may be damaged or forged.
+//! The checks that the fuzz targets run, with one module per target. They cover the code that parses bytes
+//! from sockets, disks or Samba's databases, because such bytes may be damaged or forged.
 //!
 //! Each module has a function `check`, which panics if the tested code violates a property. Its function
 //! `seeds` makes the first inputs from the golden files and encoded samples. `fuzz_targets/` passes the

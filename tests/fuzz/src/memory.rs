@@ -3,7 +3,7 @@
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// The memory in bytes that a check may take for an empty input: tables and error messages.
+/// The number of bytes that a check may allocate even for an empty input, for tables and error messages.
 const BYTES_MAX_AT_ALL: usize = 64 * 1024;
 
 /// The memory that a check may take for each byte of its input. The worst case is a list of empty messages.

@@ -1,6 +1,6 @@
-//! Inputs that consist of several pieces.
+//! Splits a fuzz input into length-prefixed pieces, and joins pieces into an input.
 
-/// The size of the length before each piece: u16, little endian.
+/// The size of each piece's length prefix, which is a little-endian u16.
 const LENGTH_LEN: usize = size_of::<u16>();
 
 /// The pieces of an input. The last one may be shorter than its length says.

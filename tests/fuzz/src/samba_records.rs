@@ -24,8 +24,8 @@ use crate::pieces::{Pieces, join};
 /// Marks an input that contains an encoded image.
 const IMAGE: u8 = 0x10;
 
-/// Marks an input that consists of pieces: the value of an open's own record, then further stores. Each store
-/// is the number of a database and a value.
+/// Marks an input that consists of pieces. The first piece is the value of an open's own record. Each further
+/// piece is a *store* (a write to a database), and consists of the database's number and the value.
 const STORES: u8 = 0x11;
 
 /// How many times a capture may request more records: once for the file, and once for the lease.
@@ -110,8 +110,8 @@ fn store(piece: &[u8]) -> Option<(Database, &[u8])> {
     Some((Database::from_wire(*number)?, value))
 }
 
-/// The image of the open. If the capture requests a record, it gets the value of the first store in that
-/// database.
+/// Captures the image of the open. When the capture asks for another record, it is given the first value that
+/// `stores` has for that database.
 fn capture(layout: Layout, open_global: &[u8], stores: &[(Database, &[u8])]) -> Option<OpenImage> {
     let mut records = BTreeMap::new();
     for _ in 0..=NEEDS_MAX {
@@ -133,7 +133,7 @@ fn capture(layout: Layout, open_global: &[u8], stores: &[(Database, &[u8])]) -> 
     panic!("it requests too many records");
 }
 
-/// Checks that an image is encoded to the same bytes, and that it can be described and placed.
+/// Checks that an image survives encoding and decoding unchanged, and that it can be described and placed.
 fn check_image(image: &OpenImage) {
     assert_eq!(OpenImage::decode(&image.encode()).as_ref(), Ok(image));
     let description = image.describe(ShareName::new("share"));

@@ -21,7 +21,7 @@ const LONG: Millis = Millis(600_000);
 /// The file that all sample opens refer to.
 const REPORT: FileKey = FileKey { device: 1, inode: 2, extid: 0 };
 
-/// The log of a new cluster.
+/// Builds the log of a new cluster, one command at a time.
 #[derive(Default)]
 struct LogBuilder {
     entries: Log,
@@ -58,7 +58,8 @@ pub(crate) fn all() -> [(&'static str, Log); 2] {
     [("changes", changes()), ("reports", reports())]
 }
 
-/// A file is locked, changed and marked for deletion. Its node dies, and another one deletes it.
+/// A log in which a file is locked, changed and marked for deletion. The serving node then dies, and another
+/// node deletes the file.
 fn changes() -> Log {
     let mut log = LogBuilder::default();
     log.register(1, Arbiter::SmbServer);

@@ -1,6 +1,6 @@
 //! Fuzzes the frames between the shim and the sidecar.
 //!
-//! An input consists of four bytes, which say where the stream is split, and the stream.
+//! The first four bytes of an input say where to split the stream. The remaining bytes are the stream itself.
 
 use std::fmt::Debug;
 
@@ -11,7 +11,7 @@ use crate::Seed;
 /// The number of piece lengths at the start of an input. The lengths are used in rotation.
 const CUTS_LEN: usize = 4;
 
-/// Reads the stream in pieces, and decodes its frames as both sides do.
+/// Reads the stream in pieces, and decodes each frame both as a request and as a reply.
 pub fn check(input: &[u8]) {
     let Some((cuts, stream)) = input.split_first_chunk::<CUTS_LEN>() else { return };
     check_frame(stream);
@@ -70,7 +70,7 @@ fn check_message<M: Debug>(
     }
 }
 
-/// The frames of the sample messages, alone and all in one stream.
+/// Returns one seed for each sample message, and one seed with all of these messages in a single stream.
 #[must_use]
 pub fn seeds() -> Vec<Seed> {
     let mut frames = Vec::new();

@@ -17,8 +17,8 @@ use crate::{Seed, sample_logs};
 /// Marks an input that is read as a frame found on disk.
 const FOUND: u8 = 0;
 
-/// Marks an input whose payload is framed and then damaged. The payload follows the position of the damage
-/// (two bytes) and its value (one byte).
+/// Marks an input whose payload is put into a frame, which is then damaged. The input holds the position of
+/// the damage (two bytes), the bits to flip there (one byte), and the payload.
 const SEALED: u8 = 1;
 
 /// Marks an input that consists of pieces: records of a state, and later log entries. The first byte of each
@@ -34,7 +34,7 @@ const ENTRY: u8 = 1;
 /// Every kind of frame.
 const KINDS: [Kind; 4] = [Kind::LogEntry, Kind::AppliedRecord, Kind::AppliedMeta, Kind::Generation];
 
-/// The path of the frames, for error messages.
+/// The key under which the frames are stored. Each frame's checksum covers it.
 const CONTEXT: &[u8] = b"key";
 
 /// These limits are so low that an input of a few hundred bytes can reach them.
@@ -111,7 +111,7 @@ fn replay(input: &[u8]) {
     }
 }
 
-/// Applies an entry. `None` if there is nothing to apply, or if the index has no successor.
+/// Applies a log entry. Returns `None` if the entry is empty or invalid, or if the log index would overflow.
 fn apply(state: &mut State, entry: pb::LogEntry) -> Option<()> {
     let index = state.applied().map_or(Some(0), |applied| applied.index.checked_add(1))?;
     let log_id = LogId { term: 1, index };

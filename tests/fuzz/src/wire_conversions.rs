@@ -1,7 +1,7 @@
 //! Fuzzes the messages of the gRPC services and of the log, and their conversions to checked types. Messages
-//! that are neither stored nor converted are left out: only the code of prost would read them here.
+//! that are neither stored nor converted are left out, because fuzzing them would test only prost.
 //!
-//! The first byte of an input is the position in `MESSAGES`. The rest is the message.
+//! The first byte of an input is an index into `MESSAGES`, and the remaining bytes are the encoded message.
 
 use std::fmt::Debug;
 use std::fs;
@@ -142,7 +142,7 @@ fn entry_converts(entry: storage::LogEntry) {
 pub fn seeds() -> Vec<Seed> {
     let mut seeds = Seeds::default();
     for GoldenFile { message, name, bytes } in golden_files() {
-        // The golden files do not distinguish between the packages of the stored messages.
+        // A golden file names its message type without the protobuf package, so ignore the package.
         let place = MESSAGES.iter().position(|(known, _)| {
             let known = known.strip_prefix("storage::").or(known.strip_prefix("smb::"));
             known.is_some_and(|known| known.eq_ignore_ascii_case(&message))
@@ -213,7 +213,7 @@ fn add_others(seeds: &mut Seeds) {
     seeds.add("sample", &handles::AttachRequest { instance: vec![19; 16] });
 }
 
-/// Seeds by the names of their messages.
+/// Collects seeds, and names each seed after its message type.
 #[derive(Default)]
 struct Seeds(Vec<Seed>);
 

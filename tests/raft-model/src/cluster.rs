@@ -23,7 +23,8 @@ pub(crate) struct Cluster {
     pub(crate) entries_max: usize,
     /// Whether to check that the cluster can recover from every state. This check dominates the running time.
     pub(crate) checks_healing: bool,
-    /// Whether histories are drawn at random. stateright then cannot print a path, not even a harmless one.
+    /// Whether the search samples random histories. If so, the property "all faults are survived" is turned
+    /// off, because stateright cannot print the path to an example in that mode.
     pub(crate) is_sampled: bool,
     pub(crate) recovery: Recovery,
     pub(crate) flaw: Option<Flaw>,
@@ -34,8 +35,8 @@ pub(crate) struct Cluster {
 pub(crate) enum Recovery {
     /// The node recovers once a leader has committed an entry without the node's acknowledgement.
     ByCommit,
-    /// The node collects reports from a quorum of the other nodes, including the leader of the greatest term.
-    /// Before that, the node waits until every election is over in which its vote could count.
+    /// The node first waits for the end of every election in which its vote could count. It then collects
+    /// reports from a quorum of the other nodes, which must include the leader of the highest term.
     ByReports,
 }
 
@@ -52,16 +53,18 @@ pub(crate) enum Flaw {
     AcknowledgesWhileRecovering,
     /// A recovering node's own acknowledgement counts towards the commit of its barrier entry.
     CountsItself,
-    /// One report of a leader is enough, with `Recovery::ByReports`.
+    /// With `Recovery::ByReports`, a node trusts a single report from any leader, instead of waiting for a
+    /// quorum.
     BelievesAnyLeader,
     /// With `Recovery::ByReports`, a node collects reports while an election in which it voted may still be
     /// running.
     AsksDuringElections,
-    /// After a power cut, a node does not wait for the last report.
+    /// After a power cut, a node resumes although the report of one peer is still missing.
     ContinuesWithoutOneNode,
     /// No terms are reserved, so a node can vote again in a term after a crash of its machine.
     VotesAgain,
-    /// The only voter acknowledges entries before they are synced, as it does while all nodes vote.
+    /// A node acknowledges entries before syncing them even if it is the only voter. Doing so is safe only
+    /// while all nodes vote.
     SoleVoterAcknowledgesEarly,
     /// The remaining nodes become the voters without a commit by the old voters.
     SkipsJointConsensus,
@@ -69,7 +72,7 @@ pub(crate) enum Flaw {
     ForgetsMembership,
     /// A recovering node asks only the nodes with which the cluster was formed.
     AsksFormerMembers,
-    /// A leader that is removed still gets early acknowledgements.
+    /// Followers keep acknowledging unsynced entries to a leader that has been removed from the cluster.
     TrustsRemovedLeader,
 }
 
@@ -120,7 +123,7 @@ pub(crate) enum Action {
     },
 }
 
-/// Each of these functions returns `None` if the action is not possible, or changes nothing.
+/// Each function that performs an action returns `None` if the action is impossible or changes nothing.
 impl Cluster {
     fn majority(&self) -> usize {
         self.nodes / 2 + 1
@@ -133,8 +136,8 @@ impl Cluster {
     fn campaign(&self, state: &mut State, at: usize) -> Option<()> {
         let node = &mut state.nodes[at];
         let is_old = !rule::may_elect(&node.own(), node.log.last());
-        // A voter may campaign until its removal is committed. The model omits this restriction, and so
-        // covers more histories.
+        // In the sidecar, a voter stops campaigning once its removal is committed. The model omits this
+        // restriction, and so covers more histories.
         if !node.is_voting() || node.leads() || node.voted_in >= self.term_max || is_old {
             return None;
         }
@@ -154,7 +157,7 @@ impl Cluster {
         }
     }
 
-    /// A leader appends an entry, which may be a membership.
+    /// Appends an entry to a leader's log. If `voters` is given, the entry changes the membership.
     fn extend(&self, state: &mut State, leader: usize, voters: Option<(&Voters, Nodes)>) {
         let node = &mut state.nodes[leader];
         node.log.push(node.term);
@@ -175,8 +178,8 @@ impl Cluster {
         (0..self.nodes).filter(move |node| !outsiders.contains(*node))
     }
 
-    /// The sidecar lets a node vote only when it has caught up. The model omits this restriction, and so
-    /// covers more histories.
+    /// Makes the leader `at` begin to add or remove `node`. The sidecar lets a new node vote only after it
+    /// has caught up. The model omits this restriction, and so covers more histories.
     fn resize(&self, state: &mut State, at: usize, node: usize) -> Option<()> {
         let Node { term, log, .. } = state.nodes[at];
         if state.committed[usize::from(term)] < log.membership_len() || self.has_fewer_voters(&log) {
@@ -287,7 +290,8 @@ impl Cluster {
         Some(())
     }
 
-    /// Commits what a quorum has acknowledged, if the newest of these entries is of the leader's term.
+    /// Commits the entries that a quorum has acknowledged, provided that the newest of them belongs to the
+    /// leader's own term.
     fn commit(&self, state: &mut State, leader: usize) {
         let Node { term, log, role: Role::Leader { mut acknowledged }, .. } = state.nodes[leader] else {
             return;
@@ -337,7 +341,7 @@ impl Cluster {
         // its log after a crash.
         let trusts_its_log = self.has_fewer_voters(&node.log) || self.has(Flaw::TrustsItsDisk);
         node.log = node.log.first(synced);
-        // What has survived is on the disk, so another crash cannot lose it.
+        // The surviving entries are on disk, so another crash cannot lose them.
         node.synced = synced;
         if self.has(Flaw::VotesAgain) {
             node.voted_in = node.log.last_term();
@@ -399,11 +403,12 @@ impl Cluster {
 
     fn report(&self, state: &mut State, from: usize, to: usize) -> Option<()> {
         let Role::Recovering { asked, mut reports } = state.nodes[to].role else { return None };
-        // Unless a majority can lose data, a node can always recover through a leader. Reports would then
-        // only enlarge the state space.
+        // Reports are needed only if a majority can lose data, because otherwise a node can always recover
+        // through a leader. Skip unneeded reports to keep the state space small.
         let Faults { crashes, lost_disks, changes, .. } = self.faults;
         let majority_can_forget = usize::from(crashes + lost_disks) > self.nodes - self.majority();
-        // During a change of the voters, one node may be needed for every quorum.
+        // Reports are also needed while the voters change, because every quorum may then depend on the
+        // recovering node.
         let majority_can_forget = majority_can_forget || (changes > 0 && self.checks_healing);
         let all = Reports {
             before: Nodes::default(),
@@ -459,9 +464,9 @@ impl Cluster {
         (0..self.nodes).filter(move |other| *other != at)
     }
 
-    /// Returns the decision of the recovery rule if the round of reports ends now, and all other nodes are
-    /// unreachable. The state of the rule is not part of the model's state, so the previous round is
-    /// replayed.
+    /// Returns what the recovery rule decides if the current round of reports ends now, and the nodes that
+    /// have not reported are unreachable. The model does not store the rule's internal state, so it rebuilds
+    /// that state by replaying the previous round.
     fn decide(&self, node: &Node, at: usize, reports: &Reports) -> Decision {
         let mut recovery = rule::Recovery::default();
         let mut decide = |from: Nodes| {
@@ -484,14 +489,16 @@ impl Cluster {
         decide(reports.from)
     }
 
-    /// With `Recovery::ByReports`, the term and the log of the leader that a node can follow.
+    /// Returns the term and the log of the leader that a recovering node may follow, given these reports.
+    /// This applies only to `Recovery::ByReports`.
     fn newest_leader(&self, reports: &Reports) -> Option<(Term, Log)> {
         let is_enough = reports.remembering >= self.majority() || self.has(Flaw::BelievesAnyLeader);
         let PeerReport { term, is_leader, log } = reports.newest;
         (self.recovery == Recovery::ByReports && is_enough && is_leader).then_some((term, log))
     }
 
-    /// Whether all nodes participate again, and have committed everything, if nothing more goes wrong.
+    /// Whether the cluster recovers from `state` if no further fault occurs: all nodes participate again, and
+    /// every entry is committed.
     fn heals(&self, state: &State) -> bool {
         let calm = Self { term_max: TERMS as Term - 1, entries_max: 12, ..*self };
         let mut state = State { faults: Faults::default(), ..state.clone() };
@@ -537,7 +544,7 @@ impl Cluster {
     }
 }
 
-/// Whether the rule lets a node follow the leader that has committed this barrier.
+/// Whether the recovery rule lets a node follow the leader that has committed this barrier entry.
 fn is_rebuilt(node: &Node, barrier: LogId) -> bool {
     let round = [(0, Response::Barrier(barrier))].into();
     let decision = rule::Recovery::default().decide(&node.own(), None, &round, Duration::ZERO);
@@ -579,7 +586,8 @@ impl Model for Cluster {
         vec![State { nodes, sent, committed, has_two_leaders_in_a_term: false, faults: self.faults }]
     }
 
-    /// Leaves out most actions that are not possible, because each costs a copy of the state.
+    /// Lists the actions to try in `state`. Most impossible actions are filtered out here, because trying an
+    /// action requires a copy of the state.
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
         let terms = (1..=self.term_max).filter(|term| state.sent[usize::from(*term)].len() > 0);
         let Faults { crashes, lost_disks, changes, resizes } = state.faults;

@@ -11,62 +11,67 @@
 //!
 //! # The rule
 //!
-//! `docs/internals/consensus.md` explains the rule. The model compiles the sidecar's own code for it, and
-//! calls `has_all_entries` at a start, `Recovery::decide` after a barrier or a report, and `may_elect` for a
-//! vote. If a quorum has lost state at the same time, an acknowledged entry is lost if no node has it any
-//! more.
+//! `docs/internals/consensus.md` explains the recovery rule. The model compiles the sidecar's own code for
+//! the rule. It calls `has_all_entries` when a node starts, `Recovery::decide` after a barrier or a report,
+//! and `may_elect` before a vote. The rule permits one kind of loss: if a quorum of the nodes loses state at
+//! the same time, an acknowledged entry may be gone from every node.
 //!
-//! The model has its own implementation of everything else: Raft itself, that a recovering node is
-//! non-voting, reserved terms, and the rejected alternative below. Only table tests and the simulator check
-//! exclusion, restarts between two rounds, the newest entry over several rounds, `check_snapshot`,
-//! `stalled_election` and `is_stale`: they need a clock, start numbers, an applied index or many more states.
+//! The model has its own implementation of everything else: Raft itself, the ban on voting during a recovery,
+//! reserved terms, and the rejected alternative below. Some parts of the rule would need a clock, start
+//! numbers, an applied index or many more states, so only table tests and the simulator check them. These
+//! parts are exclusion, restarts between two rounds, tracking the newest entry over several rounds,
+//! `check_snapshot`, `stalled_election` and `is_stale`.
 //!
 //! # Why a leader has to commit an entry
 //!
-//! Viewstamped Replication Revisited (4.3) needs no such entry: a quorum of the others reports, among them
-//! the leader of the greatest term (`Recovery::ByReports`). But the node may have voted for a candidate of a
-//! later term that none of them knows. It follows the old leader, and acknowledges an entry. Then the
-//! candidate gets one more vote, and leads without that entry. The checker finds this with five nodes
+//! In Viewstamped Replication Revisited (4.3), a node recovers without such an entry. It collects reports
+//! from a quorum of the other nodes, including the leader of the highest term (`Recovery::ByReports`). But
+//! before its crash, the node may have voted for a candidate in a later term that none of these nodes knows
+//! about. The recovered node follows the old leader and acknowledges an entry. The candidate then gets one
+//! more vote, and becomes leader without that entry. The checker finds this history with five nodes
 //! (`Flaw::AsksDuringElections`). Waiting until the election is over does not help, because a candidate can
-//! be paused for any time.
+//! be paused indefinitely.
 //!
-//! The leader's entry prevents this loss. A quorum without the node has the entry, and the candidate does
-//! not, because it campaigned before. So it gets no quorum, not even with the forgotten vote.
+//! Having the leader commit an entry prevents this loss. The entry is stored on a quorum that does not
+//! include the recovering node. The candidate lacks the entry, because it began its campaign earlier. The
+//! candidate therefore cannot win, not even with the forgotten vote.
 //!
 //! # An old copy of a disk
 //!
-//! An old copy looks complete to the node. The model assumes that the node notices the loss before it
-//! participates. For that, each start has a number, and a node participates after a quorum, counting itself,
-//! knows the number. When the disk may have been replaced, the node first asks a quorum of the cluster, not
-//! counting itself, for the newest number. At least one of them knows it.
+//! A node cannot tell from its disk alone that the disk is an old copy. The model assumes that the node
+//! notices the loss before it participates, which could be achieved as follows. Each start of a node has a
+//! number, and the node participates only once a quorum, which may include itself, knows that number. If its
+//! disk may have been replaced, the node first asks a quorum of other nodes for its latest start number. At
+//! least one of them knows the number.
 //!
-//! `holdfast` gives a weaker guarantee. A restarted node does not wait for such a quorum, because one of
-//! three could then not participate while another one is down. It notices an old copy at its first contact
-//! with a peer that knows a later start (`docs/operating/limits.md`).
+//! `holdfast` gives a weaker guarantee. A restarted node does not wait for such a quorum, because in a
+//! cluster of three it could then not rejoin while another node is down. Instead, the node detects an old
+//! copy when it first contacts a peer that knows of a later start (`docs/operating/limits.md`).
 //!
 //! # Fewer voters
 //!
-//! A leader may at any time see any node leave, and any of the others absent. `Voters::next`, also the
-//! sidecar's own code, then decides on the voters, and `Voters::is_quorum` counts votes and acknowledgements.
-//! A node syncs its log when it gets a membership, and from then on while not all nodes vote. So the only
-//! voter needs no recovery after a crash of its machine, and must lose nothing in it.
+//! At any time, a leader may consider any node to be leaving, and any of the others to be absent.
+//! `Voters::next` then chooses the voters, and `Voters::is_quorum` counts votes and acknowledgements. Both
+//! are the sidecar's own code. A node syncs its log when it receives a membership entry, and keeps syncing
+//! for as long as some nodes do not vote. A sole voter must therefore lose nothing when its machine crashes,
+//! and needs no recovery afterwards.
 //!
-//! # Other nodes
+//! # Adding and removing nodes
 //!
-//! A leader may add or remove any node, by `Voters::toggled`. A recovering node then asks the members in its
-//! own log. Unlike in the sidecar, a removed node still runs, and may be added again. As in the sidecar,
-//! it gets no early acknowledgement.
+//! A leader may add or remove any node, using `Voters::toggled`. A recovering node asks the members that its
+//! own log lists. Unlike in the sidecar, a removed node keeps running, and may be added again. As in the
+//! sidecar, no node acknowledges unsynced entries to a removed leader.
 //!
 //! # What the model simplifies
 //!
-//! - A message has the whole log of its leader. The requests of clients are entries without content.
-//! - A leader counts an acknowledgement, and a candidate a vote, as soon as it is given. If the message
-//!   arrives later, nothing more can happen.
+//! - Each message carries the leader's whole log. Client requests are entries without content.
+//! - Acknowledgements and votes are counted as soon as they are given. Delaying these messages would not make
+//!   any new outcome possible.
 //! - A machine that crashes may lose all entries but the first.
 //! - Copying a log and syncing it are one step. A crash before its end starts the recovery again.
-//! - The terms of a reservation end with the newest one in which the node has voted.
-//! - The reports begin anew whenever a node starts again. The sidecar discards only the reports of the
-//!   restarted node.
+//! - A node reserves terms only up to the newest term in which it has voted.
+//! - All collected reports are discarded whenever a node restarts. The sidecar discards only the reports of
+//!   the restarted node.
 //!
 //! # What it does not show
 //!

@@ -39,9 +39,9 @@ pub(crate) enum LostState {
 pub(crate) struct Log {
     len: u8,
     terms: [Term; ENTRIES_MAX],
-    /// The sets of voters in each entry that is a membership. Empty sets do not count.
+    /// For each membership entry, its one or two sets of voters. Unused sets are empty.
     memberships: [[Nodes; 2]; ENTRIES_MAX],
-    /// For each entry that is a membership: the nodes that are not added yet, or are removed.
+    /// For each membership entry, the nodes that have not been added yet or have been removed.
     outsiders: [Nodes; ENTRIES_MAX],
 }
 
@@ -176,13 +176,13 @@ pub(crate) struct Faults {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Node {
     pub(crate) term: Term,
-    /// The newest term in which the node may have voted. Terms are reserved on disk before they are used, so
-    /// a crash of the machine does not make it forget this.
+    /// The newest term in which the node may have voted. This value survives a crash of the machine, because
+    /// terms are reserved on disk before they are used.
     pub(crate) voted_in: Term,
     pub(crate) log: Log,
-    /// How many entries of the log were synced for a report. Others may be lost in a crash.
+    /// How many entries of the log are known to be synced. Later entries may be lost in a crash.
     pub(crate) synced: usize,
-    /// The node votes for no candidate with an older log ([`Log::last`]).
+    /// The node refuses to vote for a candidate whose last entry ([`Log::last`]) is older than this id.
     pub(crate) oldest_log: Option<LogId>,
     pub(crate) role: Role,
 }
@@ -243,7 +243,8 @@ impl Node {
         !matches!(self.role, Role::Recovering { .. })
     }
 
-    /// Describes this node to the recovery rule. Its id and the voters matter only for an exclusion.
+    /// Describes this node to the recovery rule. `id` and `knows_fewer_voters` are placeholders: the rule
+    /// needs them only to exclude a node, which the model never does.
     pub(crate) fn own(&self) -> Own {
         let forgotten = match self.role {
             Role::Recovering { reports, .. } if reports.has_log => LostState::NewestEntries,
@@ -270,7 +271,7 @@ impl Node {
         *self = Self { term, voted_in, log, synced, role: Role::Follower, ..*self };
     }
 
-    /// Begins to recover. The node has what is still on its disk.
+    /// Starts a recovery. `has_log` says whether the synced part of the log is still on the node's disk.
     pub(crate) fn recover(&mut self, has_log: bool) {
         let reports = Reports { has_log, newest_log: self.log.last(), ..Reports::default() };
         self.role = Role::Recovering { asked: None, reports };
@@ -289,8 +290,8 @@ impl Node {
 }
 
 impl State {
-    /// The same state with the nodes in another order. Most states that differ only in the numbers of the
-    /// nodes become equal.
+    /// Returns this state with its nodes sorted. Most states that differ only in the numbering of their nodes
+    /// then become equal, so the checker explores them only once.
     pub(crate) fn representative(&self) -> Self {
         // Membership entries contain node numbers, so a state with such entries cannot be reordered.
         if self.sent.iter().any(|log| log.membership_len() > 0) {

@@ -40,7 +40,7 @@ fn check_all(cluster: Cluster) {
     checker.assert_properties();
 }
 
-/// Tries random events, in histories that are too long to try all of them.
+/// Checks random histories, for bounds that are too large for an exhaustive search.
 fn check_some(cluster: Cluster) {
     let began_at = Instant::now();
     let harm = HasDiscoveries::AnyOf(BTreeSet::from(SAFETY));

@@ -1,13 +1,16 @@
 //! Runs `clusterd`'s protocol for one volatile record under a model checker, and with random schedules.
 //!
-//! Members pull, change and vacuum the record. They die at any step, and any suffix of their messages is
-//! lost. Declarations and joins reach each member at any later time. A record has one bit for each member,
-//! which stands for that member's opens, and a mark that stands for a rename.
+//! Members pull, change and vacuum the record. A member can die at any step, and any number of its last
+//! messages can be lost. The news that a member has joined or has been declared down reaches each member
+//! after an arbitrary delay. The record has one bit for each member, which represents that member's opens,
+//! and a further bit, the *mark*, which represents a rename.
 //!
-//! A writer also sends a lease break to another member, asks whether the reader exists, and acknowledges its
-//! write when it has the answer, or when that member is removed.
+//! A member that writes to the file also sends a lease break to the reader's member, and asks that member
+//! whether the reader exists. The writer acknowledges the write once it has the answer, or once the reader's
+//! member has been removed.
 //!
-//! Left out: fencing (a member is dead before its declaration), and several records.
+//! The model has only one record. It also leaves out fencing: a member is always dead before it is declared
+//! down.
 
 #![cfg(test)]
 
@@ -19,7 +22,7 @@ use std::collections::{BTreeMap, VecDeque};
 use protocol::{Input, Machine, MemberId, Message, Record, Role, Step, View};
 use stateright::{Checker, HasDiscoveries, Model, Property, UniformChooser};
 
-/// Bit `n` is the entry of member `n`.
+/// The value of the record. Bit `n` is set if member `n` has an entry.
 type Value = u32;
 const MARK: Value = 1;
 
@@ -60,7 +63,8 @@ struct Cluster {
     history: &'static [MemberId],
     budget: Budget,
     mirrors: bool,
-    /// Whether a writer waits for its break. `None` if nobody writes.
+    /// Whether a writer waits for its lease break to arrive before it acknowledges the write. `None` if
+    /// nobody writes.
     waits_for_break: Option<bool>,
 }
 
@@ -72,7 +76,8 @@ struct Member {
     record: Option<Record<Value>>,
     wants: bool,
     must_poll: bool,
-    /// A process holds the chain lock, and waits until this value is mirrored.
+    /// The value that a process is storing. The process holds the chain lock until the value has been
+    /// mirrored.
     storing: Option<Value>,
 }
 
@@ -93,7 +98,7 @@ struct World {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Action {
     Deliver(MemberId, MemberId),
-    /// Applies the next view, or skips to the newest.
+    /// A member learns of a newer view, and may skip the views in between.
     Learn(MemberId, u64),
     Poll(MemberId),
     FinishStore(MemberId),
@@ -137,7 +142,7 @@ impl World {
             .filter(|record| record.role != Role::Copy)
     }
 
-    /// The actions that happen sooner or later.
+    /// The actions that are bound to happen eventually, such as the delivery of a message.
     fn progress(&self) -> Vec<Action> {
         let (newest, members) = self.newest_view();
         let mut actions: Vec<_> = ids(members & !self.alive()).map(Action::Declaration).collect();
@@ -362,7 +367,7 @@ impl Model for Cluster {
     }
 }
 
-/// Tries every schedule within the bounds. The budget is pulls, changes, vacuums, deaths and joins.
+/// Tries every schedule within the bounds. The last argument limits how often each kind of event may happen.
 fn check_all(members: u64, history: &'static [MemberId], [pulls, changes, vacuums, deaths, joins]: [u8; 5]) {
     for mirrors in [false, true] {
         let cluster = Cluster {

@@ -8,12 +8,13 @@
 //! async fn a_handle_survives_a_power_cut() { … }
 //! ```
 //!
-//! [`Need`] lists the arguments. They also give the test a label, such as `[ci]` or `[long, alone]`, which
-//! stands before its name. `cargo test` runs the tests without a label, and the others with `--ignored` or
-//! `--include-ignored`. cargo-nextest chooses by the labels, and adds timeouts and times: see
-//! `.config/nextest.toml`.
+//! [`Need`] lists the possible arguments of `#[test]`. The arguments also determine the label that precedes
+//! the test's name, such as `[ci]` or `[long, alone]`. A plain `cargo test` runs only the unlabelled tests;
+//! the others need `--ignored` or `--include-ignored`. cargo-nextest selects tests by their labels, enforces
+//! timeouts and reports durations: see `.config/nextest.toml`.
 //!
-//! Each test runs in a process of its own. So its output is captured, and it may change its namespaces.
+//! Each test runs in its own process, so that all its output can be captured and it can change its
+//! namespaces.
 
 mod need;
 mod report;
@@ -32,16 +33,17 @@ pub use need::{Need, root_versions};
 use report::LeftOut;
 pub use runner_macros::test;
 
-/// Names the one test that a child process runs.
+/// The environment variable that tells a child process which test to run.
 const TEST_VARIABLE: &str = "HOLDFAST_TEST";
 
 /// The exit code of a child process that has called [`ignore`]. Automake uses the same.
 const IGNORED: i32 = 77;
 
-/// In a child process: the needs of its test.
+/// The needs that the running test has declared. This is set only in a child process.
 static DECLARED: OnceLock<Vec<Need>> = OnceLock::new();
 
-/// A test that needs to be [`Need::Alone`] holds the write lock.
+/// Gives a test that is marked [`Need::Alone`] the machine to itself. Such a test holds the write lock, and
+/// all other tests hold a read lock.
 static MACHINE: RwLock<()> = RwLock::new(());
 
 static LEFT_OUT: Mutex<Vec<LeftOut>> = Mutex::new(Vec::new());
@@ -139,7 +141,7 @@ impl Case {
                 None => return Ok(Completion::Completed),
             },
         };
-        // cargo-nextest would report a test that is ignored this late as passed.
+        // Fail the test, because cargo-nextest would report it as passed if it were ignored this late.
         if is_under_nextest() {
             return Err(format!("the test cannot run: {}", left_out.reason).into());
         }
@@ -148,7 +150,7 @@ impl Case {
         Ok(completion)
     }
 
-    /// Returns the reason if the test has called [`ignore`].
+    /// Runs the test in a child process. If the test calls [`ignore`], returns the reason that it gave.
     fn run_child(&self, capture: bool) -> Result<Option<String>, Failed> {
         let is_alone = self.needs.contains(&Need::Alone);
         let _locks = (is_alone.then(|| MACHINE.write()), (!is_alone).then(|| MACHINE.read()));

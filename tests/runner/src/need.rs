@@ -17,24 +17,26 @@ pub fn root_versions() -> impl Iterator<Item = &'static str> {
     VERSIONS.iter().map(String::as_str)
 }
 
-/// If this is 1, a test fails if it lacks a privilege or something that `.ci/run` installs.
+/// If this variable is 1, a test fails instead of being ignored when it lacks a privilege, or software that
+/// `.ci/run` installs.
 const REQUIRE_SAMBA: &str = "HOLDFAST_REQUIRE_SAMBA";
 
-/// If this is 1, a test fails if it lacks one of the [`root_versions`].
+/// If this variable is 1, a test fails instead of being ignored when it lacks one of the [`root_versions`].
 const REQUIRE_SAMBA_ROOTS: &str = "HOLDFAST_REQUIRE_SAMBA_ROOTS";
 
 /// An argument of `#[test(…)]`. A plain `cargo test` skips tests that are marked `Ci`, `Long`, `Manual` or
 /// `Alone`, or that need privileges. CI runs the same tests, plus those marked `Ci`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Need {
-    /// CI runs the test, because no other CI test covers its promise in this topology.
+    /// CI runs the test. Use this if no other CI test covers the same guarantee in the same topology.
     Ci,
     /// The test starts a cluster for a special case, or takes more than about ten seconds. `make test-long`
     /// runs it, and every privileged or exclusive test that is not marked otherwise.
     Long,
     /// The test is too long for `make test-long`. It runs only if a filter names it, with `--ignored`.
     Manual,
-    /// No other test runs at the same time: the test uses all processors, or the shortest timeouts.
+    /// No other test may run at the same time. Use this for a test that loads all processors or relies on
+    /// very short timeouts.
     Alone,
     /// The installed Samba.
     Samba,
@@ -78,9 +80,9 @@ pub enum Need {
     Ceph,
     /// The daemons of GlusterFS, its clients, FUSE and network namespaces.
     Gluster,
-    /// debhelper, and booting copies of this machine with systemd.
+    /// debhelper, and the ability to boot copies of this machine with systemd.
     Systemd,
-    /// This kernel of `tests/linux/make`, with the programs that its guest and its network need.
+    /// The named kernel from `tests/linux/make`, and the programs needed to run it as a guest with a network.
     Linux(&'static str),
 }
 
@@ -223,7 +225,7 @@ pub(crate) struct ThisMachine;
 impl Machine for ThisMachine {
     fn succeeds(&self, probe: &str) -> bool {
         static RESULTS: Mutex<BTreeMap<String, bool>> = Mutex::new(BTreeMap::new());
-        // An ordinary user's PATH lacks the directories of servers.
+        // Servers are installed in `sbin` directories, which are not in an ordinary user's PATH.
         let script = format!("PATH=$PATH:/usr/sbin:/usr/local/sbin:/usr/local/samba/sbin; {probe}");
         let run = || {
             Command::new("/bin/sh")

@@ -1,7 +1,7 @@
 //! The summary of the tests that were left out.
 //!
-//! `cargo test` runs several test programs, and has no hook after the last one. So each program adds its part
-//! to a file beside the programs, and prints the sum so far.
+//! `cargo test` runs several test programs, and offers no hook after the last one. Each program therefore
+//! adds its skipped tests to a file beside the executables, and prints the totals so far.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,20 +17,21 @@ pub(crate) struct LeftOut {
     pub(crate) packages: Vec<String>,
 }
 
-/// Prints what this program and the earlier ones of the same `cargo test` have left out.
+/// Prints a summary of the tests that have been skipped so far in this run of `cargo test`.
 pub(crate) fn print(left_out: &[LeftOut]) {
     let file = env::current_exe().expect("this program exists").with_file_name("left-out");
-    // The first line identifies the run. A shell may start many runs, so only cargo counts as a parent.
+    // The first line of the file identifies the run by the id of the parent process. Earlier results are used
+    // only under cargo, because a shell can be the parent of many separate runs.
     let run = format!("{}\n", parent_id());
     let earlier = fs::read_to_string(&file).ok().filter(|_| env::var_os("CARGO").is_some());
     let mut lines = earlier.as_ref().and_then(|text| text.strip_prefix(&run)).unwrap_or_default().to_owned();
     lines.extend(left_out.iter().map(|test| format!("{}\t{}\n", test.reason, test.packages.join(" "))));
-    // Without the file, each program reports only its own part.
+    // A failure to write the file is harmless: each program then reports only its own skipped tests.
     let _ = fs::write(file, run + &lines);
     eprint!("{}", summary(&lines));
 }
 
-/// Sums up lines that have a reason, a tab, and packages.
+/// Summarises the skipped tests. Each line holds one test's reason, a tab, and its missing packages.
 fn summary(lines: &str) -> String {
     let mut reasons = BTreeMap::<_, usize>::new();
     let mut packages = BTreeSet::new();

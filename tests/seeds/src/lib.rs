@@ -1,5 +1,6 @@
-//! Runs deterministic simulations. Each case, a seed or a script, has a process of its own, because tokio
-//! numbers its runtimes. That process runs the ignored test `simulation::one_case` of the same program.
+//! Runs deterministic simulations. A *case* is a seed or a script. Each case gets its own process, because
+//! tokio numbers the runtimes within a process, so earlier cases could affect later ones. The process runs
+//! the ignored test `simulation::one_case` of the same test program.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -54,7 +55,8 @@ pub fn named_or(usual: impl IntoIterator<Item = u64>) -> Vec<u64> {
     }
 }
 
-/// Runs a case in a process of its own. Returns its summary, or everything that it has printed if it fails.
+/// Runs a case in its own process. Returns the case's summary on success, and all its error output on
+/// failure.
 pub fn run(case: impl ToString) -> Result<String, String> {
     let program = env::current_exe().expect("it runs");
     let test = ["--exact", "simulation::one_case", "--ignored", "--nocapture"];
@@ -91,7 +93,7 @@ pub fn assert_all_pass(seeds: Vec<u64>) {
     assert!(failed.is_empty(), "these seeds fail, for the reasons above: {failed:?}");
 }
 
-/// The case of this process. `None` unless [`run`] has started it.
+/// The case that this process has to run, or `None` if the process was not started by [`run`].
 pub fn case() -> Option<String> {
     env::var(CASE_VARIABLE).ok()
 }
@@ -104,7 +106,8 @@ pub fn simulate(seed: u64, quiet: &str, world: impl FnOnce() -> String + Send) {
     }
     let report = panic::take_hook();
     panic::set_hook(Box::new(move |panic| {
-        // sled panics on some damaged files. The node catches that, and ends with a message.
+        // Do not record sled's panics as failures. sled panics on some damaged files, and the node catches
+        // the panic and exits with a message.
         if !panic.location().is_some_and(|place| place.file().contains("/sled-")) {
             PANIC.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert_with(|| panic.to_string());
         }
@@ -121,17 +124,16 @@ pub fn simulate(seed: u64, quiet: &str, world: impl FnOnce() -> String + Send) {
     eprintln!("case {case}: {}", summary.unwrap_or_else(|_| panic!("case {case} fails")));
 }
 
-/// The system calls that `std` and all crates make for the time and for random numbers. The linker prefers
-/// these functions to those of libc.
+/// Replacements for the libc functions through which `std` and all crates get the time and random numbers.
+/// The linker prefers these definitions to libc's.
 #[expect(unsafe_code, reason = "they replace functions of libc")]
 mod calls {
     use libc::{c_int, c_uint, c_void, clockid_t, size_t, ssize_t, timespec};
 
     use super::{CLOCK, RANDOM};
 
-    /// What the monotonic clocks show at the beginning of each simulation. The value is in the past on any
-    /// real machine. A thread that waits until an instant asks the kernel, which returns at once if the
-    /// instant has passed.
+    /// The value of the monotonic clocks at the beginning of each simulation. It is chosen to lie in the past
+    /// on any real machine, so that the kernel returns at once when a thread waits until a simulated instant.
     const BEGIN_S: i64 = 10;
 
     /// The time of day at the beginning of each simulation: in the year 2033.

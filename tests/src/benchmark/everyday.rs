@@ -41,18 +41,20 @@ const BRIDGE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 /// A plain `smbd` and a cluster, with two shares each. Dropping this value stops both.
 #[derive(Debug)]
 pub struct EverydayBenchmark {
-    /// The measured median of a round trip between two machines. No commit can be faster.
+    /// The measured median round-trip time between two machines. This is a lower bound for the time of a
+    /// commit.
     pub round_trip: Duration,
     /// The servers, each with the address at which clients reach it.
     servers: Vec<(Server, SocketAddr)>,
     _network: RelayNetwork,
     _slow_syncs: Preload,
-    /// The log of [`slow_disk::for_smbd`].
+    /// The file in which [`slow_disk::for_smbd`] logs the syncs of `smbd`.
     syncs: tempfile::NamedTempFile,
 }
 
 impl EverydayBenchmark {
-    /// Plain `smbd`, the same with `sync always = yes`, and the two modes of Holdfast.
+    /// The shares that are compared: plain `smbd` without and with `sync always = yes`, and Holdfast's two
+    /// durability modes.
     pub const SHARES: [&str; 4] = ["plain", "sync_always", "strict", "relaxed"];
 
     /// Starts the servers. The syncs of the `smbd`s are delayed like those of the sidecars. Unless
@@ -137,8 +139,8 @@ impl EverydayBenchmark {
                 .measure(share, units * clients, try_join_all(workers.iter_mut().map(Worker::run)))
                 .await?;
             try_join_all(workers.into_iter().map(Worker::finish)).await?;
-            // Only the large files are truncated. If small files were deleted, new files would reuse their
-            // inodes and count as recently changed.
+            // Free the space of the large files, but keep the small files. If those were deleted, new files
+            // would reuse their inodes and count as recently changed.
             if workload == Workload::LargeCopy {
                 homes.iter().try_for_each(|home| fs::write(root.join(home).join("file"), []))?;
             }
@@ -195,7 +197,7 @@ impl EverydayBenchmark {
     /// If an open is not durable.
     pub async fn hold(&self, opens: u32) -> Result<Vec<Vec<Opened>>> {
         let (server, address) = &self.servers[1];
-        // Samba allows a connection 16,384 opens.
+        // Samba allows only 16,384 opens per connection, so spread the opens over several connections.
         let of_client = async |first: u32| {
             let share = server.client().connect(*address).await?.tree_connect("held").await?;
             open_many(&share, &server.dir_of("held"), &new_home(), (opens - first).min(10_000)).await
@@ -254,8 +256,8 @@ pub struct Cost {
     pub commits: f64,
 }
 
-/// Measures each share several times, and returns the median time and the lowest counts. On a slow machine,
-/// timers cause additional syncs and commits.
+/// Measures each share several times, and returns the median time and the lowest counts. The lowest counts
+/// are the most accurate, because timers cause additional syncs and commits on a slow machine.
 async fn in_turns(mut measure: impl AsyncFnMut(usize) -> Result<Cost>) -> Result<[Cost; 4]> {
     let mut costs = <[Vec<Cost>; 4]>::default();
     for turn in 0..TURNS as usize {

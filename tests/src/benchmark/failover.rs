@@ -27,7 +27,7 @@ const FILES: usize = 10;
 /// would make the client start over just before the end. Real clients are patient too.
 const LOG_IN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a client tries. After that, its handles count as lost.
+/// How long a client tries to reclaim its handles before they count as lost.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(90);
 
 /// Pause between two attempts.
@@ -56,13 +56,13 @@ pub enum Fault {
 /// The result of one trial. Times are counted from the signal.
 #[derive(Clone, Debug)]
 pub struct TrialResult {
-    /// When the client had all its handles; `None` if it did not get all.
+    /// The time until the client had reclaimed all its handles, or `None` if it lost any.
     pub reclaimed: Option<Duration>,
     /// The number of handles that the client did not get back.
     pub lost: usize,
     /// How many reclaims were refused and had to be retried. A real client gives up after the first refusal.
     pub refusals: usize,
-    /// When the `ctdbd` of a survivor had recovered without the dead node, and served records again.
+    /// The time until a surviving node's `ctdbd` had finished its recovery and was serving records again.
     pub ctdb_recovered: Option<Duration>,
 }
 
@@ -119,7 +119,8 @@ impl FailoverBenchmark {
         Ok(TrialResult { ctdb_recovered, ..reclaimed })
     }
 
-    /// The leader, or a node that does not lead.
+    /// Chooses the node that `fault` hits: the leader for `Fault::Leader`, and otherwise a node that does not
+    /// lead.
     async fn victim(&mut self, fault: Fault) -> Result<usize> {
         let mut leaders = Vec::new();
         if let Some(ctdbd) = self.cluster.ctdbd(0) {
@@ -219,8 +220,8 @@ impl FailoverBenchmark {
 /// The number of a completed recovery of CTDB.
 type CtdbRecovery = u32;
 
-/// The newest recovery of this `ctdbd`; `None` while one is in progress. This avoids `ctdb status`, which is
-/// up to a second slower, because it looks for the leader first.
+/// Returns the latest recovery of this `ctdbd`, or `None` while a recovery is in progress. It asks the socket
+/// directly, because `ctdb status` looks for the leader first and can take a second longer.
 fn newest_recovery(socket: &Path) -> Option<CtdbRecovery> {
     let mut ctdbd = Connection::open(socket, CTDB_TIMEOUT).ok()?;
     let own = ctdbd.pnn();

@@ -11,10 +11,10 @@ use crate::{
     smb_client::CreateRequest,
 };
 
-/// The IPv4 and TCP headers of a segment, with timestamps.
+/// The size in bytes of a segment's IPv4 and TCP headers, including the timestamp option.
 const HEADERS_LEN: f64 = 52.0;
 
-/// By this time, a sidecar has noticed that the cluster is idle.
+/// How long to wait until the sidecars have noticed that the cluster is idle.
 const BECOMES_IDLE_AFTER: Duration = Duration::from_secs(15);
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);

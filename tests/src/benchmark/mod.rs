@@ -1,4 +1,4 @@
-//! Compares servers with and without a feature: what it costs, and what it gains.
+//! Measures the costs and benefits of a feature by comparing a server that has it with one that does not.
 //!
 //! A [`Comparison`] is such a pair. Both servers run at the same time and get requests in turn, so other load
 //! on the machine affects them equally.
@@ -56,8 +56,8 @@ pub enum Comparison {
 }
 
 impl Comparison {
-    /// The Samba for this comparison. Persistent handles need a certain version; Holdfast uses the `given`
-    /// one.
+    /// Returns the Samba to use. Persistent handles need a specific version; all other comparisons use
+    /// `given`.
     pub fn tools(self, given: &SambaTools) -> Result<SambaTools> {
         if self.is_holdfast() { Ok(given.clone()) } else { SambaTools::in_root(PERSISTENT_SINCE) }
     }
@@ -94,7 +94,7 @@ struct Server {
     node: usize,
 }
 
-/// The processes whose work [`Pair::work`] returns.
+/// The groups of processes for which [`Pair::work`] reports resource usage.
 pub const WORKERS: [&str; 3] = ["smbd", "its sidecar", "the other sidecars"];
 
 /// The two servers of a comparison. Dropping this value stops them.
@@ -106,7 +106,7 @@ pub struct Pair {
 }
 
 impl Pair {
-    /// Starts both servers. The node count and the disks apply to the clusters.
+    /// Starts both servers. `nodes` and `disks` have no effect on a server that is a single plain `smbd`.
     pub async fn start(
         comparison: Comparison,
         program: PathBuf,
@@ -135,7 +135,8 @@ impl Pair {
         })
     }
 
-    /// For each server and each of [`WORKERS`]: the µs of processor time and the wake-ups so far.
+    /// Returns the processor time in µs and the number of wake-ups so far, indexed by server and then by
+    /// [`WORKERS`].
     pub fn work(&self) -> [[[f64; 2]; WORKERS.len()]; 2] {
         let of_all = |pids: Vec<i32>| {
             let time: Duration = pids.iter().copied().map(processor_time).sum();
@@ -144,14 +145,15 @@ impl Pair {
         self.servers.each_ref().map(|server| server.processes().map(of_all))
     }
 
-    /// The CREATE for a handle that should survive.
+    /// The CREATE request for a handle that should survive a failover.
     pub fn request(&self, path: &str) -> CreateRequest {
         self.comparison.request(path)
     }
 }
 
 impl Server {
-    /// Clients use the leader. The leadership would soon move to their node anyway.
+    /// Starts a cluster. With Holdfast, clients connect to the leader, because the leadership would soon move
+    /// to their node anyway.
     async fn start(options: ClusterOptions) -> Result<Self> {
         let mut cluster = Cluster::start(options).await?;
         let node = if cluster.has_holdfast() { cluster.leader().await? } else { 1 % cluster.len() };
@@ -164,7 +166,8 @@ impl Server {
         Self::start(ClusterOptions { nodes, ..options.unprotected() }).await
     }
 
-    /// Waits for the steady state of a new cluster: the newest cluster version, and early acknowledgement.
+    /// Waits until a new cluster reaches its steady state, in which it runs the newest cluster version and
+    /// acknowledges entries before syncing them.
     async fn settle(&mut self) -> Result<()> {
         self.cluster.wait_for_version(statedb::ClusterVersion::NEWEST).await?;
         wait::let_pass("the time until entries are acknowledged from memory", Duration::from_secs(3)).await;
@@ -192,7 +195,7 @@ impl Server {
     }
 }
 
-/// How often the threads of a process have slept.
+/// Counts the wake-ups of all threads of a process, which the kernel reports as voluntary context switches.
 fn wake_ups(pid: i32) -> f64 {
     let of_thread = |thread: fs::DirEntry| {
         let status = fs::read_to_string(thread.path().join("status")).ok()?;

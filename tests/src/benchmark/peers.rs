@@ -1,8 +1,8 @@
 //! Compares the commits of Holdfast with those of etcd, the best-known store that replicates by Raft.
 //!
-//! Both have three nodes on this machine. They take turns, so that other load affects them equally. Clients
-//! use all nodes. A commit is a PUT of [`VALUE_LEN`] bytes to etcd, or a grant or a close of a durable open
-//! to Holdfast, over gRPC.
+//! Each system runs three nodes on this machine, and the clients use all of them. The systems take turns, so
+//! that other load affects them equally. For etcd, a commit is a PUT of [`VALUE_LEN`] bytes. For Holdfast, it
+//! is the grant or the close of a durable open. Both are requested over gRPC.
 
 use std::{
     fs,
@@ -74,7 +74,7 @@ pub struct Commits {
     pub times: Vec<Duration>,
     /// How long the system was under load.
     pub elapsed: Duration,
-    /// The processor time of its servers.
+    /// The processor time that the system's servers have used.
     pub worked: Duration,
     /// The number of bytes that the system's servers have written to disk.
     pub written: u64,
@@ -91,7 +91,7 @@ pub struct Peers {
 }
 
 impl Peers {
-    /// The names of the systems, in the order of [`Self::commit`].
+    /// The names of the systems, indexed by the `system` argument of [`Self::commit`].
     pub const NAMES: [&str; 2] = ["etcd", "Holdfast"];
 
     /// Starts both systems and warms them up. `disks` applies only to the sidecars: etcd uses the machine's

@@ -9,8 +9,8 @@ use super::{Pair, Server};
 use crate::{samba::SHARE, workload::reclaim};
 
 impl Pair {
-    /// The time from the first reclaim to the end of the last one: on plain `smbd` after a lost connection,
-    /// and with Holdfast after the death of the node.
+    /// Measures how long one client takes to reclaim `handles` handles. The first result is for plain `smbd`
+    /// after a lost connection, and the second is for Holdfast after the death of the node.
     ///
     /// # Errors
     /// If a handle does not come back.

@@ -1,4 +1,5 @@
-//! A file in which clients of three nodes have locks, as in a shared database. No handle is durable.
+//! Measures access to a file in which clients on three nodes hold locks, as in a shared database. The handles
+//! are not durable.
 
 use std::time::{Duration, Instant};
 
@@ -30,7 +31,8 @@ async fn operate(opens: &[Opened], node: usize, writes: bool) -> Result<(), SmbE
     open.lock(&[LockElement::unlock(at, 1)]).await
 }
 
-/// How many operations one client does in a turn. `work` is an index of [`SHARED_FILE_WORK`].
+/// Runs one turn, and returns the mean number of operations per client. `work` is an index into
+/// [`SHARED_FILE_WORK`].
 async fn turn(opens: &[Opened], work: usize) -> Result<f64, SmbError> {
     let began = Instant::now();
     let is_in_turn = work < 2;
@@ -48,7 +50,7 @@ async fn turn(opens: &[Opened], work: usize) -> Result<f64, SmbError> {
     Ok(counts.iter().sum::<f64>() / counts.len() as f64)
 }
 
-/// Whether a client of another node can read a byte that the first one has locked.
+/// Whether a client on another node can read a byte that the first client has locked.
 async fn misses_a_lock(opens: &[Opened]) -> Result<bool, SmbError> {
     opens[0].lock(&[LockElement::exclusive(0, 1)]).await?;
     let reads = [opens[1].read(0, 1).await, opens[2].read(0, 1).await];

@@ -1,4 +1,4 @@
-//! Hours of work with deaths, to see whether the memory of a sidecar grows.
+//! Runs a workload with failovers for hours, to see whether a sidecar's memory usage grows.
 
 use std::{
     fs,
@@ -27,16 +27,17 @@ const HELD: u32 = 100;
 /// The units of work between two pauses.
 const UNITS: u32 = 10;
 
-/// Keeps the load light, like that of one person.
+/// The pause between two workloads. It keeps the load as light as that of one person.
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// The heap of a sidecar during a soak.
 ///
-/// The heap fills during the first quarter. It then rises and falls by about 10 MiB with the cache of the
-/// log, so chance decides which half has the highest peak. [`Self::has_grown`] compares means instead.
+/// The heap fills up during the first quarter of the run. It then rises and falls by about 10 MiB with the
+/// log cache, so the highest peak falls into either half of the run by chance. [`Self::has_grown`] therefore
+/// compares means instead of maxima.
 #[derive(Debug)]
 pub struct Heap {
-    /// The largest heap between each two failovers, in KiB.
+    /// The peak heap size in each interval between two failovers, in KiB.
     pub peaks: Vec<f64>,
 }
 
@@ -53,8 +54,9 @@ impl Heap {
         self.quarters().map(mean)
     }
 
-    /// The smallest growth that the soak can tell from chance, in KiB: three standard errors. The variance is
-    /// taken from the steps between successive peaks, so that a leak does not raise its own limit.
+    /// The smallest growth that can be distinguished from noise, in KiB. This threshold is three standard
+    /// errors. The variance is estimated from the differences between successive peaks, so that a steady leak
+    /// does not inflate the threshold.
     #[must_use]
     pub fn resolution(&self) -> f64 {
         let variances_of_means = self.quarters().map(|peaks| {
@@ -64,7 +66,7 @@ impl Heap {
         3.0 * variances_of_means.iter().sum::<f64>().sqrt()
     }
 
-    /// Whether the second half ends with a larger heap than the first half.
+    /// Whether the mean peak has grown significantly between the second and the last quarter of the run.
     #[must_use]
     pub fn has_grown(&self) -> bool {
         let [first, second] = self.means();
@@ -76,8 +78,9 @@ fn mean(values: &[f64]) -> f64 {
     values.iter().sum::<f64>() / values.len().max(1) as f64
 }
 
-/// Lets a client work at the watched node and at another one in turn. It leaves the first by a drain, and the
-/// other one dies. Returns the heap of the watched sidecar.
+/// Runs a client that alternates between the watched node and one of the other nodes. To make the client
+/// move, the watched node is drained, whereas the other nodes are killed. Returns the heap measurements of
+/// the watched sidecar.
 ///
 /// # Errors
 /// If a request fails, or a handle is lost.
@@ -114,7 +117,7 @@ pub async fn soak(options: ClusterOptions, length: Duration) -> Result<Heap> {
     Ok(Heap { peaks })
 }
 
-/// Works for one [`STAY`], and returns the largest heap meanwhile, in KiB.
+/// Runs workloads for one [`STAY`], and returns the watched sidecar's peak heap size in that time, in KiB.
 async fn work(cluster: &Cluster, share: &Tree) -> Result<u64> {
     let root = cluster.site().share_dir();
     let began_at = Instant::now();
@@ -133,7 +136,7 @@ async fn work(cluster: &Cluster, share: &Tree) -> Result<u64> {
     Ok(peak)
 }
 
-/// In KiB, with what is swapped out.
+/// The anonymous memory of a process in KiB, including the part that is swapped out.
 fn anonymous_memory(pid: i32) -> Result<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
     let field = |name| {

@@ -39,9 +39,9 @@ impl TenFiles {
         &self.share
     }
 
-    /// Connects to a node until it admits the client. Then reclaims each file or opens it anew, and writes to
-    /// it. Returns how many handles are back, and the time for all this. Fails if a reclaimed file has lost
-    /// its data.
+    /// Connects to `node`, retrying until the node admits the client. Then reclaims or reopens each file, and
+    /// writes to it. Returns the number of reclaimed handles and the total time. Fails if a reclaimed file
+    /// has lost its data.
     pub async fn move_to(
         &mut self,
         cluster: &Cluster,

@@ -24,7 +24,7 @@ const PER_DIRECTORY: u32 = 100;
 /// The write time that a copy takes from its source, in seconds since 1970.
 const SOURCE_TIME: u32 = 1_000_000_000;
 
-/// What a client does, always through durable opens, and in a directory of its own.
+/// A kind of everyday work. Each client works in its own directory, and uses only durable opens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Display, ValueEnum)]
 #[display(rename_all = "kebab-case")]
 pub enum Workload {
@@ -72,7 +72,8 @@ impl<'a> Worker<'a> {
         let has_files = matches!(workload, Workload::Read | Workload::Delete);
         make_tree(&root.join(&home), units, has_files)?;
         let mut worker = Self { workload, units, share, home, held: None };
-        // Every worker opens a file first, because the first open of a connection is never deferred.
+        // Open a file before the measurement begins. The first open on a connection is untypical, because the
+        // shim never defers its replication.
         let held = worker.open("file").await?;
         if workload == Workload::LargeCopy {
             held.set_end_of_file(u64::from(units) * MEBIBYTE as u64).await?;
@@ -189,7 +190,7 @@ async fn read(open: &Opened) -> Result<()> {
     Ok(())
 }
 
-/// Gives a small file its contents and its time.
+/// Writes the contents of a small file, and sets its write time.
 async fn fill(open: &Opened) -> Result<()> {
     write(open, 0, &SMALL).await?;
     Ok(open.set_last_write_time(SOURCE_TIME).await?)

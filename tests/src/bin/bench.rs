@@ -14,10 +14,10 @@
 //! - *Idle* and *soak*: what a cluster writes and sends without work, and its memory after hours of work.
 //! - *Failover*: the node that serves the client and leads the cluster gets SIGKILL, again and again. The
 //!   time is from the signal until the client has reclaimed and checked all its files on another node.
-//! - *Deaths*: the same for other nodes and signals, and the time of CTDB's own recovery.
+//! - *Deaths*: the failover time when other nodes are killed or stopped, and the time of CTDB's own recovery.
 //!
-//! `--comparisons` does this for each given [`Comparison`], and reports those that this machine cannot run.
-//! `--peers` compares the commits of Holdfast with those of etcd instead. It needs no Samba.
+//! `--comparisons` runs these measurements for each given [`Comparison`], and reports the comparisons that
+//! this machine cannot run. `--peers` instead compares Holdfast's commits with etcd's, which needs no Samba.
 
 #![expect(clippy::print_stdout, reason = "to be read on a terminal is what a benchmark is for")]
 
@@ -231,7 +231,8 @@ async fn measure(arguments: Arguments) -> Result<ExitCode, Box<dyn Error>> {
     Ok(if all_is_well { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Compares all nodes active with CTDB alone. A handle that Holdfast loses is an error.
+/// Compares Holdfast, with all nodes active, against CTDB alone on a cluster file system. Fails if Holdfast
+/// loses a handle.
 async fn on_storage(arguments: &Arguments, kind: FsKind) -> Result<Value, Box<dyn Error>> {
     let tools = arguments.samba.as_deref().map_or_else(SambaTools::find, SambaTools::in_root)?;
     let options =
@@ -391,7 +392,7 @@ async fn latency(pair: &Pair, samples: usize) -> Result<Value, Box<dyn Error>> {
         let path = format!("bench-{}", sample % 100);
         let unused = format!("unused-{sample}");
         pair.make_file(&unused)?;
-        // The servers take turns in being first.
+        // Alternate which server goes first, so that the order favours neither.
         for turn in 0..shares.len() {
             let server = (sample + turn) % shares.len();
             let laps = time_operations(&shares[server], pair.request(&path), &unused).await?;
@@ -491,7 +492,8 @@ async fn throughput(pair: &Pair, connections: usize, time: Duration) -> Result<V
     Ok(document)
 }
 
-/// Returns one table for each network, disk and number of nodes that are down.
+/// Measures everyday work. Returns one table for each combination of round-trip time, sync delay and number
+/// of dead nodes.
 async fn everyday(arguments: &Arguments, tools: &SambaTools) -> Result<Value, Box<dyn Error>> {
     let Arguments { profile, storage, .. } = *arguments;
     let delays = match &arguments.sync_delay[..] {
@@ -521,8 +523,8 @@ async fn everyday(arguments: &Arguments, tools: &SambaTools) -> Result<Value, Bo
                 None => Vec::new(),
             };
             let round_trip_ms = benchmark.round_trip.as_secs_f64() * 1000.0;
-            // On real storage, skip the run with a node down. The control is a cluster there too, and would
-            // also have to lose a node.
+            // On a cluster file system, skip the run with a node down. The plain Samba is then a cluster too,
+            // and would also have to lose a node for a fair comparison.
             for nodes_down in 0..=u8::from(storage.is_none()) {
                 if nodes_down > 0 {
                     benchmark.lose_node().await?;

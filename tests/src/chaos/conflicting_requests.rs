@@ -1,5 +1,5 @@
-//! Tracks files that several clients open, to tell whether another client may have opened a file since an
-//! open was granted.
+//! Tracks the requests for files that several clients open. When a reclaim is refused, this shows whether
+//! another client may have opened the file in the meantime.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
@@ -14,7 +14,7 @@ use super::{
 };
 use crate::smb_client::Opened;
 
-/// Counts the requests for a file that conflict with an open of it.
+/// Counts the *visits* to a file: requests that conflict with another client's open of that file.
 #[derive(Debug, Default)]
 pub(super) struct Visits {
     begun: AtomicU64,
@@ -22,8 +22,8 @@ pub(super) struct Visits {
 }
 
 impl Visits {
-    /// Counts a request. It starts before the request is sent, and ends when the answer has arrived or cannot
-    /// arrive any more.
+    /// Counts a request. Call this before sending the request, and drop the result once the response has
+    /// arrived or can no longer arrive.
     pub(super) fn begin(&self) -> Visit<'_> {
         self.begun.fetch_add(1, Ordering::SeqCst);
         Visit(self)
@@ -55,7 +55,8 @@ pub(super) struct ContestedOpen {
     pub(super) open: Opened,
     pub(super) id: u64,
     pub(super) history: History,
-    /// The number of [`Visits`] that certainly did not come after this open was granted.
+    /// The number of [`Visits`] known to precede the grant of this open. Any further visit may conflict with
+    /// it.
     pub(super) visits_before: u64,
     pub(super) changes: Changes,
     pub(super) node: usize,

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use super::schedule::Fault;
 
-/// Why an acknowledged open may be refused.
+/// A valid reason for refusing the reclaim of an acknowledged open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
 pub enum Excuse {
     /// The open was not durable: its lease had no HANDLE caching.
@@ -22,7 +22,7 @@ pub enum Excuse {
     /// Other clients had the file open too, and this version of Samba never reclaims such an open.
     #[display("others had it open")]
     OthersHadItOpen,
-    /// A conflicting open was or may have been granted while its client was disconnected.
+    /// Another client may have been granted a conflicting open while this client was disconnected.
     #[display("conflicting open")]
     Intruder,
     /// The open was in a relaxed share, and had changed its file without a FLUSH shortly before its `smbd`

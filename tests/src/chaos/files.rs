@@ -19,13 +19,14 @@ pub(super) struct KnownFile {
     /// Possible names. The file has exactly one of them; there are several while the result of a rename is
     /// unknown.
     pub(super) paths: Vec<String>,
-    /// Possible contents: several while the result of a write is unknown, none if they do not matter.
+    /// The contents that the file may have. There are several while the result of a write is unknown. If the
+    /// list is empty, the contents are not checked.
     pub(super) contents: Vec<Vec<u8>>,
     /// Whether the file must, may or must not exist.
     pub(super) presence: Presence,
     /// The history of the file's last open.
     pub(super) history: History,
-    /// The write time that a client has set, in seconds since 1970, if the file has to have it.
+    /// The write time that a client has set, in seconds since 1970. `None` if the write time is not checked.
     pub(super) write_time: Option<u32>,
     /// The names that the file had before acknowledged renames.
     pub(super) former_paths: Vec<String>,
@@ -85,9 +86,9 @@ fn contents_of(path: &Path) -> io::Result<Vec<u8>> {
     Ok(contents)
 }
 
-/// Compares the folders of the shares with the files that the clients know, and records every difference.
-/// Returns true, without recording anything, if a file that is to be deleted still exists and this is not the
-/// `last_look`.
+/// Compares the share directories with the files that the clients expect, and records every difference. If a
+/// file is still waiting to be deleted and `last_look` is false, records nothing and returns true, which
+/// tells the caller to try again.
 pub(super) fn check(
     folders: &[PathBuf],
     known: &[KnownFile],

@@ -1,8 +1,9 @@
-//! Gray faults, which heartbeats do not show, and the test for false greens.
+//! Injects *gray faults*, which do not show up in heartbeats, and checks for *false greens*: status reports
+//! that promise a failover that would not work.
 //!
-//! One node is given a gray fault. If any node still says after [`NOTICED_WITHIN`] that one more node may
-//! fail, then another node is killed while the fault lasts. The failover has to work, and must cost no
-//! handle.
+//! One node is given a gray fault. If after [`NOTICED_WITHIN`] any node still reports that the cluster can
+//! survive a node failure, a second node is killed while the fault lasts. The failover must then succeed
+//! without losing a handle.
 
 use std::time::{Duration, Instant};
 
@@ -28,7 +29,7 @@ const FAILOVER_TIMEOUT: Duration = Duration::from_secs(40);
 /// The size of each run directory, in MiB.
 const RUN_DIR_MIB: u32 = 16;
 
-/// Restarts the nodes with run directories that can be filled.
+/// Restarts the nodes with their run directories on small file systems, so that a fault can fill them up.
 pub(super) async fn mount_run_dirs(cluster: &mut Cluster) -> Result<Vec<Storage>> {
     cluster.kill_all()?;
     let mount = |node| {
@@ -44,7 +45,8 @@ impl Chaos {
     /// Injects a gray fault, tests the verdict, and ends the fault.
     pub(super) async fn gray_round(&mut self, number: usize, round: Round) -> Result<()> {
         let gray = round.aim % self.cluster.len();
-        // The previous round may have left the cluster without a spare for a moment.
+        // The cluster may still be recovering from the previous round, so wait until it can tolerate a
+        // failure.
         self.cluster.wait_until("a spare node", gray, |status| status.failure_tolerance > 0).await?;
         self.say(format!("round {number}: {} (node {gray})", round.fault));
         self.shared.oracle.injected(InjectedFault {
@@ -80,7 +82,8 @@ impl Chaos {
         Ok(())
     }
 
-    /// A node that still says after [`NOTICED_WITHIN`] that one more node may fail.
+    /// Waits up to [`NOTICED_WITHIN`] for the nodes to notice the fault. Returns a node that still reports
+    /// that the cluster can survive a node failure, if there is one.
     async fn stays_green(&mut self) -> Option<usize> {
         let deadline = Instant::now() + NOTICED_WITHIN;
         loop {

@@ -20,7 +20,7 @@ use crate::smb_client::{
 const LOCK: LockElement = LockElement::exclusive(10, 5);
 const UNLOCK: LockElement = LockElement::unlock(LOCK.offset, LOCK.length);
 
-/// More than the size of any file of these clients.
+/// The length of a READ. It exceeds the size of every file that these clients write.
 const READ_LEN: u32 = 256;
 
 /// Clients append to a file only while it is shorter than this.
@@ -115,14 +115,14 @@ impl fmt::Display for Kind {
     }
 }
 
-/// A request without an answer: it may have been carried out.
+/// A request that got no response, so the client does not know whether the server carried it out.
 #[derive(Clone, Debug)]
 pub(super) enum Doubt {
     Close,
     Lock,
     Delete,
     Flush,
-    /// The file has this write time or another one.
+    /// The file may or may not have been given this write time.
     WriteTime(u32),
     /// The file has these contents or the previous ones.
     Contents(Vec<u8>),
@@ -281,7 +281,7 @@ impl Handle {
         }
     }
 
-    /// Why the open may be gone.
+    /// Returns a valid reason for the loss of this open, if there is one.
     fn excuse(&self, shared: &SharedState, lost_at: Instant) -> Option<Excuse> {
         let opened = shared.shared_files_opened.lock().expect("no holder panics").get(&self.path).copied();
         if !self.open.is_durable() {
@@ -293,8 +293,8 @@ impl Handle {
         } else if self.kind.shared && !shared.shared_opens_come_back {
             Some(Excuse::OthersHadItOpen)
         } else if opened.is_some_and(|opened| opened >= lost_at) {
-            // Any new open makes Samba drop the disconnected ones of its file, also without Holdfast
-            // (smbtorture's durable-v2-open.keep-disconnected-rh-with-rh-open fails).
+            // Any new open of a file makes Samba drop the file's disconnected opens. Plain Samba does this
+            // too: it fails smbtorture's durable-v2-open.keep-disconnected-rh-with-rh-open.
             Some(Excuse::Intruder)
         } else {
             shared.oracle.excuse_for(&self.changes, (self.node, self.confirmed), lost_at)
@@ -322,7 +322,8 @@ impl Handle {
             return Ok(Err((ViolationKind::SilentLoss, format!("{} ({}): {what}", self.path, self.kind))));
         }
         match &mut self.doubt {
-            // A CLOSE releases the locks before it closes the open.
+            // An unanswered CLOSE also leaves the lock in doubt, because Samba releases the locks before it
+            // closes the open. Unlock to get back to a known state.
             Some(Doubt::Lock | Doubt::Close) => {
                 match answer(self.open.lock(&[UNLOCK]).await)? {
                     Ok(()) => {}
@@ -379,7 +380,8 @@ impl Handle {
             return Err(format!("write time {time} instead of {expected}"));
         }
         if matches!(self.doubt, Some(Doubt::WriteTime(_))) {
-            // The file may have the new time although the open does not keep it.
+            // Stop checking the write time. Even if the file has the new time, the open may not preserve it
+            // across later writes.
             self.write_time = None;
         }
         Ok(())
@@ -514,10 +516,11 @@ impl Handle {
         let deleted = self.deletes || matches!(self.doubt, Some(Doubt::Delete));
         let presence = match deleted {
             false => Presence::Must,
-            // The open may have been refused as dirty, before the request in flight had marked its file.
+            // The reclaim may have been refused because the open was dirty, and the unanswered request may
+            // not yet have marked the file for deletion.
             true if !closed && !self.deletes && self.changes.is_relaxed() => Presence::May,
             true if closed || self.open.is_durable() => Presence::MustNot,
-            // The death of a node need not delete the file.
+            // The open was not durable, so the file may survive the death of the node.
             true => Presence::May,
         };
         let write_time = self.write_time.filter(|_| closed);
@@ -532,8 +535,8 @@ impl Handle {
     }
 }
 
-/// Whether a file has its old contents or its new ones. A power cut in the middle of a change may leave the
-/// size of one with bytes of the other.
+/// Whether `found` is the old contents, the new contents, or a mixture of both. A power cut during a change
+/// may leave the size of one version with bytes of the other.
 fn is_between(found: &[u8], old: &[u8], new: &[u8]) -> bool {
     let is_in = |contents: &[u8], at: usize| contents.get(at).copied().unwrap_or_default() == found[at];
     [old.len(), new.len()].contains(&found.len())

@@ -1,9 +1,10 @@
 //! A client that stays away until just before or just after the timeout of its opens.
 //!
-//! The timeout starts at the loss of the connection or later, so a client that is back earlier has to get its
-//! opens. The opens must be gone one second after the timeout. For that check, the timeout is counted from
-//! the moment when all other clients have reconnected, because the cluster knew of the death by then. If the
-//! other clients were not affected by the death, the count starts [`LEAD`] after the fault.
+//! The timeout never starts before the connection is lost, so a client that returns within the timeout must
+//! get its opens back. The opens must be gone one second after the timeout. For that second check, the
+//! timeout is counted from the moment when all other clients have reconnected, because by then the cluster
+//! knows that the node has died. If the death did not affect the other clients, the count starts [`LEAD`]
+//! after the fault.
 
 use std::{
     sync::Arc,
@@ -39,15 +40,14 @@ const OPENS: usize = 4;
 /// How often the client checks its connection.
 const PAUSE: Duration = Duration::from_millis(30);
 
-/// A node death this long before the client leaves may still delay commits, even if the client's own node
-/// lives.
+/// How long the death of a node can delay commits, even for a client whose own node is still alive.
 const LEAD: Duration = Duration::from_secs(5);
 
 /// Replaces [`LEAD`] under CTDB. Until CTDB has recovered, an smbd that waits for a record does not read from
 /// its connections, so it notices a disconnect late. Recovery takes longest after a node was paused.
 const LEAD_CLUSTERED: Duration = Duration::from_secs(45);
 
-/// How long the client waits for the other clients to be back before it starts to count.
+/// How long the client waits for the other clients to reconnect before it starts counting the timeout.
 const OTHERS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A client that reconnects just before or just after its opens expire.
@@ -142,8 +142,9 @@ impl LateClient {
             }
         };
         let _ = time::timeout(OTHERS_TIMEOUT, others).await;
-        // The return of the other clients proves that the cluster knows of the death only if one of them was
-        // at the dead node. A drain may have moved them away earlier.
+        // The reconnection of the other clients proves that the cluster has noticed the death only if one of
+        // them was connected to the dead node. A drain may have moved them all away earlier. In that case,
+        // wait for `LEAD` instead.
         let has_witness = shared.client_states(|states| {
             let others = states.iter().filter(|state| !state.comes_late);
             others.filter_map(|state| state.connected.as_ref()).any(|connected| connected.at > lost)
@@ -154,7 +155,8 @@ impl LateClient {
         {
             time::sleep_until((injected.at + LEAD).into()).await;
         }
-        // Any node death makes cluster time stand still for a moment.
+        // The death of any node stops cluster time for a moment, so a recent fault can delay the expiry even
+        // if this client's node is alive.
         let lead = match (lives, shared.clustered) {
             (false, _) => Duration::ZERO,
             (true, false) => LEAD,
@@ -175,7 +177,7 @@ impl LateClient {
         }
     }
 
-    /// Claims all opens, and closes those that it gets.
+    /// Tries to reclaim all opens, and closes each open that is reclaimed.
     async fn claim(
         &mut self,
         shared: &SharedState,
@@ -226,7 +228,7 @@ impl LateClient {
             let storage = &connected.storage;
             let presence = match there {
                 true => Presence::Must,
-                // It is unknown when the file was deleted, so any power cut may undo that.
+                // The time of the deletion is unknown, so any power cut may have undone it.
                 false if storage.mode == DurabilityMode::Relaxed && storage.loses_power => Presence::May,
                 false => Presence::MustNot,
             };
@@ -238,11 +240,11 @@ impl LateClient {
         Ok(())
     }
 
-    /// Checks the connection by a request in the share.
+    /// Checks the connection by sending a request that accesses the share.
     ///
-    /// An ECHO is not enough because of the files that are to be deleted. After the other tree connects of an
-    /// smbd 4.17 have ended, its working directory is the root directory until the next request in a share.
-    /// If it loses the client before that, it does not find the file that it has to delete.
+    /// An ECHO would not be enough, because of a quirk in smbd 4.17. When another of its tree connects ends,
+    /// the process stays in the root directory until the next request in a share. If it loses its client in
+    /// that state, it cannot find the files that it must delete on close.
     async fn touch(&self, connected: &Connected) -> Result<(), Interrupted> {
         match self.opens.last() {
             // The file is empty, so END_OF_FILE is the expected answer.
@@ -279,7 +281,7 @@ impl LateClient {
         if deletes {
             match answer(open.set_delete_pending(true).await) {
                 Ok(Ok(())) => history.note("to be deleted"),
-                // The result is unknown, and not needed.
+                // It is unknown whether the file will be deleted, so it stays recorded as `Presence::May`.
                 Ok(Err(_)) | Err(Interrupted) => return Err(Interrupted),
             }
         }
@@ -292,7 +294,8 @@ impl LateClient {
 
     fn known(&self) -> Known {
         let files = self.opens.iter().map(|open| {
-            // If the client's node dies while the clients are stopped, the file is deleted.
+            // A file that is marked for deletion may be gone, because its node can die while the clients are
+            // stopped.
             let presence = if open.deletes { Presence::May } else { Presence::Must };
             KnownFile::empty(open.path.clone(), presence, open.history.clone())
         });

@@ -1,5 +1,5 @@
-//! A cluster under load whose nodes fail at random moments, and an exact account of what its clients were
-//! promised.
+//! Makes the nodes of a loaded cluster fail at random moments, and keeps an exact record of what the clients
+//! were promised. This record is called the *account*.
 //!
 //! In each round, clients open, write, lock, rename and close files until they hold the requested number of
 //! opens, and then continue. Then a fault is injected ([`Fault`]). Every client that loses its connection
@@ -12,7 +12,7 @@
 //! drops the cache of the file systems that only the dying node uses. No client connects to a share until
 //! these file systems are mounted again.
 //!
-//! The test does not judge speed: a late answer is right, a wrong one is not. The report contains the times.
+//! The test checks only that responses are correct, not that they are fast. The report lists the times.
 
 mod conflicting_requests;
 mod excuse;
@@ -91,8 +91,8 @@ const ONE_WAY_FOR: Duration = Duration::from_secs(8);
 /// How many requests a client has in flight while it tries to reclaim opens that are still connected.
 const PIPELINED: usize = 8;
 
-/// Time limit for the session and tree connect of a second claim. The node may be dead or paused, or may not
-/// serve the share.
+/// The time limit for connecting to a share in `claim_again`. A limit is needed because the node may be dead
+/// or paused, or may not serve the share.
 const SECOND_CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What a client does.
@@ -126,17 +126,20 @@ pub struct Options {
     /// The kinds of fault to inject. If this is empty, all kinds except the [gray](Fault::GRAY) faults are
     /// used.
     pub only: Vec<Fault>,
-    /// If set, every other fault is the upgrade of a node to this release, until all nodes have it.
+    /// If this is set, every second round upgrades a node to this release, until all nodes run it.
     pub upgrade_to: Option<Release>,
-    /// Client machines with an ordinary workload. Each share has six more with a special task.
+    /// The number of client machines with an ordinary workload. Each share also has six clients with special
+    /// tasks.
     pub clients: usize,
     /// How many opens the clients hold together when the fault is injected.
     pub opens: usize,
-    /// Number of shares. Each has its own clients and, between separate `smbd`s, its own serving node.
+    /// The number of shares. Each share has its own clients. With separate servers, it also has its own
+    /// serving node.
     pub shares: usize,
     /// The durability modes, which are assigned to the shares in rotation. The list is never empty.
     pub durability: Vec<DurabilityMode>,
-    /// The cluster and its Samba. If it has spares, a node is added or retired before each fault.
+    /// The options for the cluster and its Samba. If they include spare nodes, a node is added or retired
+    /// before each fault.
     pub cluster: ClusterOptions,
     /// Directory for logs and histories, created if a promise is broken.
     pub evidence: PathBuf,
@@ -238,7 +241,8 @@ impl Chaos {
         let shared = Arc::new(SharedState::new(&options, &cluster, storage, states.collect()));
         let registers: Vec<_> = shares.iter().map(|share| Arc::new(Register::of_share(share))).collect();
         let pages: Vec<_> = shares.iter().map(|share| Arc::new(Page::new(format!("{share}-page")))).collect();
-        // The module `ceph` of Samba 4.17 fails the CLOSE after a write to another user's file.
+        // The `ceph` module of Samba 4.17 fails a CLOSE after a write to another user's file, so with that
+        // module the SMB user must own the files.
         let has_ceph_module = options.cluster.fs.is_some_and(|fs| fs.kind == FsKind::CephfsModule);
         let owner = User::from_name(&site.credentials().user).ok().flatten().filter(|_| has_ceph_module);
         // Files that several clients use exist from the start, so that no power cut undoes their creation.
@@ -307,8 +311,8 @@ impl Chaos {
         Ok(())
     }
 
-    /// Adds a spare node, up to five nodes. Otherwise retires the oldest node, down to the initial number.
-    /// The clients work meanwhile.
+    /// Adds a spare node if one is left and the cluster has fewer than five nodes. Otherwise retires the
+    /// oldest node, unless the cluster is back at its initial size. The clients keep working meanwhile.
     async fn resize(&mut self, round: Round) -> Result<()> {
         let ClusterOptions { nodes, spares, .. } = self.options.cluster;
         let members = self.cluster.members();
@@ -337,9 +341,9 @@ impl Chaos {
     /// contains only what this node changes.
     async fn move_to_one_node(&mut self, round: Round) -> Result<()> {
         self.all("all clients connected", are_settled).await;
-        // Let every client send a request first. The duplicate reclaims have ended some tree connects. Until
-        // its next request in the share, smbd 4.17 then cannot find the files that it must delete when it
-        // loses its client.
+        // Let every client send a request first. `claim_again` has ended some tree connects, and smbd 4.17
+        // then stays outside the share's directory until the next request. If it lost its client now, it
+        // would not find the files that it must delete.
         time::sleep(WORK_BEFORE_MOVE).await;
         let node = self.serving(round.aim);
         self.say(format!("             all clients move to node {node}"));
@@ -372,11 +376,12 @@ impl Chaos {
         true
     }
 
-    /// The nodes that the fault hits, chosen from the present state of the cluster, and the reason in words.
+    /// Chooses the nodes that the fault will hit. Also returns a description of their role, for the output.
     async fn victims(&mut self, round: &Round) -> Result<(Vec<usize>, &'static str)> {
         let mut serving = self.serving(round.aim);
-        // A paused CTDB leader keeps the cluster lock, which is a file here, so CTDB cannot recover until it
-        // continues. On separate machines the file system takes the lock from a node that hangs.
+        // Never pause CTDB's leader. It would keep the cluster lock, which is a local file here, and CTDB
+        // could not recover until the leader resumed. On separate machines, the file system would revoke the
+        // lock of a hung node.
         if round.fault == Fault::Pause
             && let Some(ctdbd) = self.cluster.ctdbd(serving)
             && ctdbd.status().await.and_then(|status| status.leader) == Some(serving)
@@ -400,7 +405,8 @@ impl Chaos {
         (0..self.cluster.len()).find(|&node| self.cluster.release(node) != new)
     }
 
-    /// A node that serves clients. Between separate `smbd`s each share has its own.
+    /// Returns a node that serves clients. With separate servers, `aim` selects a share, and the result is
+    /// that share's serving node. In a Samba cluster, `aim` selects one of the nodes that have clients.
     fn serving(&self, aim: usize) -> usize {
         let is_clustered = self.shared.clustered;
         self.shared.client_states(|states| {
@@ -627,9 +633,9 @@ impl Chaos {
             KnownFile::empty(path, Presence::Must, history)
         }));
         files.iter_mut().for_each(KnownFile::allow_for_power_cuts);
-        // After an eviction, the MDS raises the write times of files that were closed just before, also
-        // without Holdfast. So write times are not compared here. For open files, they are still checked at
-        // each reclaim.
+        // After CephFS evicts a client, the MDS advances the write times of recently closed files, even
+        // without Holdfast. Write times are therefore not compared here. For open files, they are still
+        // checked at each reclaim.
         if self.options.cluster.fs.is_some_and(|fs| fs.kind.is_ceph()) {
             files.iter_mut().for_each(|file| file.write_time = None);
         }
@@ -642,9 +648,9 @@ impl Chaos {
         sync(&self.cluster, &self.shares, &self.shared)
     }
 
-    /// Stops all clients. No client can connect in that phase, so those without a connection have to come
-    /// back first: a client may just have lost its node because the sidecar was not restarted in time.
-    /// Returns false if a client stays away.
+    /// Stops all clients. A stopped client cannot connect, so this first waits for any disconnected clients
+    /// to reconnect. (A client may just have lost its node because the sidecar was not restarted in time.)
+    /// Returns false if a client does not come back.
     async fn stop_all_clients(&mut self) -> bool {
         let still = |states: &[ClientState]| states.iter().all(|state| state.still.is_some());
         let away =
@@ -710,8 +716,8 @@ impl Chaos {
         for node in 0..self.cluster.len() {
             let log = self.cluster.sidecar_log(node);
             log.lines().filter(|line| line.contains("support::survey")).for_each(|line| self.say(line));
-            // Only the faults of a cluster file system can make a node unhealthy. Without one, this message
-            // is a false alarm.
+            // Of the injected faults, only those of a cluster file system can make a node unhealthy. In a run
+            // on local storage, any report of an unhealthy node is therefore a false alarm.
             for line in log
                 .lines()
                 .filter(|line| line.contains("this node is unhealthy") && self.options.cluster.fs.is_none())
@@ -750,8 +756,8 @@ impl Chaos {
     }
 }
 
-/// Whether all clients have their opens. The late clients keep leaving, so only [`Phase::Gather`] waits for
-/// them.
+/// Whether all clients have their opens. Late clients are ignored, because they keep disconnecting on
+/// purpose. The run waits for them only in [`Phase::Gather`].
 fn are_settled(states: &[ClientState]) -> bool {
     states.iter().all(|state| state.settled || state.comes_late)
 }
@@ -762,7 +768,8 @@ fn has_come_back(states: &[ClientState], at: Instant, displaced: &[usize]) -> bo
     are_settled(states) && displaced.iter().all(has_come_anew)
 }
 
-/// Puts all changes so far on stable storage, if a power cut may come. No client may be at work.
+/// Syncs the shares that are subject to power cuts, and records all changes so far as synced. The clients
+/// must be stopped.
 fn sync(cluster: &Cluster, shares: &[String], shared: &SharedState) -> Result<()> {
     for (share, storage) in shares.iter().zip(&shared.storage) {
         // CephFS needs no sync here: its clients wrote back their buffers when the harness read the files.
@@ -779,12 +786,12 @@ fn failed(path: &Path) -> impl FnOnce(io::Error) -> anyhow::Error {
     move |source| anyhow::Error::new(source).context(format!("cannot use {}", path.display()))
 }
 
-/// Claims all opens of a client that still holds them, on another connection to the same node and to the next
-/// one. Every claim has to be refused.
+/// Tries to reclaim opens that their client still holds, once through a new connection to the same node and
+/// once at the next node. The server must refuse every attempt.
 ///
-/// Clustered nodes treat the same client at another node as one that has moved, and end its old connection.
-/// So the claim at the other node comes from another client. That client could never reclaim a lease, but a
-/// faulty server might give it an open with a batch oplock.
+/// If the same client appears at a second node, a Samba cluster assumes that the client has moved, and ends
+/// its old connection. The attempt at the second node therefore uses a different client. That client could
+/// never reclaim a lease, but a faulty server might give it an open with a batch oplock.
 async fn claim_again(shared: &SharedState, connected: &Connected, held: &[(u64, CreateRequest)]) {
     let somebody_else = Client::new(shared.credentials.clone());
     for node in [connected.node, (connected.node + 1) % shared.nodes.len()] {
@@ -799,7 +806,7 @@ async fn claim_again(shared: &SharedState, connected: &Connected, held: &[(u64, 
             .for_each_concurrent(PIPELINED, async |(id, request)| {
                 let answer = tree.create(request.clone()).await;
                 shared.oracle.count(|account| account.claimed_again += 1);
-                // If the owner has lost its connection meanwhile, the claim may succeed.
+                // A successful reclaim is a violation only if the owner is still connected.
                 if let Ok(open) = answer
                     && connected.session.echo().await.is_ok()
                 {

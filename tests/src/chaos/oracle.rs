@@ -1,9 +1,9 @@
-//! The account of what clients were promised, and of how each promise ended.
+//! The *account*: a record of what clients were promised, and of whether each promise was kept.
 //!
-//! An open is *acknowledged* when its client has received the response. From then on, every loss of the
+//! An open is *acknowledged* once its client has received the response. From then on, every loss of the
 //! connection has exactly one result: the open is reclaimed, it is refused for a valid reason ([`Excuse`]),
-//! or it is lost. Requests that were in flight when the connection was lost are not in the account: either
-//! answer is right.
+//! or it is lost. Requests that were in flight when the connection was lost are not in the account, because
+//! the server may or may not have carried them out.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -90,7 +90,7 @@ pub enum ViolationKind {
     Unavailable,
     /// `holdfast status` said that one more node may fail, and the failover did not work.
     FalseGreen,
-    /// A node has given up its clients without a fault of its own.
+    /// A node reported itself as unhealthy although nothing was wrong with it.
     FalseAlarm,
 }
 
@@ -114,7 +114,7 @@ pub struct Violation {
     pub history: String,
 }
 
-/// How opens that lost their connection ended, for one kind of fault.
+/// What became of the opens that one kind of fault disconnected.
 #[derive(Clone, Debug, Default)]
 pub struct Tally {
     /// Rounds with this fault.
@@ -127,7 +127,7 @@ pub struct Tally {
     pub excused: BTreeMap<Excuse, u64>,
     /// Time from the fault to the answer, for each reclaimed open.
     pub times: Vec<Duration>,
-    /// How long each client was without an open: from the loss of its connection until all were reclaimed.
+    /// For each client, the time from the loss of its connection until it had reclaimed all its opens.
     pub waits: Vec<Duration>,
 }
 
@@ -146,7 +146,7 @@ pub(super) struct Account {
     pub(super) injected: Option<InjectedFault>,
     pub(super) acknowledged: u64,
     pub(super) closed: u64,
-    /// Acknowledged changes of the workers.
+    /// The number of file changes that the server has acknowledged to the workers.
     pub(super) changes: u64,
     /// One entry for each time that a share lost its page cache, with the durability mode of that share.
     pub(super) power_cuts: Vec<DurabilityMode>,
@@ -155,7 +155,8 @@ pub(super) struct Account {
     pub(super) lease_checks: u64,
     pub(super) exclusive_grants: u64,
     pub(super) expiries: u64,
-    /// Nodes that were killed during a gray fault, because the verdict allowed it.
+    /// How many nodes were killed during a gray fault because the status said that the cluster could survive
+    /// it.
     pub(super) verdicts_tested: u64,
     /// The results for each kind of fault. The key `None` counts connections that were lost without a fault.
     pub(super) tallies: BTreeMap<Option<Fault>, Tally>,
@@ -233,8 +234,8 @@ impl Oracle {
         });
     }
 
-    /// Counts a client that has lost its connection at `lost_at` and has its opens back now. The newest fault
-    /// counts as the reason.
+    /// Records how long a client that lost its connection at `lost_at` has waited for its opens. The wait is
+    /// attributed to the latest fault.
     pub(super) fn is_back(&self, lost_at: Instant) {
         self.count(|account| {
             let fault = account.injected.as_ref().map(|injected| injected.fault);
@@ -250,8 +251,8 @@ impl Oracle {
         });
     }
 
-    /// Why an open with these changes may be refused. `held` is the node that confirmed the open last, and
-    /// when. Its client has lost the connection at `lost_at`.
+    /// Returns a valid reason for refusing the reclaim of an open with these changes, if there is one. `held`
+    /// says which node last confirmed the open, and when. `lost_at` is when the client lost its connection.
     pub(super) fn excuse_for(
         &self,
         changes: &Changes,
@@ -259,7 +260,8 @@ impl Oracle {
         lost_at: Instant,
     ) -> Option<Excuse> {
         let fault = self.count(|account| {
-            // A node that has lost the quorum cannot report a sync, although it serves until it self-fences.
+            // A fault that destroys the quorum also affects opens on the surviving node. That node keeps
+            // serving until it self-fences, but cannot report its syncs, so its opens stay dirty.
             let costs_quorum =
                 |injected: &&InjectedFault| injected.victims.len() > 1 && injected.at <= lost_at;
             account.fault_at(held.0, held.1).or(account.injected.as_ref().filter(costs_quorum)).cloned()
@@ -283,10 +285,10 @@ pub(super) fn is_gone(refusal: &SmbError) -> bool {
 }
 
 impl Account {
-    /// The fault that hit an open which `node` had last confirmed at `held_until`.
+    /// Returns the current fault if it affected an open that `node` last confirmed at `held_until`.
     pub(super) fn fault_at(&self, node: usize, held_until: Instant) -> Option<&InjectedFault> {
         self.injected.as_ref().filter(|injected| {
-            // The clients of a living node work until they are disconnected.
+            // These faults leave the node running, so it can still confirm opens after the fault has begun.
             let lives =
                 injected.fault.is_a_drain() || injected.fault.is_gray() || injected.fault == Fault::Move;
             injected.victims.contains(&node) && (lives || held_until <= injected.at)

@@ -33,7 +33,8 @@ impl Report {
         self.account.breaches.is_empty()
     }
 
-    /// Nodes that were killed during a gray fault, because `holdfast status` said that one may fail.
+    /// How many nodes were killed during a gray fault because `holdfast status` said that the cluster could
+    /// survive it.
     pub fn verdicts_tested(&self) -> u64 {
         self.account.verdicts_tested
     }
@@ -186,7 +187,8 @@ impl fmt::Display for Report {
     }
 }
 
-/// The median, the 99th percentile and the longest of some times, or nothing if there are none.
+/// Formats the median, the 99th percentile and the maximum of `times` in ms. Returns empty strings if `times`
+/// is empty.
 fn in_ms(times: &[Duration]) -> [String; 3] {
     quantiles(times).map_or_else(Default::default, |times| times.map(|time| format!("{time:.0}")))
 }

@@ -1,8 +1,8 @@
 //! Clients that compete for files which only one of them may have open at a time.
 //!
-//! A register counts the grants of each file. A client that is cut off may still believe that it owns a file,
-//! and that is no error. It is an error if a client uses a file successfully after another one was granted
-//! it, or reclaims it then: the file has two owners.
+//! A `Register` counts how often each file has been granted. It is no error if a disconnected client still
+//! believes that it owns a file. But once the file has been granted to another client, the former owner must
+//! be unable to use or reclaim its open. Otherwise the file would have two owners.
 
 use std::{
     sync::{
@@ -217,7 +217,7 @@ impl Rival {
     }
 
     async fn close(&mut self, shared: &SharedState) -> Result<(), Interrupted> {
-        // The open is given up, whatever the answer is.
+        // Forget the open, whether or not the CLOSE succeeds.
         let Some(own) = self.own.take() else { return Ok(()) };
         if let Err(err) = answer(own.held.open.close().await)? {
             let what = format!("{}: close: {err}", self.registers[own.register].path);

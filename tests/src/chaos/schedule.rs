@@ -113,7 +113,8 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// How often each fault occurs in one shuffled deck.
+    /// Faults are drawn from a shuffled list, like cards from a deck. This table says how often each fault
+    /// occurs in that list.
     const DECK: [(Self, usize); 15] = [
         (Self::Node, 2),
         (Self::PowerCut, 4),
@@ -135,16 +136,18 @@ impl Fault {
     /// The faults in which an operator drains a node.
     pub const DRAINS: [Self; 4] = [Self::Drain, Self::DrainTwice, Self::DrainThenLeader, Self::DrainThenNode];
 
-    /// The faults that end no process. While one lasts, another node is killed if `holdfast status` says that
-    /// one may fail. They need relays and pipes that change the timing, so a run has them only on request.
+    /// The gray faults, which kill no process. During such a fault, another node is killed if `holdfast
+    /// status` says that the cluster can survive it. These faults are injected only on request, because they
+    /// need relays and pipes that change the timing.
     pub const GRAY: [Self; 4] = [Self::LargePackets, Self::HungDisk, Self::BlockedLog, Self::FullRun];
 
-    /// The faults that need nothing special.
+    /// The faults that a run uses by default.
     pub fn usual() -> Vec<Self> {
         Self::DECK.map(|(fault, _)| fault).into()
     }
 
-    /// The faults for a cluster file system. There, each death loses the node's caches.
+    /// The faults to inject on a cluster file system. `PowerCut` is left out, because on such storage a node
+    /// loses its caches whenever it dies.
     pub fn all_on(kind: FsKind) -> Vec<Self> {
         let usual = Self::DECK.into_iter().map(|(fault, _)| fault).filter(|fault| *fault != Self::PowerCut);
         let of_mounts = [Self::StorageLink, Self::FrozenMount, Self::CrashedMount]
@@ -209,16 +212,16 @@ pub struct Round {
 /// Range of [`Round::after`], in milliseconds.
 const AFTER: Range<u64> = 100..1500;
 
-/// Range of [`Round::meanwhile`], in milliseconds: from before the fault is noticed until after the last
-/// reclaim.
+/// The range of [`Round::meanwhile`], in milliseconds. The shortest delay ends before the cluster notices the
+/// fault, and the longest ends after the last reclaim.
 const MEANWHILE: Range<u64> = 0..4000;
 
 /// The range of [`Round::aim`]. It is divisible by every number of shares, nodes and clients in use, so that
 /// all targets are equally likely.
 const AIMS: usize = 27_720;
 
-/// Derives the rounds from a seed, using the faults in `only`, or all faults if `only` is empty. If they are
-/// selected, a node death comes first and a power cut second.
+/// Derives the rounds from a seed, using the faults in `only`, or the default faults if `only` is empty. The
+/// first round is a node death and the second is a power cut, unless `only` excludes them.
 pub(super) fn schedule(seed: u64, rounds: usize, only: &[Fault]) -> Vec<Round> {
     let is_wanted = |fault| only.is_empty() || only.contains(&fault);
     let mut rng = StdRng::seed_from_u64(seed);
@@ -244,10 +247,10 @@ pub(super) fn schedule(seed: u64, rounds: usize, only: &[Fault]) -> Vec<Round> {
             meanwhile: Duration::from_millis(rng.random_range(MEANWHILE)),
         };
         if round.fault == Fault::PowerCut {
-            // The shares take turns, so that each mode has its power cuts.
+            // Target the shares in turn, so that every durability mode is tested with power cuts.
             round.aim = schedule.iter().filter(|round| round.fault == Fault::PowerCut).count();
-            // Let the clients work longer, so that some changes can have been saved only by a background
-            // sync.
+            // Let the clients work longer before the power cut, so that the survival of some changes depends
+            // on the background sync.
             round.after += round.meanwhile;
         }
         schedule.push(round);

@@ -1,5 +1,6 @@
-//! A client at each node of a Samba cluster, with handles that are not durable. All increment one counter
-//! under a byte-range lock. Each also caches a file that the client of the previous node writes.
+//! Runs one client on each node of a Samba cluster, with handles that are not durable. All clients increment
+//! a common counter under a byte-range lock. Each client also caches a file that the previous node's client
+//! writes.
 
 use std::{
     collections::BTreeSet,
@@ -20,8 +21,8 @@ pub(super) const SHARE: &str = "database";
 
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// How many turns a reader waits for a lease break before the break counts as lost. The break has already
-/// reached the reader's node when the write is acknowledged.
+/// How many iterations of its loop a reader waits for a lease break before the break counts as lost. A short
+/// wait is enough, because the break reaches the reader's node before the write is acknowledged.
 const TURNS_FOR_BREAK: u32 = 20;
 
 /// The leases of one client on the file that it caches. They are numbered from 1.
@@ -33,7 +34,7 @@ struct Leases {
     written: u64,
 }
 
-/// What the clients were told.
+/// The counter values and leases that the servers have acknowledged to the clients.
 #[derive(Debug)]
 pub(super) struct Database {
     /// The values of the counter that were written and flushed.

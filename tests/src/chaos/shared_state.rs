@@ -25,7 +25,7 @@ use crate::{
     smb_client::{Client, CreateRequest, Credentials, Session, SmbError, Tree},
 };
 
-/// Applications on each machine.
+/// The number of simulated applications on each client machine.
 pub(super) const APPLICATIONS: usize = 3;
 
 /// What all clients should do now.
@@ -47,7 +47,7 @@ const LOG_IN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time limit for a tree connect, which may have to wait at the gate.
 const TREE_CONNECT_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// How long a client tries to reconnect. It should take seconds if there is a quorum.
+/// How long a client tries to reconnect. With a quorum, reconnecting should take only seconds.
 const COME_BACK_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Pause between two attempts.
@@ -94,9 +94,9 @@ pub(super) struct ClientState {
     pub(super) settled: bool,
     /// When the client lost its connection. This is cleared once it has finished reclaiming its opens.
     pub(super) lost_at: Option<Instant>,
-    /// Number of opens that each of its applications holds.
+    /// The number of opens that each of the client's applications holds.
     pub(super) held: [usize; APPLICATIONS],
-    /// Set once the client has stopped.
+    /// The client's files and opens, which it reports once it has stopped.
     pub(super) still: Option<Known>,
 }
 
@@ -187,8 +187,8 @@ impl SharedState {
         *phases.wait_for(|now| *now != phase).await.expect("the shared keeps the sender")
     }
 
-    /// Sets the node that the clients of each share try first. If there is none, each client tries the others
-    /// in random order.
+    /// Sets the node that the clients of each share try first. If a share has no such node, its clients try
+    /// the nodes in random order, leaving their previous node for last.
     pub(super) fn set_homes(&self, homes: Vec<Option<usize>>) {
         *self.homes.lock().expect("no thread panics while holding it") = homes;
     }
@@ -207,8 +207,8 @@ impl SharedState {
         suspects.wait_for(|suspects| suspects.contains(&node)).await.expect("the shared keeps the sender");
     }
 
-    /// Runs a client's work in a share until it ends, its connection is lost, or it is told to leave the
-    /// node. Returns whether the work has ended.
+    /// Runs `stay`, the work of one client, until the work finishes, the connection is lost, or the client is
+    /// told to leave the node. Returns whether the work has finished.
     pub(super) async fn stay(
         &self,
         client: usize,
@@ -248,7 +248,7 @@ impl SharedState {
     }
 }
 
-/// A client machine that connects to its share, again and again.
+/// A client machine that reconnects to its share whenever it loses the connection.
 #[derive(Debug)]
 pub(super) struct ReconnectingClient {
     pub(super) number: usize,
@@ -363,7 +363,7 @@ pub(super) fn share_at(server: SocketAddr, share: &str) -> String {
 #[derive(Debug)]
 pub(super) struct Interrupted;
 
-/// Separates a refusal, which is an answer, from a missing answer.
+/// Distinguishes a missing response (the outer error) from a refusal by the server (the inner error).
 pub(super) fn answer<T>(result: Result<T, SmbError>) -> Result<Result<T, SmbError>, Interrupted> {
     match result {
         Err(SmbError::Disconnected { .. } | SmbError::TimedOut { .. } | SmbError::Connect { .. }) => {

@@ -1,5 +1,5 @@
-//! Whether a reclaimed lease is valid: one client caches what it has read, and another one writes to the
-//! file, sometimes while the first is disconnected.
+//! Checks that reclaimed leases are valid. One client caches what it has read from a file. Another client
+//! writes to the file, sometimes while the reader is disconnected.
 //!
 //! The reader relies on its cache as long as its READ lease is not broken, across node deaths and reclaims.
 //! If another client's write was acknowledged meanwhile and the reader gets its lease back without a break,
@@ -25,7 +25,8 @@ use super::{
 };
 use crate::smb_client::{Break, Breaks, CreateRequest, LeaseState};
 
-/// How long a reader may delay its claim, so that the writer can be first, in milliseconds.
+/// How long the reader may delay its reclaim, in milliseconds. The delay lets the writer reach the file
+/// first.
 const DELAY_MS: std::ops::Range<u64> = 0..1500;
 
 /// How often the connection is checked.
@@ -44,7 +45,8 @@ pub(super) struct Page {
     begun: AtomicU64,
     /// Number of the last acknowledged write. The file contains this number.
     written: AtomicU64,
-    /// The last write. The writer's opens are not durable, so nothing syncs it.
+    /// The last write, which a power cut may undo. Nothing syncs it, because the writer's opens are not
+    /// durable.
     unsynced: Mutex<Unsynced>,
 }
 
@@ -230,7 +232,7 @@ impl Writer {
     pub(super) async fn run(mut self, shared: Arc<SharedState>) {
         while let Some(connected) = self.machine.connect(&shared).await {
             let number = self.machine.number;
-            // After a failover, the writer may come before the reader.
+            // Sometimes write right after a failover, to reach the file before the reader reclaims its open.
             let at_once = self.machine.rng.random();
             let write = async {
                 if at_once {

@@ -1,8 +1,9 @@
 //! Which changes a power cut may undo, and which opens may be refused because of unsynced changes.
 //!
-//! The harness syncs all shares after each round, while the clients are stopped. So a power cut can only undo
-//! changes of its own round, and only those that nobody has promised to be on stable storage: changes in
-//! flight, changes through opens that are not durable, and unflushed changes in a relaxed share.
+//! The harness syncs all shares after each round, while the clients are stopped, so a power cut can undo only
+//! changes from the current round. Of these, it may undo only the changes that the server has not promised to
+//! keep: changes in flight, changes through opens that are not durable, and unflushed changes in a relaxed
+//! share.
 
 use std::{
     mem,
@@ -17,7 +18,7 @@ use super::excuse::{Excuse, InjectedFault};
 use crate::samba::DurabilityMode;
 
 /// How long an open in a relaxed share may stay dirty after its last change. The background sync starts after
-/// about a second. The rest is for the sync and its commit on a busy machine.
+/// about a second. The remaining time allows a busy machine to finish the sync and commit the result.
 const DIRTY_FOR: Duration = Duration::from_secs(3);
 
 /// The storage of one share.
@@ -53,7 +54,7 @@ impl Storage {
         self.take_cached().store(true, Ordering::SeqCst);
     }
 
-    /// Notes that a client of CephFS may die with its buffers, at any moment until the next sync.
+    /// Notes that a CephFS client may die and lose its buffered writes at any moment before the next sync.
     pub(super) fn may_lose_its_client(&self) {
         self.cached.lock().expect("no thread panics while holding it").store(true, Ordering::SeqCst);
     }
@@ -63,12 +64,12 @@ impl Storage {
     }
 }
 
-/// Changes that need not be on stable storage. By default there are none.
+/// A set of changes that may not have reached stable storage. The default value is empty.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Unsynced(Vec<Arc<AtomicBool>>);
 
 impl Unsynced {
-    /// Whether a power cut came before the next sync.
+    /// Whether a power cut occurred before one of these changes was synced.
     pub(super) fn may_be_undone(&self) -> bool {
         self.0.iter().any(|undone| undone.load(Ordering::SeqCst))
     }
@@ -82,7 +83,8 @@ impl Unsynced {
         }
     }
 
-    /// Drops the changes before past power cuts, whose result is known by now.
+    /// Forgets the changes that were exposed to an earlier power cut, because it is known by now whether they
+    /// survived.
     pub(super) fn forget_past_cuts(&mut self) {
         self.0.retain(|undone| !undone.load(Ordering::SeqCst));
     }
@@ -107,8 +109,8 @@ impl Changes {
     /// Starts tracking an open that was just granted. `inherited` holds the file's earlier unsynced changes.
     pub(super) fn new(storage: &Arc<Storage>, durable: bool, mut inherited: Unsynced) -> Self {
         inherited.forget_past_cuts();
-        // A new open may already be dirty. `smbd` knows only of its own syncs, not of those that the harness
-        // has made.
+        // Treat the new open as possibly dirty. `smbd` does not know that the harness has synced the file's
+        // earlier changes.
         let last = Some(Instant::now());
         Self {
             storage: Arc::clone(storage),
@@ -132,7 +134,8 @@ impl Changes {
         self.add_acknowledged(&change);
     }
 
-    /// Notes an acknowledged change that has begun earlier: the creation of the file.
+    /// Notes that `change` was acknowledged. The change may predate this open, as the creation of the file
+    /// does.
     pub(super) fn add_acknowledged(&mut self, change: &Unsynced) {
         if !self.durable || self.storage.mode == DurabilityMode::Relaxed {
             self.own.add(change);
@@ -148,9 +151,9 @@ impl Changes {
         }
     }
 
-    /// Notes an acknowledged CLOSE. In a strict share, a CLOSE always syncs the changes. In a run without
-    /// power cuts, only a fence or a killed VFS module can discard changes, and on such storage every CLOSE
-    /// syncs.
+    /// Notes an acknowledged CLOSE, which counts as a sync in two cases. In a strict share, a CLOSE always
+    /// syncs. In a run without power cuts, changes can be lost only to a fence or a killed VFS module, and
+    /// where that is possible a CLOSE syncs in relaxed shares too.
     pub(super) fn closed(&mut self) {
         let is_promised = !self.storage.has_old_release.load(Ordering::SeqCst);
         if is_promised && (!self.storage.loses_power || !self.is_relaxed()) {
@@ -158,7 +161,7 @@ impl Changes {
         }
     }
 
-    /// Notes a reclaim, which promises that no power cut has undone anything.
+    /// Notes a successful reclaim. By granting it, the server promises that no power cut has undone a change.
     pub(super) fn reclaimed(&mut self) {
         for changes in [&mut self.inherited, &mut self.own, &mut self.in_flight] {
             changes.forget_past_cuts();

@@ -1,8 +1,9 @@
 //! A client machine with an ordinary workload: it opens files with all kinds of durability, changes, flushes,
 //! locks, renames, closes and deletes them. After a lost connection it reconnects and reclaims everything.
 //!
-//! Several applications share its session. Each has one request in flight while it works, and a few while it
-//! reclaims. After a fault, the test therefore knows exactly which few requests have an unknown result.
+//! Several applications share the machine's session. Each application has one request in flight while it
+//! works, and a few while it reclaims. After a fault, the test therefore knows exactly which few requests
+//! have an unknown result.
 
 use std::{
     collections::VecDeque,
@@ -24,16 +25,16 @@ use super::{
 };
 use crate::smb_client::{CreateRequest, NtStatus, ShareAccess};
 
-/// Claims that one application has in flight.
+/// How many reclaims one application has in flight at a time.
 const PIPELINED: usize = 4;
 
-/// The longest pause between two actions, in milliseconds, of an application that holds all its opens.
+/// The longest pause between two actions once an application holds all its opens, in milliseconds.
 const PAUSE_MAX_MS: u64 = 60;
 
-/// Closed files that an application keeps. If there are more, it deletes the oldest.
+/// How many closed files an application keeps. Beyond this number, it deletes the oldest.
 const CLOSED_MAX: usize = 40;
 
-/// Files in each share that several clients have open at the same time.
+/// The number of files in each share that several clients have open at the same time.
 const SHARED_FILES: u64 = 10;
 
 /// The names of the files that several clients have open at the same time.
@@ -53,7 +54,7 @@ pub(super) struct Worker {
 }
 
 impl Worker {
-    /// A machine that holds at least `opens` opens, rounded up for each application.
+    /// Creates a machine that holds at least `opens` opens, divided equally among its applications.
     pub(super) fn new(mut machine: ReconnectingClient, opens: usize) -> Self {
         let group = machine.share.clone();
         let applications = (0..APPLICATIONS)
@@ -114,7 +115,7 @@ impl Worker {
             if shared.phase() == Phase::End {
                 return;
             }
-            // The connection may still exist if a request has timed out.
+            // After a request has timed out, the connection may still be open, so do not wait for it to end.
             let why = connected.session.ended().now_or_never();
             let why = why.unwrap_or_else(|| "a request timed out".to_owned());
             shared.oracle.note(format!("client {number} leaves node {}: {why}", connected.node));
@@ -137,7 +138,7 @@ struct Application {
     opens: usize,
     names_used: u64,
     handles: Vec<Handle>,
-    /// Files without an open.
+    /// The files that the application no longer has open.
     closed: VecDeque<KnownFile>,
     /// Files whose CREATE was not answered, so that an unknown open may exist.
     unanswered: Vec<Unanswered>,
@@ -148,7 +149,7 @@ struct Application {
 struct Unanswered {
     /// The expected file.
     file: KnownFile,
-    /// The open, if there is one, deletes the file when it is closed.
+    /// Whether the CREATE asked for the file to be deleted on close.
     deletes: bool,
 }
 
@@ -209,7 +210,7 @@ impl Application {
         loop {
             match shared.phase() {
                 Phase::Work => {}
-                // Leaves processor time to the clients that are reconnecting.
+                // Pause, to leave processor time to the clients that are reconnecting.
                 Phase::Gather => {
                     shared.phase_after(Phase::Gather).await;
                     continue;
@@ -332,7 +333,7 @@ impl Application {
 
     /// Keeps the expected state of a file whose open has ended.
     fn remember(&mut self, handle: &Handle, file: KnownFile) {
-        // Files that all clients open belong to no client.
+        // Do not track the shared files here, because they belong to no single client.
         if !handle.is_shared() {
             self.closed.push_back(file);
         }
@@ -342,7 +343,8 @@ impl Application {
     async fn delete(&mut self, shared: &SharedState, connected: &Connected) -> Result<(), Interrupted> {
         let Some(file) = self.closed.front() else { return Ok(()) };
         if self.closed.len() <= CLOSED_MAX || file.presence != Presence::Must || file.paths.len() > 1 {
-            // Files in doubt are not deleted. They are compared with the disk all the same.
+            // Skip this file. A file whose state is uncertain is never deleted, but is still compared with
+            // the disk.
             self.closed.rotate_left(1);
             return Ok(());
         }
@@ -388,8 +390,8 @@ impl Application {
     }
 }
 
-/// Resolves a CREATE without an answer: opens the file in a way that purges the open, if there is one.
-/// Returns the expected file.
+/// Cleans up after an unanswered CREATE by purging any open that it left behind. Returns the expected state
+/// of the file.
 async fn settle(
     shared: &SharedState,
     connected: &Connected,
@@ -404,7 +406,8 @@ async fn settle(
         Ok(()) => {
             file.presence = Presence::Must;
             if unanswered.deletes {
-                // The file may have been deleted with its open, and created anew here.
+                // Purging the old open may have deleted the file, in which case this CREATE has made a new,
+                // empty file.
                 file.contents.push(Vec::new());
             }
         }

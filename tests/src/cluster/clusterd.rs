@@ -27,7 +27,7 @@ pub struct Clusterd {
     pub socket: PathBuf,
     /// The file that contains the file servers' key.
     pub key: PathBuf,
-    /// `None` before its first start, and after it was killed.
+    /// The `clusterd` process. `None` before the first start, and after the process was killed.
     pub process: Option<ProcessGroup>,
     /// The release with which `clusterd` was last started.
     pub release: Option<Release>,
@@ -121,7 +121,8 @@ impl Cluster {
         }
         let has_joined = |status: StatusResponse| {
             let own = status.nodes.into_iter().find(|member| member.node_id == node_id(node))?;
-            // Check the drain too, because the finding remains for a moment after the drain has ended.
+            // Check that the node is still drained, because the finding lingers for a moment after the drain
+            // has ended.
             let is_drained = own.drain.is_some()
                 && own.report?.findings.iter().any(|finding| finding.text.contains("while it is drained"));
             (is_drained || own.shares_databases).then_some(own.shares_databases)

@@ -17,8 +17,9 @@ impl Cluster {
         (0..self.len()).filter(|node| self.nodes[*node].is_member).collect()
     }
 
-    /// Adds the next [spare](super::ClusterOptions::spares) node, and does not start it. Its name is `files`
-    /// followed by its id. It needs no token, because it has its certificate, or the cluster has no TLS.
+    /// Adds the next [spare](super::ClusterOptions::spares) node without starting it. The node is named
+    /// `files` followed by its id. No join token is needed, because the harness has already issued any
+    /// certificate that the node requires.
     ///
     /// # Panics
     /// If no other node runs.
@@ -62,7 +63,8 @@ impl Cluster {
         self.kill(node)
     }
 
-    /// Waits until each member says that exactly the members vote, and that a minority of them may fail.
+    /// Waits until every member reports the expected membership: all members vote, no other node is listed,
+    /// and the cluster can tolerate the failure of a minority.
     pub async fn wait_for_members(&mut self) -> Result<()> {
         let members = self.members();
         let is_true = |status: &StatusResponse| {

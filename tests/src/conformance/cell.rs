@@ -1,4 +1,4 @@
-//! One test in one mode, on new servers.
+//! Runs one cell of the conformance matrix: one test in one mode, on freshly started servers.
 
 use std::{
     fmt, fs,
@@ -21,11 +21,11 @@ use crate::{
 /// Time limit for one test. The slowest takes 20 s on an idle machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Time limit for a test including the start and end of its servers. These have limits of their own, so this
-/// one only catches errors in the harness.
+/// The time limit for a test, including the start and shutdown of its servers. Each of these steps has its
+/// own limit, so this overall limit only catches bugs in the harness.
 const CELL_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// How long a node that was cut off is still observed after the time by which it must have self-fenced.
+/// How long to keep watching an isolated node after its deadline for self-fencing.
 const OBSERVED_LONGER: Duration = Duration::from_secs(2);
 
 /// The reason that is reported for a failure without an explanation from `smbtorture`.
@@ -91,12 +91,12 @@ pub struct Cell {
 pub struct SelfFence {
     /// Time from the cut until the last request that was served.
     pub served_for: Duration,
-    /// The longest time allowed.
+    /// The longest time for which the node was allowed to keep serving.
     pub allowed: Duration,
 }
 
 impl Cell {
-    /// Whether the test passed, and the failover of its mode took place.
+    /// Whether the test passed and really went through the failover that its mode is meant to cause.
     pub fn proves(&self) -> bool {
         self.outcome == TestOutcome::Pass && self.path.shows(self.column.mode)
     }
@@ -107,7 +107,7 @@ impl Cell {
     }
 }
 
-/// Runs one test. It always ends, and errors are part of the result.
+/// Runs one test under a time limit. Any error is recorded in the returned cell.
 pub(super) async fn run(test: String, column: Column, options: &Options) -> Cell {
     let mut cell = Cell {
         test,
@@ -138,7 +138,8 @@ async fn try_run(cell: &mut Cell, options: &Options) -> Result<(), Box<dyn std::
         true => Some(ContinuousWriter::start(site.credentials(), addresses[0], share).await?),
         false => None,
     };
-    // A partition lasts until the end of the test, and a second one would leave no quorum.
+    // Inject only one partition. It lasts until the end of the test, so a second partition would leave no
+    // quorum.
     let faults_max = if is_partition { 1 } else { options.kills };
     let proxy = Proxy::start(cell.column.mode, faults_max, addresses, nodes.fault_injector()).await?;
 
@@ -148,7 +149,7 @@ async fn try_run(cell: &mut Cell, options: &Options) -> Result<(), Box<dyn std::
     cell.path = Path(proxy.log());
     if let Some((writer, cut_off_at)) = writer.zip(nodes.cut_off_at()) {
         let allowed = Duration::from_millis(options.cluster.timing.self_fence_after_ms);
-        // The proxy still holds the client's old connection open.
+        // Watch the node before dropping the proxy, so that the client's old connection stays open meanwhile.
         time::sleep_until((cut_off_at + allowed + OBSERVED_LONGER).into()).await;
         let served_for = writer.newest_served().saturating_duration_since(cut_off_at);
         cell.self_fence = Some(SelfFence { served_for, allowed });

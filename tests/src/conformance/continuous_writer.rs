@@ -1,5 +1,5 @@
-//! A client of the node that will be cut off. It writes continuously, and so measures how long the node
-//! serves.
+//! A client that writes continuously to the node that will be cut off, to measure how long that node keeps
+//! serving.
 
 use std::{
     net::SocketAddr,
@@ -17,7 +17,7 @@ use crate::smb_client::{Client, CreateRequest, Credentials, Opened, SmbError};
 /// Pause between two requests.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// Time limit for an answer before the writer reconnects: a node that is cut off may not answer at all.
+/// How long the writer waits for a response before it reconnects. An isolated node may never respond.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The file that the client writes to. No `smbtorture` test uses this name.

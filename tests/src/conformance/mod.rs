@@ -1,12 +1,12 @@
 //! Conformance: the unmodified durable handle tests of `smbtorture`, run through a proxy that moves
 //! connections and cuts off or kills nodes. The results are compared with the promises of Holdfast.
 //!
-//! Every test runs in every mode on new servers. Each run includes two controls: a single `smbd` shows the
-//! result of a test on this version of Samba, and the same nodes without Holdfast show that the difference is
-//! due to Holdfast.
+//! Every test runs in every mode on fresh servers. Each run includes two controls. A single `smbd` shows
+//! whether the test passes at all on this version of Samba. The same cluster without Holdfast shows that it
+//! is Holdfast that makes the test survive a failover.
 //!
 //! What must stay true:
-//! - A pass counts only if the failover of its mode took place. Otherwise it proves nothing.
+//! - A pass counts only if the failover that the mode is meant to cause really took place.
 //! - Every test ends. A test that hangs is reported as a failure, and none of its processes remain.
 
 mod cell;
@@ -82,7 +82,7 @@ pub async fn run(options: &Options, mut progress: impl FnMut(&Cell, usize)) -> M
     Matrix { smbd, cells, promises }
 }
 
-/// The modes, preceded by the controls that they need.
+/// The columns of the matrix: first the controls that these modes need, then one column for each mode.
 fn columns(modes: &[Mode]) -> Vec<Column> {
     let mut columns = vec![Column { servers: Servers::Alone, mode: Mode::Pin }];
     if modes.contains(&Mode::Kill) {

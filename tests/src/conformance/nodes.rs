@@ -29,7 +29,7 @@ pub enum Servers {
     Protected,
 }
 
-/// The log filter of the sidecars: their own events, and warnings of Raft.
+/// The sidecars' log filter. It shows their own events, but only warnings and errors from openraft.
 const SIDECAR_LOG: &str = "info,openraft=warn";
 
 const NEVER_POISONED: &str = "no thread panics while holding it";
@@ -86,8 +86,8 @@ impl Nodes {
     }
 
     async fn inject(self, node: usize, fault: Fault) -> Result<(), FaultError> {
-        // A restart holds this lock, so the next fault waits for it. Two nodes down at once would leave no
-        // quorum.
+        // A restart holds this lock, so the next fault waits until the restart has finished. Otherwise two
+        // nodes could be down at once, which would leave no quorum.
         let mut cluster = Arc::clone(&self.cluster).lock_owned().await;
         while let Some(restart) = self.restarts.lock().expect(NEVER_POISONED).try_join_next() {
             restart??;

@@ -1,4 +1,4 @@
-//! The events of a test's connections, and what they prove.
+//! Analyses the proxy's log to find out where a test's connections went, and whether a failover took place.
 
 use std::fmt;
 
@@ -31,16 +31,18 @@ struct OpenConnection {
 }
 
 impl Path {
-    /// Whether the failover of this mode took place. A test that passes without it proves nothing.
+    /// Whether the log shows the failover that `mode` is meant to cause. A test that passes without this
+    /// failover proves nothing.
     pub fn shows(&self, mode: Mode) -> bool {
         let first = self.routes().next().map(|(_, backend)| backend);
         match mode {
             Mode::Pin => true,
-            // A connection went to another node than the first one.
+            // Some connection must have gone to a different node than the first connection did.
             Mode::RoundRobin | Mode::Switch | Mode::KillSplit => {
                 self.routes().any(|(_, backend)| Some(backend) != first)
             }
-            // The client reconnected after the fault, and to the node that the mode expects.
+            // The client must have reconnected after the fault: to another node, or to the same node if only
+            // an `smbd` child was killed.
             Mode::Kill | Mode::Partition => self.after_faults().any(|(failed, next)| failed != next),
             Mode::KillChild => self.after_faults().any(|(failed, next)| failed == next),
         }
@@ -59,7 +61,8 @@ impl Path {
         })
     }
 
-    /// Every tree connect at one node while an open connection to another node has the share.
+    /// Finds every tree connect that reached one node while another node was still serving the share to a
+    /// client.
     pub fn tree_connects_beside(&self) -> Vec<TreeConnectBeside> {
         let mut found: Vec<TreeConnectBeside> = Vec::new();
         let mut open: Vec<OpenConnection> = Vec::new();
@@ -87,7 +90,7 @@ impl Path {
         found
     }
 
-    /// Connections with their nodes.
+    /// The number of each connection and the node to which it was routed, in order.
     fn routes(&self) -> impl Iterator<Item = (usize, usize)> {
         self.0.iter().filter_map(|event| match *event {
             Event::Routed { connection, backend } => Some((connection, backend)),
@@ -95,8 +98,8 @@ impl Path {
         })
     }
 
-    /// For each fault after which the client reconnected: the node of the fault, and the node of the next
-    /// connection.
+    /// For each fault after which the client reconnected, returns the node that failed and the node to which
+    /// the client reconnected.
     fn after_faults(&self) -> impl Iterator<Item = (usize, usize)> {
         let mut failed = None;
         self.0.iter().filter_map(move |event| match *event {
@@ -110,7 +113,8 @@ impl Path {
     }
 }
 
-/// Short form: the nodes of all connections, with a mark at each fault. The proxy's log is the long form.
+/// Summarises the log as the node to which each connection was routed, in order. `†` marks a fault, and `-`
+/// marks a refused connection.
 impl fmt::Display for Path {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut words: Vec<(String, usize)> = Vec::new();

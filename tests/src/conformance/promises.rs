@@ -1,4 +1,4 @@
-//! The promises of Holdfast about the durable handle tests of `smbtorture`, compared with the results.
+//! Checks the results of `smbtorture`'s durable handle tests against what Holdfast promises.
 
 use super::{
     cell::{Cell, Column, TestOutcome},
@@ -7,7 +7,7 @@ use super::{
 };
 use crate::{cluster::Clustering, proxy::Mode, smb_client::NtStatus};
 
-/// The answer to a tree connect at a node while another one serves the share.
+/// The status with which a node refuses a tree connect while another node serves the share.
 const SERVED_ELSEWHERE: NtStatus = NtStatus::SHARE_UNAVAILABLE;
 
 /// A promise, and whether it was kept.
@@ -87,7 +87,7 @@ impl<'a> Results<'a> {
         Promise::of_each("every test ends with a result", &all, ends, seen)
     }
 
-    /// The control without Holdfast: there, the reclaim tests fail.
+    /// Checks the control: without Holdfast, every reclaim test must fail after a node is killed.
     fn reclaims_fail_without_holdfast(&self) -> Option<Promise> {
         let column = Column { servers: Servers::Unprotected, mode: Mode::Kill };
         let cells = self.cells_of(column, |test| RECLAIM_TESTS.contains(&test));
@@ -119,8 +119,9 @@ impl<'a> Results<'a> {
         let mut cells = self.cells_of(Column { servers: Servers::Protected, mode }, passes_alone);
         let mut text = format!("{mode}: what passes on one smbd alone passes");
         if self.clustering == Clustering::Separate {
-            // A client that stays connected to the old node keeps the share there, so these tests cannot
-            // pass. `one_serving_node` checks the answer of the other node.
+            // Exclude the tests in which a client stays connected to the old node. That node keeps the share,
+            // so these tests cannot pass. `one_serving_node` checks that the other node refuses their tree
+            // connects.
             let all = cells.len();
             cells.retain(|cell| cell.path.tree_connects_beside().is_empty());
             if cells.len() < all {
@@ -151,7 +152,8 @@ impl<'a> Results<'a> {
         longest.map(|longest| Promise { text, seen: format!("for {longest:?} at most"), broken })
     }
 
-    /// Between separate `smbd`s, a share has one serving node, and the others refuse tree connects.
+    /// The promise that, with separate servers, only one node serves a share and the others refuse tree
+    /// connects.
     fn one_serving_node(&self, mode: Mode) -> Option<Promise> {
         let cells = self.cells_of(Column { servers: Servers::Protected, mode }, |_| true);
         let mut refused = 0;
@@ -159,8 +161,8 @@ impl<'a> Results<'a> {
         for cell in &cells {
             for beside in cell.path.tree_connects_beside() {
                 match beside.status {
-                    // There is no status if the client names a previous session, because its connection is
-                    // reset instead.
+                    // A missing status counts as a refusal. If the client names a previous session, the node
+                    // resets the connection instead of responding.
                     Some(SERVED_ELSEWHERE) | None => refused += 1,
                     Some(status) => broken.push(format!(
                         "{}: node {} answered the tree connect of c{} with {}",

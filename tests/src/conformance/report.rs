@@ -26,7 +26,7 @@ pub fn table(matrix: &Matrix) -> Table {
     table
 }
 
-/// One cell in one line.
+/// Summarises a cell in one line: its outcome, its duration and the nodes that it used.
 pub fn in_short(cell: &Cell) -> String {
     let is_idle = cell.outcome == TestOutcome::Pass && !cell.proves();
     let word = if is_idle { format!("({})", cell.outcome) } else { cell.outcome.to_string() };

@@ -3,8 +3,8 @@
 /// The common prefix of the durable handle suites.
 pub const SUITES: &str = "smb2.durable-";
 
-/// Tests in which a client reconnects and has to get its open back. With the death of a node in between, they
-/// show the purpose of Holdfast.
+/// Tests in which a client reconnects and must get its open back. Killing the node before the reconnect turns
+/// them into tests of Holdfast's main guarantee.
 pub const RECLAIM_TESTS: [&str; 16] = [
     "smb2.durable-open.reopen2",
     "smb2.durable-open.reopen2-lease",
@@ -24,8 +24,8 @@ pub const RECLAIM_TESTS: [&str; 16] = [
     "smb2.durable-v2-delay.durable_v2_reconnect_delay",
 ];
 
-/// Tests in which a new session of a client takes over the opens of an old one that is still connected. If
-/// several nodes serve the share, the new session is at another node.
+/// Tests in which a client's new session takes over the opens of its old session, which is still connected.
+/// If several nodes serve the share, the two sessions are on different nodes.
 pub const TAKEOVER_TESTS: [&str; 4] = [
     "smb2.durable-open.reopen1a",
     "smb2.durable-open.reopen1a-lease",
@@ -33,8 +33,8 @@ pub const TAKEOVER_TESTS: [&str; 4] = [
     "smb2.durable-v2-open.reopen1a-lease",
 ];
 
-/// Tests in which another client opens the file. If several nodes serve the share, it does so on the
-/// survivor.
+/// Tests in which a second client opens the file. If several nodes serve the share, the second client
+/// connects to the surviving node.
 pub const INTRUDER_TESTS: [&str; 5] = [
     "smb2.durable-open.oplock",
     "smb2.durable-open.lease",

@@ -33,7 +33,8 @@ pub struct FailoverDemo {
     cluster: Cluster,
     /// The node that currently serves the client. It will be killed next.
     serving: usize,
-    /// The node to which the client fails over. The two swap roles, so the third node is never killed.
+    /// The node to which the client fails over. It swaps roles with `serving` after each failover, so the
+    /// third node is never killed.
     standby: usize,
 }
 
@@ -61,9 +62,10 @@ pub struct DemoResult {
 pub struct ReclaimedFile {
     /// The path of the file.
     pub path: String,
-    /// The open's persistent id, before and after.
+    /// The open's persistent id, which a failover must not change.
     pub id: u64,
-    /// What is missing or different; `None` if it is the same open.
+    /// How the reclaimed open differs from the original, or why it was lost. `None` if it came back
+    /// unchanged.
     pub difference: Option<String>,
 }
 

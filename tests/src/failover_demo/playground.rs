@@ -39,8 +39,8 @@ pub async fn keep_running(mut demo: FailoverDemo) -> Result<()> {
     demo.restart_nodes().await?;
     print_commands(&demo, scripts.path());
 
-    // The time at which the dead node is restarted, if a node is down. A request to kill another one waits,
-    // so the cluster keeps its quorum.
+    // When to restart the dead node, if there is one. Until then, requests to kill another node are
+    // postponed, so that the cluster keeps its quorum.
     let mut restart_at = None;
     loop {
         tokio::select! {
@@ -86,7 +86,7 @@ async fn fail_over(demo: &mut FailoverDemo) -> Result<()> {
     Ok(())
 }
 
-/// Waits for a break of one of the client's oplocks or leases. `None`: the client has lost its server.
+/// Waits for a break of one of the client's oplocks or leases. Returns `None` if the client loses its server.
 async fn next_break(demo: &mut FailoverDemo) -> Option<Break> {
     match &mut demo.client {
         DemoClient::Samba(client) => client.next_break().await,
@@ -102,7 +102,7 @@ fn write_scripts(demo: &FailoverDemo) -> io::Result<TempDir> {
     let never_killed = (0..demo.cluster.len()).find(|node| ![demo.serving, demo.standby].contains(node));
     let config = quoted(demo.cluster.config_file(never_killed.expect("there are three nodes")));
     let program = quoted(&env::current_exe()?);
-    // Without this variable, `doctor` would look for the shim where the package installs it.
+    // Set `HOLDFAST_SHIM`, because `doctor` would otherwise look for the shim where the package installs it.
     let shim = holdfast_tdb::built_library_path().map(|shim| format!("HOLDFAST_SHIM={} ", quoted(&shim)));
     let variables =
         format!("{}{RUN_AS}={RUN_AS_HOLDFAST} HOLDFAST_CONFIG={config}", shim.unwrap_or_default());
@@ -143,7 +143,7 @@ fn smbclient(demo: &FailoverDemo) -> Option<String> {
     Some(format!("smbclient //{ip}/{SHARE} -p {port} -U {}%{} -c ls", login.user, login.password))
 }
 
-/// A path as one word for a shell.
+/// Quotes a path so that a shell reads it as one word.
 fn quoted(path: &Path) -> String {
     format!("'{}'", path.display().to_string().replace('\'', r"'\''"))
 }

@@ -67,8 +67,9 @@ impl StatusWatch {
 }
 
 impl Observed {
-    /// Puts the steps in order. A poll sees a step late, possibly after the client has seen the next one.
-    /// Each step is a precondition of the next, so the time of the next step is an upper bound.
+    /// Returns the steps in order, with their times. Polling notices a step late, sometimes after the client
+    /// has already seen the following step. Since each step must precede the next, its time is capped at the
+    /// time of the next step.
     fn phases(
         self,
         killed: Instant,

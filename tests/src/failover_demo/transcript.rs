@@ -42,7 +42,8 @@ struct Line {
 }
 
 impl Transcript {
-    /// Starts the recording with a command at a prompt, which is not printed.
+    /// Starts the recording with a shell prompt and `command`. This line appears only in the SVG, not on the
+    /// terminal.
     pub fn of_command(command: &str) -> Self {
         let prompt = Line { text: format!("$ {command}"), colour: GREEN, shown_at: Duration::ZERO };
         Self { lines: vec![prompt], now: READING_PAUSE / 2 }

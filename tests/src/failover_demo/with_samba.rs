@@ -97,7 +97,8 @@ impl SambaClient {
         Ok((connected, results))
     }
 
-    /// Waits for a break of an oplock or lease. `None`: the connection is lost. Cancel safe.
+    /// Waits for an oplock or lease break. Returns `None` if the connection is lost. This method is cancel
+    /// safe.
     pub(super) async fn next_break(&mut self) -> Option<Break> {
         loop {
             tokio::select! {
@@ -119,7 +120,7 @@ impl SambaClient {
             Break::Lease { key, .. } => file.open.response().lease.is_some_and(|lease| lease.key == key),
         })?;
         let DescribedFile { file, .. } = self.files.remove(position);
-        // If the connection is lost meanwhile, the open expires.
+        // An error can be ignored: if the connection has been lost, the open expires by itself.
         let _ = file.open.close().await;
         Some(file.open.path().to_owned())
     }

@@ -1,5 +1,5 @@
-//! The demo without Samba: a simulated SMB server beside each sidecar. The client exists only in the requests
-//! of these servers.
+//! The demo without Samba, which runs a simulated SMB server beside each sidecar. There is no real client:
+//! the servers just send the requests that a client would cause.
 
 use std::{
     mem,
@@ -17,7 +17,8 @@ use crate::{
     smb_server::SmbServer,
 };
 
-/// A server that has not reported the expiry of its service lease within this time still has the lease.
+/// How long to wait for a server to report that its service lease has expired. If it reports nothing, the
+/// lease is still valid.
 const EXPIRY_CHECK_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// A server for each node, and a client with open files.

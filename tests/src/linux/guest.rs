@@ -26,17 +26,17 @@ use crate::{
     smb_client::Credentials,
 };
 
-/// The guest's first address. Each mount has one of the following addresses.
+/// The guest's main address. Each mount gets its own address, counting up from this one.
 const ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 230);
 
 /// Where `tests/linux/agent.py` listens.
 const AGENT_PORT: u16 = 7000;
 
-/// A request to the guest counts as hung after this time. Linux needs three minutes to notice a silent
-/// server.
+/// A request to the guest counts as hung after this time. It must exceed the three minutes that Linux needs
+/// to notice a silent server.
 const HANGS_AFTER: Duration = Duration::from_secs(240);
 
-/// A kernel of `tests/linux/make`.
+/// A guest kernel that `tests/linux/make` installs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Display, clap::ValueEnum)]
 #[display(rename_all = "kebab-case")]
 pub enum Kernel {
@@ -68,12 +68,12 @@ pub struct Guest {
 pub struct Mount {
     /// The mount point in the guest.
     pub path: String,
-    /// The source address of its connections.
+    /// The source address of the mount's connections.
     pub address: Ipv4Addr,
 }
 
 impl Guest {
-    /// Boots a guest. A network can have only one.
+    /// Boots a guest. Only one guest can run in a network namespace.
     pub async fn boot(kernel: Kernel) -> Result<Self> {
         let kernel_dir = kernel.dir();
         ensure!(kernel_dir.exists(), "the {kernel} kernel is missing: run `tests/linux/make {kernel}`");

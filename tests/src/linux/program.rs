@@ -2,7 +2,7 @@
 
 use derive_more::Display;
 
-/// A class of `tests/linux/programs.py`.
+/// A program that can run in the guest. Each variant names a class in `tests/linux/programs.py`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Display, clap::ValueEnum)]
 #[display(rename_all = "kebab-case")]
 pub enum Program {

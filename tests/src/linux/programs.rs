@@ -1,4 +1,5 @@
-//! `chaos --programs`: real programs work on Linux's client, while the node under them fails again and again.
+//! `chaos --programs`: runs real programs on the Linux kernel's SMB client, while the serving node fails
+//! repeatedly.
 
 use std::{
     cell::{Cell, RefCell},
@@ -27,7 +28,7 @@ const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(1);
 /// minute for which Samba keeps an abandoned handle.
 const GIVEN_UP_AFTER: Duration = Duration::from_secs(100);
 
-/// Linux tries to reconnect every 3 s. After this time, an idle mount has had two attempts.
+/// How long to wait for an idle mount to reconnect. Linux tries every 3 s, so this allows for two attempts.
 const IDLE_MOUNT_RETURNS_WITHIN: Duration = Duration::from_secs(7);
 
 /// The parameters of a run.
@@ -43,11 +44,11 @@ pub struct Options {
     pub programs: Vec<Program>,
     /// The faults, in their order.
     pub faults: Vec<Fault>,
-    /// The directory for the logs and the requests, if a program has seen an error.
+    /// The directory in which the logs and the captured requests are saved if a program sees an error.
     pub evidence: PathBuf,
 }
 
-/// Runs the programs through the faults. The thread must have [entered a
+/// Runs the programs while injecting the faults. The thread must have [entered a
 /// network](crate::machines::enter_network).
 pub async fn run(options: Options) -> Result<Report> {
     let mut service = Service::start(options.cluster.clone()).await?;
@@ -147,7 +148,7 @@ fn texts(list: &Value) -> Vec<String> {
     list.as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
-/// Somebody who uses one program, and starts it again after an error.
+/// A simulated user, who runs one program and restarts it after an error.
 struct User {
     program: Program,
     mount: Mount,
@@ -172,7 +173,8 @@ impl User {
     }
 
     async fn work(&self, process: &mut Process, is_over: &Cell<bool>) -> Result<()> {
-        // A background write may fail after its step has ended, and then fails the next one.
+        // A background write can fail between two steps and make the second step fail. The search for a
+        // failure's cause therefore starts at the end of the previous step.
         let mut window_began_at = SystemTime::now();
         let mut failing_since: Option<Instant> = None;
         while !is_over.get() && !self.has_given_up.get() {
@@ -192,7 +194,8 @@ impl User {
                 self.has_given_up
                     .set(failing_since.get_or_insert_with(Instant::now).elapsed() > GIVEN_UP_AFTER);
                 sleep(PAUSE_AFTER_ERROR).await;
-                // An error can be ignored here, because the next step would fail too.
+                // Ignore an error from closing the program. If the problem persists, the next step reports
+                // it.
                 let _ = process.attempt("program.close()").await?;
             } else {
                 failing_since = None;

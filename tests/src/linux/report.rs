@@ -1,4 +1,5 @@
-//! The result of `chaos --programs`, and the rules by which an error counts as the kernel's.
+//! The result of `chaos --programs`, and the rules that decide whether the client's kernel or the server is
+//! to blame for an error.
 
 use std::{
     fmt,
@@ -30,8 +31,8 @@ pub(super) enum Cause {
     NotSent,
 }
 
-/// The statuses that the programs also receive without a fault. The numbers are NO_MORE_FILES,
-/// OBJECT_PATH_NOT_FOUND, and the CANNOT_DELETE of a read-only file.
+/// The statuses that occur in normal operation too. The three numeric values are NO_MORE_FILES,
+/// OBJECT_PATH_NOT_FOUND and CANNOT_DELETE (for a read-only file).
 const ORDINARY: [NtStatus; 9] = [
     NtStatus::SUCCESS,
     NtStatus::MORE_PROCESSING_REQUIRED,
@@ -44,7 +45,8 @@ const ORDINARY: [NtStatus; 9] = [
     NtStatus(0xC000_0121),
 ];
 
-/// How the programs report the kernel's EAGAIN. The loop device and SQLite make an I/O error of it.
+/// The error texts with which the programs report the kernel's EAGAIN. The loop device and SQLite turn it
+/// into an I/O error.
 const TRY_AGAIN: [&str; 4] = ["EAGAIN", "temporarily unavailable", "EIO", "SQLITE_IOERR"];
 
 impl Cause {
@@ -157,7 +159,8 @@ pub struct Report {
 }
 
 impl Report {
-    /// Whether all data are right, nothing was lost silently, and each error is the kernel's.
+    /// Whether all data is correct, nothing was lost silently, and every error was caused by the client's
+    /// kernel.
     pub fn all_kept(&self) -> bool {
         self.silent_losses.is_empty()
             && self

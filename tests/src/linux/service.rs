@@ -13,7 +13,7 @@ use crate::{
     volume::FileSystem,
 };
 
-/// What happens to the node with the clients.
+/// A fault of the node that serves the clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Display)]
 pub enum Fault {
     /// The node's cable is cut, and all its processes are killed.
@@ -22,7 +22,7 @@ pub enum Fault {
     /// Like `Death`, but the share also loses all unsynced changes.
     #[display("power cut")]
     PowerCut,
-    /// `holdfast nodes drain`, or `ctdb disable` in the control.
+    /// The node is drained with `holdfast nodes drain`, or with `ctdb disable` in a cluster without Holdfast.
     #[display("drain")]
     Drain,
 }
@@ -37,8 +37,8 @@ pub struct Service {
 }
 
 impl Service {
-    /// Starts the cluster, with its share on ext4. The address is moved by ctdbd if there is one, and
-    /// otherwise by Holdfast.
+    /// Starts the cluster, with its share on ext4. If the cluster runs ctdbd, ctdbd manages the public
+    /// address. Otherwise Holdfast does.
     pub async fn start(mut options: ClusterOptions) -> Result<Self> {
         let address = Machine::free_address();
         let has_ctdbd = options.clustering == Clustering::Ctdb && !options.clusterd;
@@ -63,7 +63,8 @@ impl Service {
         guest.mount(Machine::free_address(), &self.cluster.credentials(), options).await
     }
 
-    /// Injects a fault, waits until the address has moved, and returns the node that had it.
+    /// Injects a fault into the node that holds the public address, waits until the address has moved, and
+    /// returns that node.
     pub async fn inject(&mut self, fault: Fault) -> Result<usize> {
         let node = self.node_with_address(None).await?;
         match (fault, self.cluster.ctdbd(node)) {

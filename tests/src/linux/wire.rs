@@ -1,7 +1,8 @@
-//! Reads a client's SMB2 requests and their results from a capture, to tell whose fault an error is.
+//! Reads a client's SMB2 requests and their results from a packet capture, to tell whether the client or the
+//! server caused an error.
 //!
-//! Messages are found by their ProtocolId, without reassembling the streams. Linux and Samba send a header
-//! together with the fields that are read here.
+//! Messages are found by searching each packet for the ProtocolId. The TCP streams need not be reassembled,
+//! because Linux and Samba send the fields that are read here in the same packet as the header.
 
 use std::{
     collections::HashMap,
@@ -53,22 +54,23 @@ pub struct Exchange {
     pub client: SocketAddrV4,
     /// The name of the command in MS-SMB2 2.2.1.2, such as `CREATE`.
     pub command: &'static str,
-    /// The name with which its file was opened. Empty if it has none.
+    /// The name under which the request's file was opened. Empty if the request refers to no file.
     pub file: String,
     /// Where a READ or a WRITE begins.
     pub offset: Option<u64>,
-    /// Whether the request is a CREATE that would fail the second time: it makes, renames or deletes a name.
+    /// Whether the request is a CREATE for creating, renaming or deleting a file, and would thus fail if
+    /// repeated.
     pub changes_name: bool,
     /// Whether the request is a durable reconnect.
     pub is_reclaim: bool,
-    /// Whether the server has said that its open is durable.
+    /// Whether the server has granted durability to the open that the request refers to.
     pub is_durable: bool,
-    /// Whether the client has marked it as sent before.
+    /// Whether the client has flagged the request as a replay.
     pub is_replay: bool,
     /// Whether the request uses a FileId from an earlier connection, in place of the one that a reclaim
     /// returns.
     pub has_stale_file_id: bool,
-    /// `None` if it got no final response.
+    /// The status of the final response, or `None` if there was no final response.
     pub status: Option<NtStatus>,
 }
 
@@ -95,7 +97,8 @@ pub(super) fn seconds(at: SystemTime) -> f64 {
     at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs_f64()
 }
 
-/// The requests in a pcap file with Ethernet, IPv4 and TCP, in their order. The file may end within a packet.
+/// Extracts the requests from a pcap file of Ethernet, IPv4 and TCP packets, in order. The last packet may be
+/// truncated.
 pub(super) fn exchanges(capture: &[u8]) -> Vec<Exchange> {
     const FILE_HEADER_LEN: usize = 24;
     let mut reader = Reader::default();
@@ -147,7 +150,7 @@ impl Reader {
 
     fn read_request(&mut self, at: SystemTime, client: SocketAddrV4, message: &[u8]) -> Option<()> {
         let key = (client, field(message, 24)?);
-        // Count each request once, although TCP retransmits it when the server is dead.
+        // Skip TCP retransmissions, which occur when the server is dead.
         if self.requests.contains_key(&key) {
             return None;
         }
@@ -189,7 +192,7 @@ impl Reader {
     }
 }
 
-/// Where the data of the create context with one of these names begin (MS-SMB2 2.2.13.2).
+/// Finds a create context with one of these names, and returns the offset of its data (MS-SMB2 2.2.13.2).
 fn context_data(message: &[u8], names: [&[u8; 4]; 2]) -> Option<usize> {
     names.iter().find_map(|name| memmem::find(message, *name)).map(|at| at + 8)
 }

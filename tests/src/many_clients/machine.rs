@@ -20,7 +20,7 @@ const GIVE_UP_AFTER: Duration = Duration::from_secs(120);
 /// Pause between two attempts to reconnect. Real clients wait longer.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How soon after a failed request the client knows that its connection is lost.
+/// How long to wait after a failed request to see whether the connection was lost.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// A client machine with one connection.
@@ -33,7 +33,7 @@ pub(super) struct Machine {
 }
 
 impl Machine {
-    /// Connects for the first time, and opens its files.
+    /// Connects a new client, and opens its files.
     pub(super) async fn arrive(
         client: Client,
         number: usize,
@@ -43,8 +43,8 @@ impl Machine {
     ) -> Result<Self, SmbError> {
         let session = client.connect(server).await?;
         let tree = session.tree_connect(share).await?;
-        // The numbers continue from client to client, so that clients with a single file have different kinds
-        // of opens.
+        // An open's number determines its kind. Number the opens across all clients, so that the kinds vary
+        // even if each client has only one file.
         let mut opens = Vec::new();
         for open in 0..opens_each {
             opens.push(PlannedOpen::numbered("file", number * opens_each + open).open(&tree).await?);
@@ -57,10 +57,11 @@ impl Machine {
         self.session.ended().now_or_never().is_some()
     }
 
-    /// Connects to the share and disconnects from it, until the time is up or the connection is lost.
+    /// Repeatedly connects to the share and disconnects again, until the time is up or the connection is
+    /// lost.
     pub(super) async fn enter_until(self, until: Instant) -> Self {
         while Instant::now() < until && !self.is_cut_off() {
-            // The next attempt may succeed.
+            // Ignore errors, because the next attempt may succeed.
             if let Ok(tree) = self.session.tree_connect(&self.share).await {
                 let _ = tree.disconnect().await;
             }
@@ -121,7 +122,7 @@ impl Machine {
         while let Some(open) = self.opens.pop() {
             match open.reclaim_and_lock(tree).await {
                 Ok(open) => back.push(open),
-                // Requests that a lost connection left unanswered are repeated.
+                // The connection was lost before the response arrived, so keep the open for the next attempt.
                 Err(broken) if self.was_cut_off().await => {
                     reconnect.cut_off += 1;
                     self.opens.push(open);

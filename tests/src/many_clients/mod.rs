@@ -1,15 +1,16 @@
 //! Many clients, each with its own connection and `smbd` process. Their node dies, and all of them reconnect
 //! to the next node at the same moment.
 //!
-//! Before that, each client connects to the share and disconnects again and again, as programs that search
-//! for files do. In both cases, the work of one sidecar grows with the number of clients. That work must not
-//! make a node lose its service lease, which would disconnect its clients. Two watchers on each surviving
-//! node check that: they have files open in a share that only their node serves.
+//! Before the node dies, each client repeatedly connects to the share and disconnects, as programs that
+//! search for files do. In both phases, the load on one sidecar grows with the number of clients. This load
+//! must not make a node lose its service lease, which would disconnect its clients. To detect such a loss,
+//! each surviving node has two *watchers*: clients with open files in a share that only this node serves.
 //!
-//! How soon the clients are back depends on this machine, and on Samba: each session setup takes `smbd`
-//! several milliseconds of processor time. So the report contains the processor times. The control
-//! ([`ClusterOptions::unprotected`]) is a plain `smbd` with the same backlog. It does not die: its clients
-//! drop their connections, and reclaim their opens when its children have exited.
+//! How quickly the clients reconnect depends on this machine and on Samba, because each session setup costs
+//! `smbd` several milliseconds of processor time. The report therefore includes the processor times. The
+//! control ([`ClusterOptions::unprotected`]) is a plain `smbd` with the same listen backlog. The control is
+//! not killed. Instead, its clients drop their connections, and reclaim their opens once their `smbd`
+//! processes have exited.
 
 mod machine;
 mod report;
@@ -39,20 +40,19 @@ use crate::{
     smb_client::{Client, CreateRequest, Opened},
 };
 
-/// Session setups in flight when the clients connect for the first time. A larger number does not save time.
+/// How many clients log in concurrently at the start of a run. A larger number does not save time.
 const LOGINS_AT_A_TIME: usize = 16;
 
-/// Clients on each surviving node that check whether it continues to serve.
+/// The number of clients on each surviving node that check whether the node keeps serving.
 const WATCHERS: usize = 2;
 
 /// How often the status of the clients is polled while they reconnect.
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How long the clients stay after the last one is back: longer than a service lease, so that a lost lease is
-/// noticed.
+/// How long to keep watching after the last client has reconnected, so that a lost service lease can show up.
 const STAY: Duration = Duration::from_secs(1);
 
-/// Gives a plain `smbd` the backlog that the shim sets.
+/// The source of a library that gives a plain `smbd` the same listen backlog that the shim sets.
 const LONG_BACKLOG: &str = "#include <sys/syscall.h>\n#include <unistd.h>\n\
     int listen(int socket, int backlog) { return syscall(SYS_listen, socket, 1 << 30); }";
 
@@ -61,12 +61,12 @@ const LONG_BACKLOG: &str = "#include <sys/syscall.h>\n#include <unistd.h>\n\
 pub struct Options {
     /// Number of clients.
     pub clients: usize,
-    /// Number of files that each of them has open.
+    /// The number of files that each client has open.
     pub opens_each: usize,
     /// How long the clients connect to the share again and again before a node dies.
     pub entering: Duration,
-    /// Number of nodes that die, one after the other. The first is a follower, and its clients reconnect to
-    /// the leader. The second is this leader.
+    /// The number of nodes to kill, one after the other. The first victim is a follower, whose clients
+    /// reconnect to the leader. The second victim is that leader.
     pub deaths: usize,
     /// The cluster and its Samba.
     pub cluster: ClusterOptions,
@@ -119,7 +119,8 @@ pub async fn run(mut options: Options) -> Result<Report> {
             ));
         }
         let worked_before = processor_times(&cluster, next, &survivors);
-        // Reaping hundreds of processes takes a while. The clients continue meanwhile.
+        // Reaping hundreds of processes takes a while. `block_in_place` lets the clients keep running
+        // meanwhile.
         if !is_control {
             block_in_place(|| cluster.kill(home))?;
         }
@@ -160,7 +161,7 @@ pub async fn run(mut options: Options) -> Result<Report> {
     Ok(report)
 }
 
-/// When the newest failover began, since the Unix epoch.
+/// When the node of the latest failover was declared down, as the time since the Unix epoch.
 async fn declared_down_at(cluster: &mut Cluster, asked: usize) -> Result<Duration> {
     let steps = cluster.wait_for_failover(asked, |_| true).await?.steps;
     let down = steps.iter().find(|step| step.kind() == FailoverStepKind::DeclaredDown);

@@ -19,11 +19,11 @@ pub struct Reconnect {
     pub logged_in: Option<Duration>,
     /// When the client's tree connect succeeded.
     pub connected: Option<Duration>,
-    /// When the client had reclaimed all files that are not lost. `None` if it gave up.
+    /// When the client had finished reclaiming its files. `None` if it gave up.
     pub back: Option<Duration>,
-    /// Files that the client could not reclaim without a change.
+    /// An error for each open that the client could not reclaim, or that came back changed.
     pub lost: Vec<ReclaimError>,
-    /// How often the client lost a connection again.
+    /// How often the client lost its new connection while it was reconnecting.
     pub cut_off: usize,
     /// The error of the client's last failed attempt.
     pub last_problem: Option<String>,
@@ -32,9 +32,9 @@ pub struct Reconnect {
 /// The death of one node, and how its clients reconnected.
 #[derive(Clone, Debug)]
 pub struct NodeDeath {
-    /// Whether the node led the cluster. `None` in the control.
+    /// Whether the node led the cluster. `None` without Holdfast.
     pub leads: Option<bool>,
-    /// The time from the signal until the node was declared down. Zero in the control.
+    /// The time from the signal until the node was declared down. Zero without Holdfast.
     pub down_after: Duration,
     /// Clients that lost their connections before the kill.
     pub cut_off_before: usize,
@@ -55,7 +55,7 @@ impl NodeDeath {
         self.cut_off_before + self.cut_off_after + again
     }
 
-    /// Files that were not reclaimed without a change, including all files of clients that gave up.
+    /// The number of opens that were lost or came back changed, including all opens of clients that gave up.
     pub fn lost(&self) -> usize {
         let of_client =
             |client: &Reconnect| if client.back.is_some() { client.lost.len() } else { client.opens };
@@ -72,7 +72,7 @@ impl NodeDeath {
         self.cut_off() == 0 && self.lost() == 0 && self.away() == 0 && self.leases_lost.is_empty()
     }
 
-    /// The phases of a reconnect, with the time of each client.
+    /// The phases of a reconnect, each with the times at which the clients completed it.
     fn times(&self) -> [(&'static str, Vec<Duration>); 3] {
         let times = |of_client: fn(&Reconnect) -> Option<Duration>| {
             self.reconnects.iter().filter_map(of_client).collect()

@@ -6,10 +6,10 @@
 //! - In the modes that kill, the node is dead *before* it can see that the client closed the connection. A
 //!   server that sees the FIN disconnects its durable opens in the normal way, and the test would prove
 //!   nothing. For the same reason, a node that was cut off never sees a close.
-//! - All earlier closes are handled before a connection is routed, and before any data from a client is
-//!   forwarded. Otherwise the client could return to the old node, where its test passes for the wrong
-//!   reason, or another client's request could reach a node that should be dead. Even so, each test must
-//!   check the nodes of its connections ([`Proxy::log`]).
+//! - The proxy handles all pending closes before it routes a connection or forwards a client's data.
+//!   Otherwise the client could return to the old node, where its test would pass for the wrong reason, or
+//!   another client's request could reach a node that should be dead. Even so, each test must check to which
+//!   nodes its connections were routed ([`Proxy::log`]).
 
 mod responses;
 
@@ -230,9 +230,9 @@ struct OpenConnection {
     backend: usize,
     /// The source address that the node sees.
     peer: SocketAddr,
-    /// The client's socket, to detect a FIN that no pump has read yet.
+    /// A copy of the client's socket, used to detect a FIN that the connection's `Pump` has not read yet.
     client: OwnedFd,
-    /// The node's socket, to detect that its process has ended.
+    /// A copy of the socket to the node, used to detect that the serving process has exited.
     server: OwnedFd,
 }
 
@@ -242,13 +242,14 @@ struct Router {
     mode: Mode,
     backends: Vec<SocketAddr>,
     inject_fault: InjectFault,
-    /// How many more faults it may inject.
+    /// How many more faults the router may inject.
     faults_left: usize,
-    /// A fault could not be injected, so later events prove nothing.
+    /// Whether injecting a fault has failed. The test could then prove nothing, so all new connections are
+    /// refused.
     broken: bool,
-    /// Nodes that must not see any close.
+    /// The nodes that have been cut off. The proxy hides from them that a client has closed its connection.
     cut_off: BTreeSet<usize>,
-    /// The node for the next connection, if it accepts.
+    /// The node to try first for the next connection.
     current: usize,
     /// Number of accepted connections.
     connections: usize,
@@ -261,7 +262,7 @@ impl Router {
         let shared = Arc::new(AsyncMutex::new(self));
         let mut pumps = JoinSet::new();
         loop {
-            // The error concerns only this connection (accept(2)).
+            // An error from accept(2) affects only one connection, so keep listening.
             let Ok((client, _)) = listener.accept().await else { continue };
             let mut router = shared.lock().await;
             router.act_on_unread_closes().await;
@@ -302,7 +303,8 @@ impl Router {
             Mode::KillChild => Some(Fault::KillChild { peer }),
             Mode::Partition => Some(Fault::CutOff),
         };
-        // After a partition, connections to the lost node continue to exist, and may be closed later.
+        // Connections to an isolated node stay open, and the client may close them later. That must not cause
+        // another fault.
         if self.cut_off.contains(&backend) {
             return;
         }
@@ -326,13 +328,15 @@ impl Router {
         self.log.note(Event::Fault { backend, fault });
         match fault {
             Fault::Kill => self.open.retain(|_, open| open.backend != backend),
-            // The process may have served several connections.
+            // The killed process may have served several connections, so forget all that the server has
+            // closed.
             Fault::KillChild { .. } => self.open.retain(|_, open| !has_hung_up(&open.server)),
             Fault::CutOff => drop(self.cut_off.insert(backend)),
         }
     }
 
-    /// Returns the number of the connection, its node, and the socket to that node.
+    /// Chooses a node for a new connection, and connects to it. Returns the connection's number, the node,
+    /// and the socket to that node.
     async fn route(&mut self, client: &TcpStream) -> Option<(usize, usize, TcpStream)> {
         self.connections += 1;
         let connection = self.connections;
@@ -352,8 +356,8 @@ impl Router {
         Some((connection, backend, upstream))
     }
 
-    /// Connects to the first node that accepts, starting with `first`. Modes that use one node try only that
-    /// one.
+    /// Tries the nodes in order, starting with `first`, until one accepts the connection. `Pin` and
+    /// `KillChild` try only `first`.
     async fn connect(&self, first: usize) -> Option<(usize, TcpStream)> {
         let candidates = match self.mode {
             _ if self.broken => 0,
@@ -394,7 +398,7 @@ struct Pump {
 impl Pump {
     /// Forwards data in both directions until both sides have closed.
     async fn run(self, client: TcpStream, server: TcpStream) {
-        // SMB waits for each small message, and Nagle's algorithm would delay every one.
+        // Disable Nagle's algorithm, which would delay each of SMB's small requests and responses.
         let _ = client.set_nodelay(true);
         let _ = server.set_nodelay(true);
         let (from_client, to_client) = client.into_split();
@@ -409,7 +413,7 @@ impl Pump {
         let mut buffer = vec![0; BUFFER_LEN];
         while let Ok(len @ 1..) = from_client.read(&mut buffer).await {
             self.router.lock().await.act_on_unread_closes().await;
-            // If the server has closed, the other direction ends too, which closes the client's side.
+            // If the server has closed the connection, `server_to_client` passes the close on to the client.
             if to_server.write_all(&buffer[..len]).await.is_err() {
                 break;
             }
@@ -417,11 +421,11 @@ impl Pump {
         let mut router = self.router.lock().await;
         router.client_closed(self.connection).await;
         if router.cut_off.contains(&self.backend) {
-            // Dropping the socket's write half would send a FIN.
+            // Forget the socket's write half, because dropping it would send a FIN to the isolated node.
             to_server.forget();
             return;
         }
-        // The server may see the close only after the router has handled it.
+        // Pass the close on only now, after the router has had its chance to kill the node.
         let _ = to_server.shutdown().await;
     }
 
@@ -432,7 +436,8 @@ impl Pump {
             for status in responses.read(&buffer[..len]) {
                 self.log.note(Event::TreeConnect { connection: self.connection, status });
             }
-            // Continue to read if the client is gone: closing this side would tell the node.
+            // Keep reading even if the client is gone. Closing this socket would reveal the disconnect to the
+            // node.
             let _ = to_client.write_all(&buffer[..len]).await;
         }
         let _ = to_client.shutdown().await;
@@ -441,8 +446,8 @@ impl Pump {
 
 /// Whether the peer of a socket has closed it, even if there is unread data before the close.
 fn has_hung_up(socket: &OwnedFd) -> bool {
-    // Linux has the flag POLLRDHUP for this, which `nix` does not define. Errors and full hang-ups are always
-    // reported.
+    // Linux reports a half-closed connection with POLLRDHUP, which `nix` does not define. Errors and full
+    // hang-ups are always reported.
     let hung_up = PollFlags::from_bits_retain(libc::POLLRDHUP);
     let mut fds = [PollFd::new(socket.as_fd(), hung_up)];
     poll(&mut fds, PollTimeout::ZERO) == Ok(1)
@@ -509,14 +514,15 @@ mod tests {
     // Close the connection with a shutdown. Dropping the socket is not enough, because a process that another
     // test has just forked briefly holds a copy of every socket.
 
-    /// Closes with unread data in flight. A slow proxy would handle the next connection first.
+    /// Sends some data and then closes the connection. A proxy that noticed the close only after reading the
+    /// data could route the next connection too early.
     async fn close_with_data(stream: &mut TcpStream) {
         stream.write_all(b"last words").await.unwrap();
         stream.shutdown().await.unwrap();
     }
 
-    /// In the steps, `+` connects, and a digit closes the connection with that number. A path has the node of
-    /// each connection, `-` for none, and `†` for each fault.
+    /// In `steps`, `+` opens a connection, and a digit closes the connection with that number. `path` lists
+    /// the node to which each connection is routed, with `-` for a refused connection and `†` for a fault.
     #[tokio::test]
     async fn each_mode_routes_and_kills_as_it_says() {
         for (mode, faults_max, steps, path, dead) in [
@@ -553,7 +559,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_node_that_was_cut_off_lives_and_hears_of_no_close() {
-        // Two connections to the node that will be cut off, with the node's ends.
+        // Open two connections to the node that will be cut off, and keep both ends of each.
         let listener = TcpListener::bind(net::free_endpoint()).await.unwrap();
         let lost = listener.local_addr().unwrap();
         let other = node(1).await;

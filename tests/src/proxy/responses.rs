@@ -31,7 +31,8 @@ impl Responses {
         Self { codec: transport_codec(), unread: BytesMut::new() }
     }
 
-    /// Parses more data. Returns the status of each answer to a tree connect that this data completes.
+    /// Parses the next bytes of the stream. Returns the status of each TREE_CONNECT response that is now
+    /// complete.
     pub(super) fn read(&mut self, bytes: &[u8]) -> Vec<NtStatus> {
         self.unread.extend_from_slice(bytes);
         let mut answers = Vec::new();

@@ -33,7 +33,7 @@ impl Smbd {
         TdbFile::open(&libtdb, &self.lock_dir(), database).expect("smbd is running")
     }
 
-    /// Images of all its durable opens.
+    /// Captures images of all durable opens of this `smbd`.
     ///
     /// # Panics
     /// If it is not running, or if the records have another layout.

@@ -1,9 +1,9 @@
 //! Changed copies of Samba's libraries, which imitate other builds of Samba.
 //!
-//! [`bind`] imitates `-Bsymbolic-functions`, as Ubuntu links them. Such a library calls its own functions,
-//! even if a preloaded library defines the same names. The linker makes these calls direct. In the copies
-//! they still pass through the global offset table, but the loader no longer looks the names up. Inlining by
-//! link-time optimization is not imitated.
+//! [`bind`] imitates the linker option `-Bsymbolic-functions`, which Ubuntu uses for Samba. A library linked
+//! in this way calls its own functions, even if a preloaded library defines the same names. The real linker
+//! makes these calls direct. In the copies, the calls still pass through the global offset table, but the
+//! loader no longer looks up their names. Inlining by link-time optimization is not imitated.
 
 use std::{fs, io, path::Path, process::Command};
 
@@ -17,7 +17,8 @@ use object::{
 
 use crate::files::prepare;
 
-/// How the names of Samba's public libraries begin. The private ones are in a directory `samba`.
+/// The name prefixes of Samba's public libraries. Its private libraries are recognised by their directory,
+/// `samba`.
 const PUBLIC_LIBRARIES: [&str; 10] = [
     "libdcerpc",
     "libldb",
@@ -34,8 +35,8 @@ const PUBLIC_LIBRARIES: [&str; 10] = [
 /// The bytes of a changed library.
 pub(super) type Changed = Result<Vec<u8>, Box<dyn std::error::Error + Send + Sync>>;
 
-/// Writes changed copies of Samba's libraries into a directory. `ldd` lists the libraries of an `smbd` by
-/// their paths below `root`.
+/// Applies `change` to each of Samba's libraries, and writes the results into `to`. The command `ldd` must
+/// list the libraries of `smbd`, with paths relative to `root`.
 pub(super) fn copy(
     ldd: &mut Command,
     root: &Path,
@@ -43,7 +44,7 @@ pub(super) fn copy(
     change: impl Fn(&[u8]) -> Changed,
 ) -> Result<()> {
     let listed = crate::process::stdout_of(ldd).map_err(prepare(to))?;
-    // "libsmbconf.so.0 => /lib/x86_64-linux-gnu/libsmbconf.so.0 (0x00007f5e3c000000)"
+    // A line looks like "libsmbconf.so.0 => /lib/x86_64-linux-gnu/libsmbconf.so.0 (0x00007f5e3c000000)".
     for line in listed.lines() {
         let [name, "=>", path, _] = line.split_whitespace().collect::<Vec<_>>()[..] else { continue };
         if path.contains("/samba/") || PUBLIC_LIBRARIES.iter().any(|prefix| name.starts_with(prefix)) {
@@ -68,8 +69,9 @@ pub(super) fn replace(library: &[u8], section: &str, from: &str, to: &str) -> Ch
     Ok(changed)
 }
 
-/// Replaces each relocation against a function of the library itself by a relative one. The loader accepts
-/// these in the procedure linkage table only if it does not bind lazily.
+/// Binds a library's calls to its own functions, by turning their relocations into relative relocations. The
+/// result needs `LD_BIND_NOW`, because with lazy binding the loader rejects relative relocations in the
+/// procedure linkage table.
 pub(super) fn bind(library: &[u8]) -> Changed {
     let file = ElfFile64::<Endianness>::parse(library)?;
     let endian = file.endian();

@@ -41,14 +41,14 @@ use crate::{
 /// The share that every node serves.
 pub const SHARE: &str = "share";
 
-/// Where an `smbd` listens on a machine of its own, and where clients expect it.
+/// The standard SMB port. An `smbd` listens on it if it has a machine of its own.
 pub const SMB_PORT: u16 = 445;
 
-/// NetBIOS name of every node. It must be the same, because the machine's SID is stored under it.
+/// The NetBIOS name. All nodes must use the same name, because Samba stores the machine's SID under it.
 const NETBIOS_NAME: &str = "HOLDFAST";
 
-/// The accounts for SMB users if `smbd` runs as root. By default only the first is used. Every Linux has
-/// them. `nobody` is not among them, because Samba treats it as a guest.
+/// The Unix accounts of the SMB users when `smbd` runs as root. These accounts exist on every Linux system,
+/// and by default only the first is used. `nobody` would not work, because Samba treats it as a guest.
 const ACCOUNTS_FOR_ROOT: [&str; 3] = ["daemon", "bin", "mail"];
 
 const PASSWORD: &str = "holdfast-secret";
@@ -78,7 +78,8 @@ impl SambaSite {
         let dir =
             tempfile::Builder::new().prefix("holdfast-").tempdir().map_err(prepare(&env::temp_dir()))?;
         let site = Self { tools, dir, accounts };
-        // The SMB user needs access to the share. Private files have their own directory below this one.
+        // Open up the site's directory, so that the SMB user can reach the share. Private files are kept in
+        // restricted subdirectories.
         set_mode(site.dir.path(), 0o755)?;
         make_share_dir(&site.share_dir())?;
         site.make_user_database()?;
@@ -132,7 +133,7 @@ impl SambaSite {
         for share in &options.shares_apart {
             make_share_dir(&self.dir_of_share_apart(share))?;
         }
-        // In a CTDB cluster, the users are in a clustered database.
+        // Only a standalone `smbd` needs a copy of the user database. In a Samba cluster, the nodes share it.
         if options.ctdbd_socket.is_none() {
             copy_files(&self.user_database(), &dir.join("private"))?;
         }
@@ -154,8 +155,8 @@ impl SambaSite {
         self.create_users(&config)
     }
 
-    /// Creates the users of a CTDB cluster through one of its nodes, whose `ctdbd` must be healthy. Call it
-    /// once.
+    /// Creates the users of a CTDB cluster through one of its nodes, whose `ctdbd` must be healthy. Call this
+    /// only once per cluster.
     pub fn create_clustered_users(&self, node: &Smbd) -> Result<()> {
         self.create_users(&node.config_file())
     }
@@ -179,7 +180,7 @@ impl SambaSite {
             .spawn()
             .map_err(prepare(program))?;
         let mut stdin = child.stdin.take().expect("it was asked for");
-        // If `pdbedit` ends without reading, its output says why.
+        // Ignore a write error. If `pdbedit` has exited early, its own output is reported below.
         let _ = io::Write::write_all(&mut stdin, format!("{PASSWORD}\n{PASSWORD}\n").as_bytes());
         drop(stdin);
         let output = child.wait_with_output().map_err(prepare(program))?;
@@ -375,7 +376,7 @@ impl Smbd {
         self.tools = tools;
     }
 
-    /// Connects a client to this `smbd` and to the default share.
+    /// Connects a client to the default share of this `smbd`.
     pub async fn connect(&self, client: &Client) -> Result<(Session, Tree), SmbError> {
         let session = client.connect(self.address()).await?;
         let share = session.tree_connect(&self.share()).await?;
@@ -414,7 +415,8 @@ impl Smbd {
         )
         .map_err(|wait| self.not_serving(&format!("does not listen: {wait}")))?;
 
-        // Until its notifyd has registered this name, Samba refuses tree connects with NO_MEMORY.
+        // Wait until notifyd has registered itself in `names.tdb`. Before that, Samba refuses tree connects
+        // with NO_MEMORY.
         let names = self.lock_dir().join("names.tdb");
         let has_notifyd = |names: Vec<u8>| memchr::memmem::find(&names, b"notify-daemon").is_some();
         wait::try_until!(fs::read(&names).is_ok_and(has_notifyd) || !self.is_running(), "its notifyd")
@@ -450,7 +452,7 @@ impl Smbd {
         }
     }
 
-    /// The process id of the child that serves a client, given by the client's address.
+    /// The process id of the `smbd` child that serves the client at this address.
     pub fn child_of(&self, client: SocketAddr) -> Result<i32> {
         let socket = self
             .pid()
@@ -470,7 +472,7 @@ impl Smbd {
         Ok(child)
     }
 
-    /// Kills the children for which `is_victim` holds with SIGKILL, and does not wait.
+    /// Sends SIGKILL to each child that `is_victim` selects, without waiting for it to exit.
     pub(crate) fn kill_children(&self, is_victim: impl Fn(i32) -> bool) {
         for child in self.processes().into_iter().filter(|&pid| Some(pid) != self.pid() && is_victim(pid)) {
             // The process may have exited already.
@@ -478,7 +480,8 @@ impl Smbd {
         }
     }
 
-    /// Drops a client's connection, and returns when its process has ended. Then its opens are disconnected.
+    /// Drops a client's connection, and waits until the `smbd` process that served it has exited. By then,
+    /// the client's opens are marked as disconnected.
     pub async fn lose_client(&self, session: &Session) -> Result<()> {
         let process = self.child_of(session.client_address())?;
         session.drop_connection().await;

@@ -21,7 +21,7 @@ use crate::files::prepare;
 /// Where distributions install servers. An ordinary user's PATH does not contain these directories.
 const SERVER_DIRS: [&str; 3] = ["/usr/sbin", "/usr/local/sbin", "/usr/local/samba/sbin"];
 
-/// The packages of Debian with all programs.
+/// The Debian packages that provide all the programs that the tests use.
 const PACKAGES: &str = "samba samba-testsuite samba-vfs-modules smbclient ctdb";
 
 /// The environment variable that says where the root directories are. There is one root directory for each
@@ -62,8 +62,8 @@ pub struct SambaTools {
 enum Home {
     /// Installed on this machine.
     Machine,
-    /// In a root directory. The temporary directory contains a command for each program, which enters the
-    /// root. It is removed when the last user is dropped.
+    /// Installed in a root directory. For each program, `commands` contains a wrapper that runs it inside
+    /// that root. The wrappers are removed when the last clone is dropped.
     Root { root: PathBuf, commands: Arc<TempDir> },
 }
 
@@ -73,9 +73,9 @@ impl SambaTools {
         Self::at(Home::Machine)
     }
 
-    /// The Samba in a root directory: an absolute path, or a name below [`SAMBA_ROOTS`] such as `4.22`. Its
-    /// processes see the temporary directory and the built shim at their ordinary paths. Only root can use
-    /// it.
+    /// Uses the Samba in a root directory. `version` is an absolute path, or a name below [`SAMBA_ROOTS`]
+    /// such as `4.22`. The temporary directory and the built shim are visible inside at their usual paths.
+    /// This requires root privileges.
     pub fn in_root(version: &str) -> Result<Self> {
         let root = roots().join(version);
         ensure!(
@@ -196,7 +196,7 @@ fn roots() -> PathBuf {
     env::var_os(SAMBA_ROOTS).map_or_else(|| PathBuf::from(DEFAULT_ROOTS), PathBuf::from)
 }
 
-/// Creates a directory with a command for each program in a root directory.
+/// Creates a temporary directory of wrappers, each of which runs one of Samba's programs inside `root`.
 fn commands_of(root: &Path) -> Result<TempDir> {
     let temporary = env::temp_dir();
     let commands =

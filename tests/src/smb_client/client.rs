@@ -1,7 +1,7 @@
 //! The client's handles: a client machine, its sessions, tree connects and opens.
 //!
-//! Dropping a handle does not end anything. An open, tree connect or session ends by its own request or with
-//! the TCP connection, as on a real client.
+//! Dropping a handle sends nothing to the server. As on a real client, an open, a tree connect or a session
+//! lasts until it is closed explicitly or the TCP connection ends.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -72,7 +72,7 @@ impl Client {
     }
 }
 
-/// An authenticated session, alone on its TCP connection.
+/// An authenticated session. Each session has its own TCP connection.
 #[derive(Clone, Debug)]
 pub struct Session {
     connection: Connection,
@@ -162,7 +162,7 @@ impl Tree {
         self.transfer(command, body, 0).await
     }
 
-    /// Sends a request with `len` bytes of payload in it or in its response.
+    /// Sends a request, charging enough credits for `len` bytes of payload in either direction.
     pub(super) async fn transfer(
         &self,
         command: Command,
@@ -212,8 +212,9 @@ impl Opened {
         }
     }
 
-    /// The CREATE that reclaims this open on a later connection, with the context that matches the original
-    /// one. Fields that the server ignores (MS-SMB2 3.3.5.9.7, 3.3.5.9.12) are repeated.
+    /// Builds the CREATE that reclaims this open on a later connection. Its reconnect context has the same
+    /// version as the original durable request. Fields that the server ignores (MS-SMB2 3.3.5.9.7,
+    /// 3.3.5.9.12) keep their original values.
     pub fn reconnect_request(&self) -> CreateRequest {
         let file_id = self.file_id();
         let durability = match self.request.durability {

@@ -38,13 +38,13 @@ use super::{
 /// Capacity of the queue of requests that are not yet encoded.
 const QUEUED_REQUESTS_MAX: usize = 1024;
 
-/// No further request is encoded while more bytes than this wait for the socket.
+/// The connection stops encoding requests while this many bytes are waiting to be written to the socket.
 const UNWRITTEN_BYTES_MAX: usize = 1 << 20;
 
 /// The largest message accepted: the largest read that Samba offers, 8 MiB, and room for the headers.
 const MESSAGE_LEN_MAX: usize = (8 << 20) + 1024;
 
-/// Capacity for break notifications that a subscriber has not read. If it is full, the oldest are dropped.
+/// How many unread break notifications are kept for a subscriber. Beyond this number, the oldest are dropped.
 const UNREAD_BREAKS_MAX: usize = 1024;
 
 /// The handle of a connection.
@@ -178,8 +178,8 @@ impl Breaks {
     }
 }
 
-/// The state of one connection. The order of the fields matters when they are dropped: `submitted` is last,
-/// because its end tells [`Connection::drop_now`] that the socket is closed.
+/// The state of one connection. `submitted` must be the last field, so that it is dropped after the socket:
+/// [`Connection::drop_now`] takes the closing of this channel to mean that the socket is closed.
 struct ConnectionTask {
     messages: FramedRead<OwnedReadHalf, LengthDelimitedCodec>,
     write_half: OwnedWriteHalf,
@@ -188,7 +188,8 @@ struct ConnectionTask {
     next_message_id: u64,
     /// Credits that the server has granted and that were not yet used.
     credits: u64,
-    /// A request that waits for credits. No other is sent before it, which keeps the order of requests.
+    /// A request that is waiting for credits. Later requests queue behind it, so that their order is
+    /// preserved.
     short_of_credits: Option<Submitted>,
     /// Requests without a final response, by MessageId. The credits limit their number.
     unanswered: HashMap<u64, oneshot::Sender<Response>>,

@@ -6,7 +6,8 @@ use super::types::Command;
 
 /// Why a request failed.
 ///
-/// [`SmbError::status`] separates a refusal by the server from all other errors. Most tests need no more.
+/// Most tests need only [`SmbError::status`], which distinguishes a refusal by the server from all other
+/// errors.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SmbError {
@@ -97,7 +98,7 @@ statuses! {
     MORE_PROCESSING_REQUIRED = 0xC000_0016;
     /// Access is denied.
     ACCESS_DENIED = 0xC000_0022;
-    /// No such file; for a reconnect: no such open.
+    /// The file does not exist. In response to a reconnect, it means that the open does not exist.
     OBJECT_NAME_NOT_FOUND = 0xC000_0034;
     /// The name already exists.
     OBJECT_NAME_COLLISION = 0xC000_0035;
@@ -125,9 +126,11 @@ statuses! {
     NOT_FOUND = 0xC000_0225;
     /// The session does not exist (any more).
     USER_SESSION_DELETED = 0xC000_0203;
-    /// The file is not available now. For a persistent handle: its client may still reclaim it.
+    /// The file is temporarily unavailable, for example because a client may still reclaim a persistent
+    /// handle to it.
     FILE_NOT_AVAILABLE = 0xC000_0467;
-    /// The share is not available now: the answer to a tree connect at a node that does not serve it.
+    /// The share is temporarily unavailable. A node refuses a tree connect with this status if another node
+    /// serves the share.
     SHARE_UNAVAILABLE = 0xC000_0480;
 }
 

@@ -18,9 +18,9 @@
 //! # Ok(()) }
 //! ```
 //!
-//! It uses dialect 3.0.2, the simplest with durable handles v2 and leases v2: it has no pre-authentication
-//! hash, and tree connects need no signature, unlike 3.1.1. Requests are not signed; if a server requires
-//! signing, the result is [`SmbError::Protocol`]. There is no encryption, multichannel, compounding,
+//! The client speaks dialect 3.0.2, which has durable handles v2 and leases v2 but is simpler than 3.1.1: it
+//! needs neither a pre-authentication hash nor signed tree connects. Requests are never signed, so a server
+//! that requires signing causes [`SmbError::Protocol`]. There is no encryption, multichannel, compounding,
 //! DFS or directory enumeration.
 //!
 //! What must stay true:
@@ -30,8 +30,8 @@
 //!   of tasks may use them at the same time, limited by the credits that the server grants.
 //! - Malformed data results in an error that names the structure and the problem, never in a panic.
 //!
-//! It shares no code with the SMB server or with Holdfast, so that an error in an encoding cannot cancel
-//! itself out.
+//! The client shares no code with the SMB server or with Holdfast, so an encoding bug cannot hide by being
+//! the same on both sides.
 
 mod client;
 mod connection;

@@ -1,6 +1,6 @@
 //! Authentication with NTLMv2 by the `ntlmclient` crate.
 //!
-//! SESSION_SETUP contains its tokens without SPNEGO, which Windows and Samba accept.
+//! The NTLM tokens are sent in SESSION_SETUP without an SPNEGO wrapper. Windows and Samba both accept this.
 
 use std::fmt::Display;
 
@@ -8,7 +8,7 @@ use ntlmclient::{ChallengeResponse, Flags, Message, NegotiateMessage, OsVersion,
 
 use super::{error::SmbError, types::Credentials};
 
-/// The flags of both messages.
+/// The flags of the NEGOTIATE and AUTHENTICATE messages.
 const FLAGS: Flags = Flags::NEGOTIATE_UNICODE
     .union(Flags::REQUEST_TARGET)
     .union(Flags::NEGOTIATE_NTLM)

@@ -150,7 +150,8 @@ impl Opened {
 
     /// Asks for the free space of the file's volume, and drops the result (MS-SMB2 2.2.37; MS-FSCC 2.5.8).
     pub async fn query_free_space(&self) -> Result<(), SmbError> {
-        // InfoType, class and the length of the output. There is no input.
+        // After StructureSize come InfoType, FileInfoClass and OutputBufferLength. The request has no input
+        // buffer.
         let body = Body::default().u16(41).u8(2).u8(3).u32(24).bytes(&[0; 16]).file_id(self.file_id()).u8(0);
         self.tree.call(Command::QueryInfo, body).await.map(drop)
     }
@@ -229,7 +230,7 @@ impl Opened {
             .u32(OUTPUT_LEN_MAX)
             .u32(IS_FSCTL)
             .u32(0)
-            // StructureSize includes one byte of the buffer.
+            // StructureSize includes one byte of the buffer, so send a zero byte if there is no input.
             .bytes(if input.is_empty() { &[0] } else { input });
         self.tree.call(Command::Ioctl, body).await
     }

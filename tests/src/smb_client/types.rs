@@ -91,12 +91,13 @@ macro_rules! identity {
 }
 
 identity! {
-    /// The client machine (MS-SMB2 2.2.3). A lease can only be reclaimed with the ClientGuid to which it was
-    /// granted.
+    /// Identifies the client machine (MS-SMB2 2.2.3). A lease can only be reclaimed with the ClientGuid to
+    /// which it was granted.
     ClientGuid;
-    /// The CREATE of a durable v2 open (MS-SMB2 2.2.13.2.11). It is needed to reclaim the open.
+    /// Identifies the CREATE of a durable v2 open (MS-SMB2 2.2.13.2.11). The client needs it to reclaim the
+    /// open.
     CreateGuid;
-    /// The lease of an open, within its ClientGuid (MS-SMB2 2.2.13.2.8).
+    /// Identifies a lease among the leases of one ClientGuid (MS-SMB2 2.2.13.2.8).
     LeaseKey;
 }
 
@@ -266,7 +267,8 @@ pub enum CreateAction {
     Overwritten = 0x3,
 }
 
-/// The durable handle context of a CREATE. The protocol allows only one, except DHnQ together with DHnC.
+/// The durable handle context of a CREATE. The protocol allows only one such context per request, apart from
+/// the combination of DHnQ and DHnC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Durability {
     /// No context.
@@ -365,7 +367,7 @@ pub struct CreateRequest {
     pub system: ClientSystem,
 }
 
-/// The default timeout of the constructors: the longest that Samba and Windows grant.
+/// The durable timeout that requests ask for by default. It is the longest that Samba and Windows grant.
 const DURABLE_TIMEOUT: Duration = Duration::from_secs(300);
 
 impl CreateRequest {
@@ -507,14 +509,15 @@ impl LockElement {
 /// LockSequenceNumber and LockSequenceIndex (MS-SMB2 2.2.26), by which the server detects a repeated LOCK.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LockSequence {
-    /// The bucket: 1 to 64. 0 disables the detection.
+    /// The slot in which the server remembers this request, from 1 to 64. With 0, the server does not detect
+    /// repeated requests.
     pub index: u8,
-    /// The number in the bucket: 0 to 15.
+    /// The sequence number within the slot, from 0 to 15.
     pub number: u8,
 }
 
 impl LockSequence {
-    /// No detection.
+    /// Turns off the detection of repeated LOCK requests.
     pub const NONE: Self = Self { index: 0, number: 0 };
 }
 

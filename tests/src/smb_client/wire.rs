@@ -23,8 +23,8 @@ const DIALECT: u16 = 0x0302;
 /// Length of the packet header (MS-SMB2 2.2.1).
 const HEADER_LEN: usize = 64;
 
-/// Credits that each request asks for. The server decides how many it grants. With enough credits, a load
-/// generator can have hundreds of requests in flight on one connection.
+/// The number of credits that each request asks for. The server decides how many it grants. With enough
+/// credits, a load generator can have hundreds of requests in flight on one connection.
 const CREDITS_WANTED: u16 = 256;
 
 /// Bytes of payload for each credit (MS-SMB2 3.1.5.2).
@@ -33,7 +33,7 @@ const BYTES_PER_CREDIT: usize = 65536;
 /// The MessageId of break notifications (MS-SMB2 2.2.23).
 pub(super) const UNSOLICITED_MESSAGE_ID: u64 = u64::MAX;
 
-/// A request without a MessageId.
+/// A request that has not been assigned a MessageId yet.
 #[derive(Debug)]
 pub(super) struct Request {
     pub(super) command: Command,

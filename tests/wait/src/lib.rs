@@ -6,7 +6,8 @@
 //! wait::let_pass("the service lease", LEASE).await;
 //! ```
 //!
-//! These are macros, so that a condition can use `.await` and `?`, and borrow what the message shows.
+//! `until!` and its variants are macros, so that a condition can use `.await` and `?`, and can borrow the
+//! same variables as the failure message.
 
 use std::{
     fmt::{self, Display},
@@ -20,8 +21,8 @@ pub const LIMIT: Duration = Duration::from_secs(120);
 
 /// Evaluates a [`Condition`] until it holds, and returns its value. For `async` code.
 ///
-/// The other arguments are those of `format!`, and say what is awaited. They are evaluated after [`LIMIT`],
-/// so they can also show the last state.
+/// The remaining arguments describe what is awaited, in the syntax of `format!`. They are evaluated only once
+/// [`LIMIT`] has passed, so they can show the final state.
 ///
 /// # Panics
 /// After [`LIMIT`].
@@ -96,7 +97,8 @@ pub trait Condition {
     /// What the wait returns.
     type Value;
 
-    /// The value if the condition holds. Otherwise what was seen, which may be empty.
+    /// Returns the value if the condition holds. Otherwise returns a description of the current state, which
+    /// may be empty.
     fn outcome(self) -> Result<Self::Value, String>;
 }
 
@@ -130,7 +132,7 @@ pub fn is<T: fmt::Debug>(value: T, is_wanted: impl FnOnce(&T) -> bool) -> Result
     if is_wanted(&value) { Ok(value) } else { Err(format!("{value:?}")) }
 }
 
-/// A condition has not held within [`LIMIT`].
+/// The error of a wait whose condition did not become true within [`LIMIT`].
 #[derive(Debug)]
 pub struct TimedOut {
     /// What was awaited.
