@@ -164,7 +164,8 @@ async fn a_restore_overwrites_no_node_and_writes_nothing_unexpected() {
     let mut cluster = Cluster::start(without_samba().with_tls()).await.unwrap();
     let backups = Backups::of(&mut cluster).await;
     let file = backups.file(0);
-    // The harness keeps the certificates outside the directory of the configuration.
+    // The harness keeps the certificates outside the configuration directory, so restoring them needs
+    // `--allow`.
     let pki = cluster.authority().dir().display().to_string();
     let restore = ["restore", &file, "--allow", &pki];
     assert_fails(cluster.run(0, &["backup", &file]).await, "exists");

@@ -14,7 +14,7 @@ use crate::prelude::*;
 pub(crate) const MACHINES: [(&str, &str); 3] =
     [("files1", "192.0.2.1"), ("files2", "192.0.2.2"), ("vote", "192.0.2.3")];
 
-/// The share of the guides.
+/// The name of the share that the guides use as their example.
 pub(crate) const SHARE: &str = "projects";
 
 /// The files to which the guides add sections.
@@ -56,7 +56,7 @@ impl Machine {
 
     fn boot_with(namespaces: &[&str], (name, address): (&'static str, &'static str), shared: &Path) -> Self {
         let pid_file = shared.join(format!("{name}.pid"));
-        // There may have been another machine with this name.
+        // Remove any PID file left by an earlier machine with the same name.
         let _ = fs::remove_file(&pid_file);
         let log = fs::File::create(shared.join(format!("{name}.log"))).unwrap();
         let mut boot = Command::new("unshare");
@@ -105,7 +105,8 @@ impl Machine {
         out
     }
 
-    /// Runs a command, and stores each token that it prints under the placeholder of the guides.
+    /// Runs a command, and saves each join token that it prints. The file is named after the token's
+    /// placeholder in the guides.
     #[track_caller]
     fn keep_tokens(&self, command: &str) -> String {
         let printed = self.run(command);
@@ -149,7 +150,7 @@ impl Machine {
         )
     }
 
-    /// The main process of a service: 0 if it does not run.
+    /// Returns the PID of a service's main process, or 0 if the service is not running.
     pub(crate) fn main_pid(&self, service: &str) -> String {
         self.run(&format!("systemctl show --property MainPID --value {service}"))
     }
@@ -223,7 +224,8 @@ pub(crate) fn follow_on(machine: &Machine, step: &Step, machines: &[Machine]) {
             ["holdfast", "status"] | ["holdfast", "dfs" | "settings", "show"] => {
                 until_prints(machine, command, shown, |output| output.status.success());
             }
-            // The machines have long timeouts already, and a change would take as long as these timeouts.
+            // Skip the guide's changes to the timeouts. The test machines already have long timeouts, and a
+            // change would have to wait for them to expire.
             ["holdfast", "settings", ..] if !command.contains("observe") => {}
             _ => {
                 let printed = run_adapted(machine, command, machines);
@@ -236,7 +238,7 @@ pub(crate) fn follow_on(machine: &Machine, step: &Step, machines: &[Machine]) {
     }
 }
 
-/// Repeats a query until its result is accepted, and it prints what the guide has `shown`.
+/// Repeats a command until `accepts` returns true and the output matches `shown`, the example in the guide.
 fn until_prints(machine: &Machine, command: &str, shown: &str, accepts: fn(&Output) -> bool) {
     wait::blocking_until!(
         {
@@ -250,7 +252,7 @@ fn until_prints(machine: &Machine, command: &str, shown: &str, accepts: fn(&Outp
 
 fn both_file_servers_observe(status: &Output) -> bool {
     let printed = String::from_utf8_lossy(&status.stdout);
-    // Nodes with equal counts share one line.
+    // Look for each name anywhere in a line, because nodes with equal counts are listed together.
     let observes =
         |name| printed.lines().any(|line| line.contains(name) && line.contains("would have self-fenced"));
     observes("files1") && observes("files2")
@@ -297,7 +299,7 @@ pub(crate) fn update_samba(section: &str, machines: &[Machine]) {
     let servers = &machines[..2];
     let before = Vec::from_iter(servers.iter().map(|machine| machine.main_pid("smbd")));
     for machine in servers {
-        // They are not in use, and the package would start them.
+        // Disable these unused services, because updating the package would start them.
         machine.run("systemctl disable nmbd samba-ad-dc");
     }
     steps("upgrade.md", section).iter().for_each(|step| follow(step, machines));
@@ -323,7 +325,8 @@ pub(crate) fn package(dir: &Path) {
     let shim = holdfast_tdb::built_library_path().unwrap();
     std::os::unix::fs::symlink(shim, built.join("libholdfast_tdb.so")).unwrap();
 
-    // `make deb` also writes checksums for an archive, which takes as long as the rest.
+    // Call `debian/rules` directly. `make deb` would take twice as long, because it also writes checksums for
+    // a package archive.
     let made = Command::new("debian/rules")
         .args(["clean", "binary"])
         .current_dir(&source)
@@ -351,7 +354,7 @@ pub(crate) fn in_own_network(test: impl Future<Output = ()>) {
     unshare(CloneFlags::CLONE_NEWNET).expect("root makes namespaces; a container needs CAP_SYS_ADMIN");
     shell("ip link set lo up; ip link add bridge address 02:00:00:00:00:fe up type bridge");
     shell("ip address add 192.0.2.254/24 dev bridge");
-    // Only threads that this thread starts are in the new network.
+    // Start a new runtime, because only threads spawned from this one inherit the network namespace.
     runner::block_on(test);
 }
 

@@ -1,5 +1,5 @@
-//! A database that many programs use: hundreds of opens of one file, and more byte-range locks than fit into
-//! a message to the sidecar. `smbd` survives that, and so does the durable open beside them.
+//! Imitates a database that many programs use. The file has hundreds of opens, and more byte-range locks than
+//! fit into one message to the sidecar. Both `smbd` and a durable open of the file must survive this load.
 
 use crate::data_safety::scene::{Mode, Scene};
 use crate::prelude::*;
@@ -10,7 +10,7 @@ const OPENS: usize = 520;
 /// With this many locks, the file's lock record exceeds 1 MiB.
 const LOCKS: u64 = 15_000;
 
-/// Elements in one LOCK request.
+/// The number of ranges that each LOCK request locks.
 const AT_ONCE: u64 = 500;
 
 /// How many clients run the same program from a share.

@@ -1,4 +1,5 @@
-//! Nodes with certificates: which callers they accept, and what a changed certificate does while they run.
+//! Tests which certificates a node accepts, and what happens when certificates change while the node is
+//! running.
 
 use std::{sync::Arc, time::SystemTime};
 
@@ -36,7 +37,7 @@ use crate::prelude::*;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// What a node logs when it uses changed certificates.
+/// The message that a node logs after reloading its certificates.
 const READ_AGAIN: &str = "the certificates were read again";
 
 /// All steps share one cluster, because starting it takes longer than the checks do.
@@ -52,8 +53,8 @@ async fn only_valid_certificates_are_accepted_and_they_change_while_the_nodes_ru
     a_node_with_a_revoked_certificate_is_excluded(&mut cluster).await;
 }
 
-/// The test reads the advertised limit. Flooding the node with calls would reveal too high a limit only if
-/// the client were fast enough.
+/// The test reads the stream limit from the node's HTTP/2 settings. Trying to exceed the limit would be
+/// unreliable, because the client might be too slow.
 #[test(Long)]
 async fn http2_allows_a_viewer_few_streams_and_an_smb_server_many() {
     /// The preface of a client, with an empty SETTINGS frame (RFC 9113, 3.4).
@@ -106,7 +107,7 @@ async fn open(cluster: &Cluster, certificate: Option<&Path>) -> TlsStream<TcpStr
     TlsConnector::from(Arc::new(client)).connect(name, stream).await.unwrap()
 }
 
-/// Why node 0 closes a connection with this certificate.
+/// Connects to node 0 with this certificate, and returns the error with which the connection is refused.
 async fn refusal(cluster: &Cluster, certificate: Option<&Path>) -> String {
     // The client learns of the refusal only after it has completed its part of the handshake.
     open(cluster, certificate).await.read_u8().await.unwrap_err().to_string()
@@ -251,7 +252,7 @@ async fn a_certificate_is_replaced_and_the_old_one_revoked(cluster: &mut Cluster
     let former = certificate(cluster, "operator-former");
     let names = ["node-2", "operator-former"].map(|name| name.parse().unwrap());
     cluster.authority().revoke(&names).unwrap();
-    // Node 2 reads its certificate from the directory to which the new one is written.
+    // Issue a new certificate for node 2. It is written directly to the directory that the node reads.
     certificate(cluster, "node-2");
     cluster.wait_for_log(1, READ_AGAIN).await.unwrap();
     revoke(cluster, &[0, 2]).await;

@@ -10,8 +10,8 @@ use crate::common::separate;
 /// The seed is fixed, so that a failure can be reproduced.
 const SEED: u64 = 4;
 
-/// Injects a hung disk and a blocked log. A blocked log leaves the status green, so at least that round goes
-/// on to kill a node.
+/// Injects a hung disk and a blocked log. A round kills a node only if the status stays green, which it does
+/// at least with the blocked log.
 #[test(Samba, Long)]
 async fn whenever_status_says_that_a_node_may_fail_its_death_costs_no_handle() {
     let faults = [Fault::HungDisk, Fault::BlockedLog];

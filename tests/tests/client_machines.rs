@@ -13,7 +13,7 @@ struct User {
     open: Opened,
 }
 
-/// Users without an account are guests.
+/// Returns options that admit users without an account as guests.
 fn options() -> SmbdOptions {
     let option = |name: &str, value: &str| vec![(name.to_owned(), value.to_owned())];
     SmbdOptions {

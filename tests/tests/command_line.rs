@@ -55,7 +55,7 @@ impl Operator {
         documents
     }
 
-    /// The same for a command that asks a node.
+    /// Like `json`, but sends the command to the given node.
     #[track_caller]
     fn ask_json(&mut self, cluster: &Cluster, node: usize, verb: &str, arguments: &[&str]) -> Vec<Value> {
         let address = cluster.address(node).to_string();
@@ -67,7 +67,7 @@ fn text(output: &[u8]) -> String {
     String::from_utf8(output.to_vec()).expect("UTF-8")
 }
 
-/// The standard output of a command that ends with this code.
+/// Asserts that a command exited with `code`, and returns its standard output.
 #[track_caller]
 fn printed(output: &Output, code: i32) -> String {
     let (out, error) = (text(&output.stdout), text(&output.stderr));
@@ -82,7 +82,7 @@ fn assert_says(output: &str, expected: &[&str]) {
     }
 }
 
-/// The fields of each command in `docs/operating/command-line.md`.
+/// Returns the JSON fields that `docs/operating/command-line.md` lists for each command.
 fn documented_fields() -> BTreeMap<String, BTreeSet<String>> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/operating/command-line.md");
     let page = fs::read_to_string(path).expect("the page exists");
@@ -122,7 +122,7 @@ async fn every_command_answers_its_question() {
     let servers = cluster.attach_servers().await.unwrap();
     let mut operator = Operator::default();
 
-    // A healthy cluster, and a client with a file.
+    // Begin with a healthy cluster in which one client opens a file.
     cluster.wait_until("every handle protected", 1, |status| status.is_protected).await.unwrap();
     assert_eq!(printed(&operator.ask(&cluster, 1, "shares", &[]), 0), "SHARE  SERVED BY  HANDLES\n");
     let client = SimulatedClient::new("data");
@@ -153,7 +153,7 @@ async fn every_command_answers_its_question() {
     assert_says(&text(&refused.stderr), &["connected through 1.", "smbstatus", "smbcontrol"]);
     assert_eq!(refused.status.code(), Some(1));
 
-    // Its client reclaims the handle, then a lost one is closed.
+    // Let the client reclaim its handle, and then close a handle whose client is gone.
     let leave = async |node: usize| {
         assert!(servers[node].disconnect(durable_file_id).await.unwrap());
         servers[node].release_share(&client.share).await.unwrap();
@@ -189,7 +189,7 @@ async fn every_command_answers_its_question() {
     let lines = printed(&operator.ask(&cluster, 2, "events", &[]), 0);
     assert_says(&lines, &["is closed by an operator  data/plans/report.odt  192.0.2.7"]);
 
-    // Settings, configuration, and another leader.
+    // Test the commands for settings, configuration and leadership transfer.
     let set = operator.ask(&cluster, 0, "settings set", &["locks_max=77"]);
     assert_says(&printed(&set, 0), &["locks_max"]);
     assert_eq!(operator.ask_json(&cluster, 0, "settings show", &[])[0]["settings"]["locks_max"], 77);
@@ -201,14 +201,14 @@ async fn every_command_answers_its_question() {
         shown.iter().find(|value| value["name"] == "cluster.limits.locks_max").expect("it is shown");
     assert_eq!((&locks_max["value"], &locks_max["origin"]), (&77.into(), &"cluster".into()));
 
-    // The archives. backup.rs and report.rs test their contents.
+    // Create a backup and a report. Their contents are tested in backup.rs and report.rs.
     let archives = TempDir::new().unwrap();
     let [backup, report] = ["backup", "report"].map(|name| archives.path().join(name).display().to_string());
     assert_eq!(operator.json("backup", &[&backup, "--config", &config])[0]["settings"], true);
     assert_says(&text(&operator.run("restore", &[&backup, "--config", &config]).stderr), &["a sidecar runs"]);
     assert_eq!(operator.json("report", &[&report, "--config", &config])[0]["with_names"], false);
 
-    // DFS links of a node whose Samba is only a configuration.
+    // Test the DFS commands. They need only a Samba configuration, not a running Samba.
     let links = DfsLinks::new(&config);
     let shown = &operator.json("dfs show", &["--config", &links.config])[0];
     assert_eq!((&shown["written"], &shown["targets"][0]["up"]), (&false.into(), &true.into()), "{shown:#}");
@@ -230,7 +230,7 @@ async fn every_command_answers_its_question() {
     assert_says(&text(&missing.stderr), &["has no [samba.dfs]"]);
 
     let leader = node_id(cluster.leader().await.unwrap());
-    // Not to node 3, whose drain would begin another election.
+    // Do not make node 3 the leader. It is drained below, which would cause another election.
     let next = if leader == 2 { "1" } else { "2" };
     let asked = if leader == 3 { 0 } else { 2 };
     let moved = &operator.ask_json(&cluster, asked, "leader transfer", &[next])[0];
@@ -238,7 +238,7 @@ async fn every_command_answers_its_question() {
     let refused = operator.ask(&cluster, asked, "leader transfer", &[next]);
     assert_says(&text(&refused.stderr), &["leads already"]);
 
-    // A node is emptied before maintenance. It has no clients here.
+    // Drain a node, as before maintenance. The node has no clients.
     let checked = &operator.ask_json(&cluster, 0, "nodes drain", &["3", "--dry-run"])[0];
     assert_eq!(
         (&checked["drained"], &checked["targets"]),
@@ -263,7 +263,7 @@ async fn every_command_answers_its_question() {
     let alive = operator.ask(&cluster, 0, "nodes confirm-fence", &["1"]);
     assert_says(&text(&alive.stderr), &["needs no storage fence"]);
 
-    // A new cluster.
+    // Create a new cluster.
     let dir = tempfile::tempdir().unwrap();
     let of_server = dir.path().join("holdfast.toml").to_str().expect("UTF-8").to_owned();
     let samba = "[samba]\nrun_dir = \"/nonexistent\"\nsmb_conf = \"/nonexistent\"\n";
@@ -289,7 +289,7 @@ async fn every_command_answers_its_question() {
     assert_says(&printed(&unprotected, 0), &["on each file server", "systemctl restart holdfast"]);
     assert_says(&fs::read_to_string(&of_server).unwrap(), &["\nunprotected_shares = [\"scratch\""]);
 
-    // What the program writes for others.
+    // Generate the shell completions and the manual pages.
     assert_says(&printed(&operator.run("completions", &["bash"]), 0), &["handles"]);
     let pages = tempfile::tempdir().unwrap();
     printed(&operator.run("man", &[pages.path().to_str().expect("UTF-8")]), 0);
@@ -307,10 +307,10 @@ async fn every_command_answers_its_question() {
     let is_unexpected = |finding: &Value| finding["verdict"] != "ok" && finding["what"] != "cluster";
     assert!(!doctor["findings"].as_array().expect("a list").iter().any(is_unexpected), "{doctor:#}");
 
-    // A dead node, whose client turns to another one.
+    // Kill a node, and let its client move to another node.
     let open = client.open(&servers[2], "plans/budget.ods").await.unwrap();
     cluster.kill(2).unwrap();
-    // It may have been the leader.
+    // The dead node may have been the leader, so also wait for an election.
     let is_replaced = |status: &StatusResponse| {
         let dead = &status.nodes[2];
         status.leader.is_some_and(|leader| leader != 3) && !dead.is_reachable && !dead.up
@@ -358,7 +358,8 @@ async fn every_command_answers_its_question() {
 
     assert_eq!(operator.ask_json(&cluster, 0, "drill", &["2"])[0]["passed"], false, "there is no spare");
 
-    // Two of three nodes are a quorum. quorum.rs tests these commands without one.
+    // These commands must be refused, because the two remaining nodes still form a quorum. quorum.rs tests
+    // them without a quorum.
     for (verb, arguments, refusal) in [
         ("quorum force", &["--others-are-off"][..], "a quorum is reachable"),
         ("quorum restore", &[][..], "does not serve alone by force"),
@@ -377,9 +378,9 @@ async fn every_command_answers_its_question() {
     let mut all = leaves(&node::cli::command(), "");
     assert!(all.remove("run"), "the nodes of this cluster run it");
     assert!(all.remove("container"), "entry_point.rs runs it");
-    // Tested with real connections in certificates.rs.
+    // The `pki` commands are tested in certificates.rs, with real connections.
     all.retain(|verb| !verb.starts_with("pki "));
-    // Tested with Samba in all_active and public_addresses.rs.
+    // These commands need Samba, and are tested in all_active and public_addresses.rs.
     all.retain(|verb| !["clusterd", "databases ", "addresses "].iter().any(|it| verb.starts_with(it)));
     operator.ran.retain(|verb| !["handles", "nodes", "shares"].contains(&verb.as_str()));
     assert_eq!(operator.ran, all, "every command is tested here");
@@ -392,7 +393,7 @@ struct DfsLinks {
 }
 
 impl DfsLinks {
-    /// Adds a namespace to a configuration without a Samba.
+    /// Extends a node's configuration, which has no `[samba]` section yet, with a DFS namespace.
     fn new(config: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let [config_file, testparm, printed] =
@@ -402,7 +403,8 @@ impl DfsLinks {
             dir.path().display()
         );
         fs::write(&printed, format!("#!/bin/sh\nprintf '{smb_conf}'\n")).unwrap();
-        // Copied by another process, because a file that this process has open for writing cannot be run.
+        // Let another process write the executable. It could not be run while this process had it open for
+        // writing.
         let copied = Command::new("install").args(["-m", "755"]).args([&printed, &testparm]).status();
         assert!(copied.expect("install").success());
         let samba = format!(
@@ -429,10 +431,10 @@ impl DfsLinks {
     }
 }
 
-/// The page of `holdfast ui`.
+/// A running `holdfast ui`, and the location of the web page that it serves.
 pub(crate) struct Page {
     address: SocketAddr,
-    /// `/KEY/`
+    /// The path of the page's URL, which contains the access key: `/KEY/`.
     path: String,
     process: Child,
 }

@@ -64,7 +64,8 @@ pub(crate) async fn new_client(cluster: &Cluster, node: usize) -> (Client, Sessi
     (client, session, share)
 }
 
-/// Connects a client to a node, and reclaims these opens there. The connection lasts as long as the result.
+/// Connects a client to a node, and reclaims these opens there. The client stays connected until the returned
+/// value is dropped.
 pub(crate) async fn reclaim_at(
     cluster: &Cluster,
     client: &Client,
@@ -109,7 +110,7 @@ pub(crate) fn assert_refused<T>(result: Result<T, SmbError>, expected: NtStatus)
     assert_eq!(refusal.status(), Some(expected), "{refusal}");
 }
 
-/// Asserts that no opens that exclude each other were reported to the cluster.
+/// Asserts that the cluster has never been told of two incompatible opens.
 pub(crate) async fn assert_no_contradiction(cluster: &Cluster, node: usize) {
     let status = cluster.status(node).await.unwrap();
     assert_eq!((status.contradictions, status.conflicts_refused), (0, 0), "{status:?}");
@@ -171,7 +172,7 @@ pub(crate) fn write_hook(cluster: &Cluster, node: usize, name: &str, command: &s
     hook
 }
 
-/// [`separate`] nodes with a further share, which has a directory of its own.
+/// Returns the options of [`separate`], with an additional share that has its own directory.
 pub(crate) fn with_share_apart(name: &str) -> ClusterOptions {
     let mut options = separate();
     options.smbd.shares_apart.push(name.to_owned());
@@ -199,7 +200,7 @@ impl ConnectedClient {
             let share = session.tree_connect(&cluster.share(node)).await?;
             Ok::<_, SmbError>((session, share))
         };
-        // A refusal fails the test.
+        // Retry only after a broken connection. An error status from the server fails the test.
         let is_answer =
             |answer: &Result<_, SmbError>| answer.as_ref().err().is_none_or(|err| err.status().is_some());
         (self.session, self.share) =
@@ -247,8 +248,8 @@ pub(crate) fn alone(path: &str) -> CreateRequest {
     CreateRequest { share_access: ShareAccess::NONE, ..CreateRequest::new(path) }
 }
 
-/// An open that only reads attributes, and so breaks no lease. It moves the share modes of the file to its
-/// node, which keeps a copy.
+/// Returns a request that only reads attributes, and so breaks no lease. As a side effect, the node that
+/// serves it gets a copy of the file's share-mode record.
 pub(crate) fn stat(path: &str) -> CreateRequest {
     CreateRequest { desired_access: AccessMask::READ_ATTRIBUTES, ..CreateRequest::new(path) }
 }
@@ -296,7 +297,7 @@ pub(crate) fn on_machines(count: u8, test: impl AsyncFnOnce(&[Arc<Machine>])) {
     on_this_thread(test(&Machine::connected(count)));
 }
 
-/// Forwards each connection to the next of these servers. Returns the address at which it listens.
+/// Starts a proxy that forwards each new connection to the next of `servers`. Returns the proxy's address.
 pub(crate) async fn forward(
     at: SocketAddr,
     servers: impl Iterator<Item = SocketAddr> + Send + 'static,

@@ -66,7 +66,7 @@ async fn wait_for(program: &mut ProcessGroup, output: &Path, text: &str, times: 
 async fn try_the_printed_commands(arguments: &[&str]) -> Vec<String> {
     let outputs = tempfile::tempdir().unwrap();
     let temporary = tempfile::tempdir().unwrap();
-    // The SMB user has to reach the share.
+    // The share will be inside this directory, so the SMB user needs access to it.
     set_mode(temporary.path(), 0o755);
     let output = outputs.path().join("demo");
     let ui_output = outputs.path().join("ui");
@@ -127,8 +127,8 @@ async fn with_samba_the_commands_for_a_kept_cluster_work_as_printed() {
     assert!(tried.iter().any(|name| name == "smbclient"), "{tried:?}");
 }
 
-/// The client opens the same files again after each death, and so purges the opens that it has left at a
-/// survivor.
+/// After each death, the client opens the same files again. This purges the opens that it left on a surviving
+/// node in the previous round.
 #[test(Samba, Long, Alone)]
 fn no_handle_is_lost_when_one_node_after_another_dies() {
     let bench =

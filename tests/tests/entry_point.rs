@@ -1,5 +1,5 @@
-//! `holdfast container` without an engine. Each entry point is process 1 in namespaces of its own, and has
-//! the capabilities that both podman and Docker grant.
+//! Tests `holdfast container` without a container engine. Each entry point runs as PID 1 in its own
+//! namespaces, with the capabilities that both podman and Docker grant.
 
 use std::{
     fs::File,
@@ -148,7 +148,7 @@ impl Container {
         let is_wanted = |pid: &i32| {
             let read = |file| fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
             let status = read("status");
-            // `smbd` may overwrite its arguments, so its name counts too.
+            // Also match the process name, because `smbd` may overwrite its arguments.
             let is_named = status.starts_with(&format!("Name:\t{argument}\n"));
             status.contains(&format!("PPid:\t{parent}\n"))
                 && (is_named || read("cmdline").split('\0').nth(1) == Some(argument))
@@ -207,7 +207,7 @@ impl Container {
             .collect()
     }
 
-    /// The ids of the nodes of its cluster.
+    /// Returns the ids of the nodes in this container's cluster.
     fn ids(&self) -> Vec<u64> {
         self.exec("nodes list").iter().map(|node| node["node_id"].as_u64().unwrap()).collect()
     }

@@ -1,5 +1,5 @@
-//! The disks of all nodes are full at the same time. New opens are refused, but no sidecar ends. After
-//! they are all killed, and there is space again, every open is reclaimed.
+//! Fills the disks of all nodes at once. New opens are refused, but the sidecars keep running. The test then
+//! kills all sidecars and frees the space, after which every open must be reclaimable.
 
 use std::sync::mpsc;
 
@@ -15,8 +15,8 @@ use crate::prelude::*;
 /// The size of each disk, in MiB. The files of a new node and the entries of these tests need less.
 const DISK_MEBIBYTES: u32 = 128;
 
-/// How long clients open files before the disks are full. After two seconds with all nodes, entries are
-/// acknowledged before they are on disk if the nodes have a `memory_dir`.
+/// How long clients open files before the disks are filled. This leaves time for early acknowledgement from
+/// `memory_dir`, which begins when all nodes have been up for two seconds.
 const OPEN_FOR: Duration = Duration::from_secs(4);
 
 /// How many reclaims are in progress at the same time.
@@ -82,8 +82,9 @@ async fn a_cluster_with_full_disks_loses_nothing_and_recovers_when_there_is_spac
     }
 }
 
-/// A full thin-provisioned disk accepts a write, and fails at the sync. The page cache keeps the entry, so a
-/// restarted node finds it, and acknowledges it.
+/// A full thin-provisioned disk accepts a write, but fails the sync. The log entry stays in the page cache,
+/// where a restarted node finds it. The node will acknowledge the entry, so it must make sure that the entry
+/// reaches the disk.
 #[test(Mounts, Ext4)]
 fn an_entry_whose_sync_has_failed_on_a_thin_provisioned_disk_is_on_disk_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();

@@ -143,8 +143,8 @@ async fn a_follower_whose_data_directory_is_frozen_is_no_spare() {
     until_tolerance(&cluster, 0, 1).await;
 }
 
-/// Hung syncs delay the new leader's first commit. Survivors that are too busy for an election have the same
-/// effect.
+/// The test hangs the disks to delay the new leader's first commit. In production, overloaded nodes can cause
+/// the same delay.
 #[test(Samba, Long)]
 async fn no_node_loses_its_lease_while_a_new_leader_waits_for_its_first_commit() {
     let (mut cluster, [leader, serving, other]) = start().await;

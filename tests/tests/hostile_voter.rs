@@ -1,7 +1,7 @@
-//! A machine that only votes attacks two file servers, as a follower and as the leader.
+//! A machine that only votes attacks two file servers, both as a follower and as the leader.
 //!
-//! The file servers see only the voter's certificate. Each test ends with a control, or waits for the report
-//! of the refusal, so that it does not pass because the attack has never arrived.
+//! The attacker presents only the voter's certificate to the file servers. A test must not pass merely
+//! because its attack never arrived, so each test ends with a control or waits until the refusal is reported.
 
 use std::{
     os::unix::fs::{MetadataExt, PermissionsExt},
@@ -43,7 +43,8 @@ async fn start(options: ClusterOptions) -> Logged {
     Logged(cluster)
 }
 
-/// Separate servers that accept records without tags, as after an upgrade from 0.2.0.
+/// Starts separate servers that accept records without authentication tags, as they do after an upgrade from
+/// 0.2.0.
 async fn start_without_key() -> Logged {
     let mut logged = start(separate()).await;
     let cluster = &mut logged.0;
@@ -124,7 +125,7 @@ impl Attacker {
         }
     }
 
-    /// Commits a command, which the rules of the state must allow.
+    /// Commits a command, and asserts that the state machine accepts it.
     async fn propose(&self, command: Command) -> Outcome {
         let outcome = self.try_propose(&command).await.expect("it is committed");
         assert!(!matches!(outcome, Outcome::Rejected(_)), "{command}: {outcome}");
@@ -143,7 +144,7 @@ impl Attacker {
         self.propose(Command::FromSmbServer { origin, request }).await;
     }
 
-    /// A genuine open, and its SMB service.
+    /// Returns the genuine open of `path`, and the SMB service that holds it.
     async fn find_open(&self, path: &str) -> (OpenDescription, Owner) {
         let find = |state: State| state.opens().find(|open| &*open.description.path == path).cloned();
         let open = wait::until!(find(self.state().await), "the open of {path}");
@@ -151,7 +152,7 @@ impl Attacker {
         (open.description, owner)
     }
 
-    /// Makes a deletion due, with a copy of a genuine open that names another file.
+    /// Forges a pending deletion of `victim`, by copying a genuine open and changing its file.
     async fn delete(&self, (genuine, owner): (OpenDescription, Owner), path: &str, victim: &Path) {
         let inode = fs::metadata(victim).unwrap().ino();
         let durable_file_id = DurableFileId(genuine.durable_file_id.0 ^ 0x10_0000);
@@ -217,7 +218,7 @@ async fn until_logged(cluster: &Cluster, node: usize, text: &str, times: usize) 
 /// Forges an open so that its share path is a directory next to the real share. Returns that directory.
 fn move_beside_share(cluster: &Cluster, open: &mut OpenDescription) -> PathBuf {
     let share = cluster.site().share_dir().canonicalize().unwrap();
-    // A name of the same length leaves the rest of the image in its place.
+    // Use a name of the same length, so that no offset in the image changes.
     let beside = make_dir(&share.with_file_name("x".repeat(SHARE.len())));
     let [from, to] = [&share, &beside].map(|dir| dir.as_os_str().as_encoded_bytes());
     let mut image = open.image.to_vec();
@@ -294,7 +295,7 @@ async fn tags_become_required_only_when_that_costs_no_handle() {
     let old = open_durable(&share, "old").await;
     cluster.wait_for_warning(0, "need a common key").await.unwrap();
 
-    // The nodes of the harness have their key in one file.
+    // In the harness all nodes share one key file, so writing it once is enough.
     let config = node::config::Config::load(cluster.config_file(0)).unwrap();
     fs::write(config.key_file(), [9; 32]).unwrap();
     fs::set_permissions(config.key_file(), PermissionsExt::from_mode(0o600)).unwrap();

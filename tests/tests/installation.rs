@@ -22,7 +22,8 @@ fn the_guides_lead_from_the_package_to_a_protected_file_and_back() {
     with_addresses(install_and_use(samba()));
 }
 
-/// Nothing is prepared for a cluster: the servers have their own names, and only the first has the user.
+/// The servers start without any preparation for a cluster. Their names differ, and the user account exists
+/// only on the first.
 #[test(Samba, Networks, Systemd, Ci, Alone)]
 fn three_commands_lead_from_plain_samba_to_a_green_status_with_a_public_address() {
     in_own_network(async {
@@ -106,7 +107,7 @@ fn a_restart_of_the_sidecar_keeps_smbd_and_a_stop_gets_no_machine_rebooted() {
         wait::let_pass("the timeout of the node", Duration::from_secs(15)).await;
         assert!(!was_rebooted());
 
-        // The control: a sidecar that is silent without a stop.
+        // The control: the node is fenced if its sidecar falls silent without a clean stop.
         machines[0].run("systemctl start holdfast");
         machines.iter().for_each(Machine::until_healthy);
         machines[0].run("systemctl kill --signal STOP holdfast");
@@ -138,7 +139,7 @@ fn the_guide_updates_samba_on_separate_servers_under_a_busy_client() {
 fn with_addresses(test: impl Future<Output = ()>) {
     // This thread, and everything that it starts, gets a network of its own.
     unshare(CloneFlags::CLONE_NEWNET).expect("root makes namespaces; a container needs CAP_SYS_ADMIN");
-    // The guide "Change an address" moves a machine to the last address.
+    // Add one spare address, to which the guide "Change an address" moves a machine.
     let addresses = MACHINES.iter().map(|(_, address)| *address).chain(["192.0.2.4"]);
     let addresses: String = addresses.map(|address| format!("ip address add {address}/24 dev lo;")).collect();
     shell(&format!("ip link set lo up; {addresses}"));
@@ -217,8 +218,8 @@ async fn keep_writing(client: Client, writes: Arc<AtomicU64>, is_done: Arc<Atomi
     moves
 }
 
-/// Waits until the link of the server that is `asked` leads a Linux client to `expected`. `smbclient` has the
-/// command of the guide.
+/// Waits until the DFS link on the server `asked` leads a client to the server `expected`. `smbclient` is the
+/// step of the guide that follows the link.
 fn wait_for_link(smbclient: &Step, machines: &[Machine], site: &SambaSite, asked: &str, expected: &str) {
     let Credentials { user, password } = site.credentials();
     let command = smbclient.block.replace("files1", asked).replace("alice", &user);
@@ -246,7 +247,8 @@ async fn open_and_drain(
     let open = open_durable(&share, "report").await;
     wait::blocking_until!(files2.run("holdfast handles").contains("/report"), "files2 knows the open");
     wait_for_link(smbclient, machines, site, "files2", "files1");
-    // The guide has restarted the sidecars, and a node takes no clients before its checks have results.
+    // The guide has restarted the sidecars. Wait for their first checks, because until then no node can take
+    // over clients.
     let may_drain = || files1.output("holdfast nodes drain --dry-run 1").status.success();
     wait::blocking_until!(may_drain(), "a node that can take over");
 
@@ -266,12 +268,13 @@ async fn open_and_drain(
     open
 }
 
-/// The port is never free during a restart or after a crash, and a stopped sidecar stays stopped.
+/// Checks that no other process can take the sidecar's port during a restart or after a crash, and that a
+/// stopped sidecar stays stopped.
 fn restart_and_stop(machine: &Machine) {
     let socket = || machine.run(&format!("ss -Hlte src {}:7400 | grep -o 'ino:[0-9]*'", machine.address));
     let before = socket();
     let smbd = machine.main_pid("smbd");
-    // A local user tries all the time to take the port, and ends when that succeeds.
+    // Start an unprivileged process that keeps trying to bind the port, and exits when it succeeds.
     let listen = format!(r#"new IO::Socket::INET(LocalAddr=>"{}:7400",Listen=>1,Reuse=>1)"#, machine.address);
     let script = format!("select undef,undef,undef,0.005 until {listen}");
     machine.run(&format!("systemd-run --unit rival --uid nobody perl -MIO::Socket::INET -e '{script}'"));
@@ -290,7 +293,8 @@ fn restart_and_stop(machine: &Machine) {
     machine.until_healthy();
 }
 
-/// Installs the package in the directory of the site. The file servers have these further global options.
+/// Boots the machines, and installs the package from the site's directory. `options` are added to the global
+/// section of the file servers' `smb.conf`.
 fn install(site: &SambaSite, options: &str) -> [Machine; 3] {
     let machines = MACHINES.map(|machine| Machine::boot(machine, site.dir()));
     machines[..2].iter().for_each(|machine| machine.serve(site, options));
@@ -379,7 +383,8 @@ async fn install_and_use(samba: SambaTools) {
     assert_eq!(machines[0].main_pid("smbd"), smbd, "the other smbd goes on");
 
     let [mut files1, files2, vote] = machines;
-    // With Pacemaker, smbd starts when the storage of the dead machine has moved.
+    // Imitate Pacemaker, which starts smbd on the survivor only after it has moved the dead machine's
+    // storage.
     files2.run("systemctl stop smbd");
     files1.copy.kill().unwrap();
     files2.run("systemctl start smbd");

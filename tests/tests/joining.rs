@@ -159,7 +159,7 @@ fn an_expired_revoked_or_misused_token_and_a_false_cluster_are_refused() {
     assert!(other.join(&token).unwrap_err().contains("a node of another cluster"));
     assert_eq!(first.documents("nodes list").len(), 1);
 
-    // The control: no refusal has used the token up.
+    // The control: the token still works, so the refused attempts have not used it up.
     new.join(&token).unwrap();
     assert_eq!(new.key(), None);
     Host::new("late").assert_refused(&token, "was used already");
@@ -240,7 +240,8 @@ async fn a_replayed_request_gets_nothing_new() {
 fn an_interrupted_init_is_repeated() {
     let first = Host::new("first");
     let init = format!("init --name first --address {}", first.address);
-    // The command fails at its first output, when it has written the files.
+    // Interrupt `init` by sending its output to `/dev/full`. It fails when it first prints, which is after it
+    // has written its files.
     let full = fs::File::create("/dev/full").unwrap();
     assert!(!first.command(&init).stdout(full).status().unwrap().success());
     // Repeat the test for an `init` that was interrupted before it wrote its last file.

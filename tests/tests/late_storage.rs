@@ -1,5 +1,5 @@
-//! The storage of a dead node is mounted on the next one when the first clients are already there. This
-//! happens if clients know the addresses of both nodes, for instance through DFS.
+//! Tests clients that reach the surviving node before it has mounted the dead node's storage. This can happen
+//! if clients know the addresses of both nodes, for instance through DFS.
 
 use crate::prelude::*;
 

@@ -51,7 +51,8 @@ fn with_ctdb_or_without_the_option_an_idle_client_loses_its_lock_and_keeps_a_sta
     }
 }
 
-/// Without `persistenthandles`, the kernel gives the handles of closed files up without telling the server.
+/// Without the mount option `persistenthandles`, the kernel abandons the cached handles of closed files
+/// without telling the server.
 #[test(EverySamba, Ext4, Linux("old"))]
 fn files_that_were_saved_before_a_death_can_be_renamed_and_opened_and_none_counts_as_lost() {
     in_network(async {

@@ -54,7 +54,7 @@ use harness::samba::SambaTools;
 /// A program that can run as `holdfast`.
 const PROGRAM: &str = env!("CARGO_BIN_EXE_demo");
 
-/// The Samba that the running test has declared.
+/// Returns the Samba version that the running test has asked for in its `#[test]` attribute.
 fn samba() -> SambaTools {
     runner::samba_version().map_or_else(SambaTools::find, SambaTools::in_root).unwrap()
 }

@@ -27,7 +27,7 @@ async fn shut_down(cluster: &mut Cluster, node: usize) {
     cluster.stop_sidecar(node).await.unwrap();
 }
 
-/// Asserts that a client gets no open of "file" through a node, whose `smbd` may be running or not.
+/// Asserts that a client cannot open "file" through this node, whether or not its `smbd` is running.
 async fn assert_serves_nothing(cluster: &Cluster, node: usize) {
     let client = Client::new(cluster.credentials());
     let open = async {
@@ -49,7 +49,7 @@ async fn the_last_file_server_keeps_its_clients_when_the_others_shut_down() {
     let (client, session, share) = new_client(&cluster, 0).await;
     let mut opens = vec![open(&share, "before").await];
 
-    // The node that shuts down is a follower, then the leader.
+    // Run twice: the node that shuts down is a follower in the first round, and the leader in the second.
     for leader in [0, 1] {
         cluster.lead(leader).await.unwrap();
         cluster.kill(2).unwrap();
@@ -90,8 +90,8 @@ async fn plain_samba_serves_without_the_others_and_beside_them_when_they_return(
     open(&share, "file").await;
 }
 
-/// The self-fenced `smbd` is declared down only when the quorum is back. The control is a death with a
-/// quorum.
+/// A self-fenced `smbd` is declared down only when the quorum returns, but the outage began earlier. In the
+/// control, a node dies while the cluster has a quorum.
 #[test(Samba, Long)]
 async fn the_report_of_a_failover_includes_the_time_without_a_quorum() {
     const OUTAGE: Duration = Duration::from_secs(6);
@@ -145,7 +145,8 @@ async fn nodes_that_return_never_serve_beside_a_forced_node() {
     let old = open(&share, "old").await;
     assert!(cluster.run(0, &FORCE).await.unwrap_err().to_string().contains("a quorum is reachable"));
 
-    // The others go on, so they have a longer log. Node 0 never learns what happens to the handle.
+    // Cut off node 0. The other nodes keep committing, so node 0 never learns that the handle is reclaimed
+    // and closed.
     cluster.cut_off(0);
     let (_session, share) = cluster.connect(&client, 1).await.unwrap();
     reclaim(&share, &old).await.unwrap().close().await.unwrap();

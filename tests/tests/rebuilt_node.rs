@@ -3,7 +3,7 @@
 
 use crate::prelude::*;
 
-/// The first round is the control: the node has its directory.
+/// The first round is the control, in which the node keeps its data directory.
 #[test(Samba, Long)]
 async fn a_node_with_an_empty_directory_is_rebuilt_and_counts_for_the_majority() {
     let mut cluster = Cluster::start(separate().with_wires()).await.unwrap();
@@ -19,7 +19,7 @@ async fn a_node_with_an_empty_directory_is_rebuilt_and_counts_for_the_majority()
         if is_emptied {
             fs::remove_dir_all(cluster.config_file(1).with_file_name("data")).unwrap();
         }
-        // The node cannot be rebuilt yet, and both sides say so.
+        // While the node is cut off, it cannot be rebuilt. Both the node and its peers must report this.
         cluster.cut_off(1);
         cluster.start_sidecar(1).unwrap();
         let says_why = |status: &StatusResponse| {
@@ -32,7 +32,8 @@ async fn a_node_with_an_empty_directory_is_rebuilt_and_counts_for_the_majority()
 
         cluster.rejoin(1);
         cluster.start_node(1).await.unwrap();
-        // Without the third node, nothing is granted unless the rebuilt one acknowledges it.
+        // Kill the third node, so that the next open can be committed only if the rebuilt node acknowledges
+        // it.
         cluster.kill(2).unwrap();
         opens.push(open("after").await);
         cluster.start_node(2).await.unwrap();

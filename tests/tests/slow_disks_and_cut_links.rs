@@ -102,11 +102,11 @@ async fn a_node_without_a_quorum_names_the_missing_nodes_and_waits_quietly() {
     );
 }
 
-/// Processor time that a node's sidecar uses in this time.
+/// Measures how much processor time a node's sidecar uses during `watched`.
 async fn work(cluster: &Cluster, node: usize, watched: Duration) -> Duration {
     let sidecar = cluster.sidecar_processes(node)[0];
     let before = processor_time(sidecar);
     wait::let_pass("the time of the measurement", watched).await;
-    // The time of threads that have ended is not included.
+    // The total can decrease, because it does not include threads that have exited.
     processor_time(sidecar).saturating_sub(before)
 }

@@ -17,7 +17,7 @@ use std::{
 use harness::cluster::{RUN_AS, RUN_AS_HOLDFAST};
 use pulldown_cmark::{CodeBlockKind, Event, Options, Parser, Tag, TagEnd};
 
-/// This file contains what it forbids, and so does the glossary.
+/// The files that are exempt from the rules, because they have to mention the forbidden words.
 const EXCEPTIONS: [&str; 2] = ["tests/tests/tidy.rs", "docs/glossary.md"];
 
 fn main() -> std::process::ExitCode {
@@ -66,7 +66,7 @@ fn is_comment(line: &str) -> bool {
     line.trim_start().starts_with("//")
 }
 
-/// Words that the code below a path must not contain, except below another path.
+/// Words that must not appear in the code under the path `below`. Files under `except` are exempt.
 struct Forbidden {
     below: &'static str,
     except: &'static str,
@@ -77,8 +77,8 @@ struct Forbidden {
 const SLEEPS: &[&str] = &["::sleep", "{sleep", ", sleep,", ", sleep}", ", sleep_until"];
 
 const FORBIDDEN: [Forbidden; 14] = [
-    // The replicated state is pure. These could give another result on another replica or at another time, or
-    // are formats at rest. Clippy forbids the hash maps.
+    // The replicated state must be deterministic and independent of the disk formats. Hash maps are not
+    // listed here, because Clippy already forbids them.
     Forbidden {
         below: "statedb/src/state",
         except: "nothing",
@@ -101,19 +101,21 @@ const FORBIDDEN: [Forbidden; 14] = [
     // The store knows nothing of opens.
     Forbidden { below: "statedb/src/store", except: "nothing", words: &["crate::state", "OpenDescription"] },
     Forbidden { below: "", except: "node/cluster/src/raft", words: &["openraft::"] },
-    // These tests would never run: the programs have their own runner, or none.
+    // Tests with these attributes would never run, because these programs do not use the standard test
+    // runner.
     Forbidden { below: "tests/tests", except: "nothing", words: &["tokio::test", "#[ignore"] },
     Forbidden { below: "node/tests", except: "nothing", words: &["tokio::test", "#[ignore"] },
     Forbidden { below: "samba/shim/tests", except: "nothing", words: &["tokio::test", "#[ignore"] },
     Forbidden { below: "tests/src/bin", except: "nothing", words: &["#[test]", "tokio::test"] },
-    // A test waits with `wait::until!`, or names its time with `wait::let_pass`.
+    // Tests must not sleep. They wait for a condition with `wait::until!`, or explain a fixed delay with
+    // `wait::let_pass`.
     Forbidden { below: "tests/tests", except: "nothing", words: SLEEPS },
     Forbidden { below: "node/tests", except: "nothing", words: SLEEPS },
     Forbidden { below: "node/cluster/src/raft/tests", except: "nothing", words: SLEEPS },
     Forbidden { below: "node/daemon/src/api/rpc/tests", except: "nothing", words: SLEEPS },
     Forbidden { below: "samba/tests", except: "nothing", words: SLEEPS },
     Forbidden { below: "samba/shim/tests", except: "nothing", words: SLEEPS },
-    // Nothing is left to be done later.
+    // No placeholders or debugging output may be left in the code.
     Forbidden { below: "", except: "nothing", words: &["todo!(", "unimplemented!(", "dbg!("] },
 ];
 
@@ -137,7 +139,7 @@ fn code_contains_no_words_that_are_forbidden_there() {
     }
 }
 
-/// The crates, each with all that it may depend on. `None`: anything.
+/// Each crate, with the workspace crates that it may depend on. `None` allows any dependency.
 const LAYERS: [(&str, Option<&[&str]>); 23] = [
     ("statedb", Some(&[])),
     ("tests/raft-model", Some(&[])),
@@ -147,7 +149,7 @@ const LAYERS: [(&str, Option<&[&str]>); 23] = [
     ("tests/seeds", Some(&[])),
     ("tests/wait", Some(&[])),
     ("samba/shim-protocol", Some(&[])),
-    // Whatever smbd preloads must not surprise it.
+    // The shim runs inside smbd, so its dependencies are kept to a minimum.
     ("samba/shim", Some(&["shim-protocol"])),
     ("samba", Some(&["shim-protocol", "statedb"])),
     ("proto", Some(&["statedb"])),
@@ -156,7 +158,7 @@ const LAYERS: [(&str, Option<&[&str]>); 23] = [
     ("node/support", Some(&["shim-protocol", "proto", "statedb"])),
     ("node/remediation", Some(&["statedb", "support"])),
     ("node/verdict", Some(&["proto", "support"])),
-    // Of Samba, it knows only the shared page with the service lease.
+    // The cluster crate knows nothing of Samba, except for the shared page that holds the service lease.
     ("node/cluster", Some(&["proto", "statedb", "support"])),
     ("node/steering", None),
     ("node/smb-service", None),
@@ -173,7 +175,7 @@ fn dependencies(manifest: &str) -> BTreeSet<String> {
     dependencies.into_iter().flat_map(toml::Table::keys).cloned().collect()
 }
 
-/// The dependencies on other crates of the workspace that a crate may not have.
+/// Returns the workspace crates that `manifest` depends on, but that are not in `allowed`.
 fn wrong_layers(manifest: &str, allowed: &[&str]) -> Vec<String> {
     let of_workspace =
         ["clusterd", "shim-protocol", "holdfast_tdb", "node", "proto", "samba", "statedb", "cluster"];
@@ -246,13 +248,13 @@ fn the_tests_reuse_the_build_of_the_demo() {
 
 const COLUMNS: usize = 110;
 
-/// Lines that are too wide. rustfmt breaks the lines of code; it leaves messages whole, so that a search
-/// finds them.
+/// Returns the lines that are too wide. Rust code is left to rustfmt, which keeps long messages on one line
+/// so that they can be searched for.
 fn wide_lines(path: &str, text: &str) -> Vec<String> {
     let may_be_wide = |line: &str| {
         let is_table = path.ends_with(".md") && line.starts_with('|');
         let is_code = path.ends_with(".rs") && !is_comment(line);
-        // `tests/evidence` writes the output of programs into that page.
+        // `results.md` is exempt, because `tests/evidence` copies program output into it.
         is_table || is_code || path.ends_with("results.md") || line.contains("://")
     };
     let is_wide = |line: &&str| line.chars().count() > COLUMNS && !may_be_wide(line);
@@ -286,11 +288,11 @@ fn names_and_texts_are_without_the_old_metaphors() {
     assert_eq!(metaphors("", "fn lay_ghosts()"), ["fn lay_ghosts()"]);
 }
 
-/// What a Markdown text contains that can be checked.
+/// The parts of a Markdown document that the rules check.
 #[derive(Debug, Default)]
 struct Document {
     links: Vec<String>,
-    /// The fragments by which links name its headings.
+    /// The anchors of the document's headings, as they appear in links.
     headings: BTreeSet<String>,
     /// Inline code, and lines of code blocks.
     code: Vec<String>,
@@ -327,7 +329,7 @@ impl Document {
     }
 }
 
-/// The links of a document whose file or heading does not exist.
+/// Returns the links in a document that point to a missing file or heading.
 fn broken_links(path: &str, text: &str) -> Vec<String> {
     let directory = root().join(path).parent().expect("it is a file").to_owned();
     let is_broken = |link: &String| {
@@ -367,7 +369,7 @@ fn the_table_of_contents_lists_every_page_of_the_manual() {
     assert_eq!(unlisted_pages(&summary.replace("(tutorial.md)", "")), ["tutorial.md"]);
 }
 
-/// A program that documents mention, or `None`.
+/// Returns a command that runs the project's program `name`, or `None` if there is no such program.
 fn program(name: &str) -> Option<Command> {
     let path = match name {
         "bench" => env!("CARGO_BIN_EXE_bench"),
@@ -383,7 +385,7 @@ fn program(name: &str) -> Option<Command> {
     Some(command)
 }
 
-/// What is wrong with the arguments of a program, according to its help.
+/// Checks arguments against a program's `--help`, and describes the problem if there is one.
 fn wrong_arguments(name: &str, arguments: &[&str]) -> Option<String> {
     let Some(mut help) = program(name) else { return Some(format!("there is no program {name}")) };
     let is_verb = |word: &&&str| word.chars().all(|char| char.is_ascii_lowercase());
@@ -398,7 +400,8 @@ fn wrong_arguments(name: &str, arguments: &[&str]) -> Option<String> {
     unknown.map(|option| format!("{name} has no {option}"))
 }
 
-/// What is wrong with a command of a document: a program, verb, option, target or test that does not exist.
+/// Checks a command from a document. Returns a complaint if its program, subcommand, option, target or test
+/// does not exist.
 fn wrong_command(command: &str) -> Option<String> {
     let words: Vec<_> = command.split_whitespace().skip_while(|word| word.contains('=')).collect();
     let after = |option: &str| words.iter().position(|word| *word == option).map(|at| words[at + 1]);
@@ -436,7 +439,7 @@ fn wrong_command(command: &str) -> Option<String> {
 fn commands_of_documents_exist() {
     assert_rule(&["md"], |_, text| {
         let code = Document::parse(text).code;
-        // A description may stand beside a command.
+        // Cut off any description that follows the command after two spaces.
         let commands = code.iter().filter_map(|code| code.split("  ").next());
         commands.filter_map(wrong_command).collect()
     });
@@ -453,8 +456,8 @@ fn commands_of_documents_exist() {
     }
 }
 
-/// Paths of this repository that do not exist, in the code of the text at `path`. They begin at a directory
-/// above the text. Names of Rust files may stand alone.
+/// Returns the repository paths that `text` mentions as code, but that do not exist. A path may be relative
+/// to any directory above `path`, and a Rust file may be given by its name alone.
 fn missing_files(path: &str, text: &str, names: &BTreeSet<String>) -> Vec<String> {
     let text_path = root().join(path);
     let is_there = |code: &String| {
@@ -489,7 +492,7 @@ fn files_that_documents_and_comments_name_exist() {
     assert_eq!(missing_files("new.md", text, &names), ["tests/no.rs", "no.rs"]);
 }
 
-/// The alerts in a file of Prometheus rules that have no entry in the runbook, or do not name it.
+/// Returns the Prometheus alerts that have no entry in the runbook, or do not refer to their entry.
 fn alerts_without_entry(rules: &str, runbook: &str) -> Vec<String> {
     let entries = Document::parse(runbook).headings;
     let alerts = rules.split("- alert: ").skip(1).filter_map(|rule| Some((rule.lines().next()?, rule)));
@@ -500,11 +503,12 @@ fn alerts_without_entry(rules: &str, runbook: &str) -> Vec<String> {
     alerts.filter(|(alert, rule)| !has_entry(alert, rule)).map(|(alert, _)| alert.to_owned()).collect()
 }
 
-/// Metrics in a text for Prometheus or Grafana that no node has. `source` registers the metrics of a node.
+/// Returns the metrics that a Prometheus or Grafana file uses, but that no node exports. `source` is the code
+/// that registers the metrics.
 fn unknown_metrics(text: &str, source: &str) -> BTreeSet<String> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     let is_unknown = |name: &&str| {
-        // A histogram has several series.
+        // Strip the suffixes that are added to the names of histograms and counters.
         let metric =
             ["_bucket", "_count", "_sum", "_total"].iter().find_map(|series| name.strip_suffix(series));
         !source.contains(&format!("\"{}\"", metric.unwrap_or(name).trim_start_matches("holdfast_")))
@@ -530,8 +534,8 @@ fn alerts_and_dashboards_fit_the_metrics_and_the_runbook() {
     assert_eq!(unknown.into_iter().collect::<Vec<_>>(), ["holdfast_a_b", "holdfast_b_sum"]);
 }
 
-/// What is wrong with a planted bug: a patch below two lines, which say what it breaks, and which command
-/// must fail.
+/// Checks a planted bug, and describes the problem if there is one. The file's first line says what the bug
+/// breaks, the second is the command that must fail, and the rest is the patch.
 fn wrong_patch(patch: &str) -> Option<String> {
     let [_, command, ..] = patch.lines().collect::<Vec<_>>()[..] else {
         return Some("is empty".to_owned());

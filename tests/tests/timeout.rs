@@ -1,5 +1,5 @@
-//! Tests the cluster's timeout. A shorter pause makes no node self-fence, and a failover does not wait for
-//! the timeout if the death is certain.
+//! Tests the cluster's timeout. A pause that is shorter than the timeout must not cause a self-fence. If a
+//! death is certain, the failover must not wait for the timeout.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use node::cluster::config::TimingConfig;
 
 use crate::prelude::*;
 
-/// The pause that the default timeout survives.
+/// A pause that is short enough to be harmless with the default timeout.
 const PAUSE: Duration = Duration::from_secs(2);
 
 /// Waits until the leases from before a pause have ended. Returns true if the client's process is still alive
@@ -36,7 +36,8 @@ enum Paused {
     AllLinks,
 }
 
-/// Whether a cluster is undisturbed by these pauses of its client's node, which leads or follows.
+/// Applies each pause to the client's node, and returns whether the cluster stays undisturbed. The flag of
+/// each pause says whether that node is the leader.
 async fn survives(options: ClusterOptions, pauses: &[(Paused, bool)]) -> bool {
     let mut cluster = Cluster::start(options.with_wires()).await.unwrap();
     let (_, _session, share) = new_client(&cluster, 0).await;

@@ -1,5 +1,6 @@
-//! Shares with the VFS modules and options that administrators use, and clients of several systems. In each
-//! share, a file is missing when the client comes back. Only the handle of that file is lost.
+//! Tests failovers with commonly used VFS modules and share options, and with clients of several operating
+//! systems. In each share, one file is deleted before the client returns, and only that file's handle may be
+//! lost.
 
 use std::iter;
 
@@ -192,7 +193,8 @@ async fn locks_that_a_module_takes_within_a_create_come_back() {
         let options = options.with_share_option("fruit:locking", "netatalk");
         let mut scene = Scene::start_with(mode, options).await;
         let client = scene.client().await;
-        // The module does not map generic rights to FILE_READ_DATA and FILE_WRITE_DATA.
+        // Ask for FILE_READ_DATA and FILE_WRITE_DATA explicitly, because the module does not map generic
+        // rights to them.
         let request =
             CreateRequest { desired_access: AccessMask(0x3), ..CreateRequest::durable_v2_with_lease("file") };
         let open = client.durable(request).await;

@@ -80,9 +80,10 @@ async fn no_handle_expires_while_its_client_reclaims_the_others() {
 #[test(Samba, Long, Alone)]
 async fn an_idle_node_rarely_writes_sends_and_wakes_smbd() {
     let day = IdleDay::measure(separate(), Duration::from_secs(40)).await.unwrap();
-    // Nothing is counted if the test directory is in memory.
+    // This assertion fails if the test directory is in memory, because writes there are not counted.
     assert!((1.0..=100e6).contains(&day.written), "{day:?}");
-    // About 600 MB are heartbeats, reports and rare probes. Padding each check would make it several GB.
+    // Heartbeats, reports and occasional probes add up to about 600 MB. If every check were padded to a full
+    // packet, the total would be several GB.
     assert!((1.0..=700e6).contains(&day.sent), "{day:?}");
     // Allow slightly more than two a second, because the measurement may include a wake-up at each end.
     assert!((1.0..=2.05).contains(&day.wake_ups_per_second()), "{day:?}");

@@ -12,7 +12,7 @@ async fn keeps_its_lease(options: ClusterOptions, dies: bool) -> bool {
     let mut breaks = reader.session.breaks();
     let cached = reader.share.create(CreateRequest::new("file").with_lease(Lease::request(LeaseState::READ)));
     assert_eq!(cached.await.unwrap().lease_state(), LeaseState::READ);
-    // This brings all records of the file to the writer's node.
+    // Opening the file moves all its records to the writer's node.
     let open = writer.share.create(CreateRequest::new("file").with_lease(Lease::request(LeaseState::READ)));
     let open = open.await.unwrap();
 

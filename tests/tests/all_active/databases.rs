@@ -157,7 +157,7 @@ async fn a_lone_ctdbd_that_has_missed_a_change_is_healthy_and_accepts_the_old_pa
 
     ConnectedClient::connect(&cluster, 2).await;
     assert_eq!(ctdb(&cluster, 2, "nodestatus").0, 0);
-    // The copy with the most transactions wins.
+    // When all nodes are back, they adopt the copy of the databases that has the most transactions.
     cluster.start_all().await.unwrap();
     assert_password_is_changed(&cluster, 2).await;
 }
@@ -167,7 +167,8 @@ async fn a_writer_that_stays_within_its_transaction_is_named() {
     let mut cluster = Cluster::start(all_active()).await.unwrap();
     let restore =
         || command(&cluster, 1, "net", &["idmap", "restore"]).stdin(Stdio::piped()).spawn().unwrap();
-    // One writer waits for its input inside the transaction, and the other waits for the lock.
+    // Start two writers. One blocks inside its transaction, waiting for input, and the other waits for the
+    // transaction lock.
     let writers = [restore(), restore()];
 
     let status = cluster.wait_for_warning(0, "changes of winbindd_idmap.tdb wait").await.unwrap();
@@ -307,7 +308,7 @@ async fn databases_are_imported_and_exported_whole() {
     cluster.run(0, &["databases", "import", &path("")]).await.unwrap();
 
     cluster.run(1, &["databases", "export", "--ctdb-node", "0", &path("ctdb")]).await.unwrap();
-    // This overwrites the heads of the hash chains.
+    // Damage the database by overwriting the heads of its hash chains.
     fs::File::options()
         .write(true)
         .open(path("idmap2.tdb"))
@@ -327,7 +328,7 @@ async fn databases_are_imported_and_exported_whole() {
         cluster.run(0, &["databases", "import", "--replace", &path(source)]).await.unwrap();
     }
     assert!(reader.try_wait().unwrap().is_some() && !reader.wait().unwrap().success());
-    // The copies are rebuilt from the stored state.
+    // Delete one node's database files. The node must rebuild them from the replicated state.
     cluster.kill_all().unwrap();
     fs::remove_dir_all(cluster.config_file(2).with_file_name("databases")).unwrap();
     cluster.start_all().await.unwrap();

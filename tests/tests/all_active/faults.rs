@@ -41,7 +41,8 @@ async fn a_drained_or_removed_node_is_no_member() {
     wait_for_metric(&cluster, 0, MEMBERS, 2.0).await;
 }
 
-/// Waits until the exit code of `ctdb nodestatus` has one of these flags of a node.
+/// Waits until `ctdb nodestatus` reports one of `flags` for some node. The tool returns the flags in its exit
+/// code.
 async fn until_flagged(cluster: &Cluster, flags: i32) {
     let is_flagged = |(code, text): &(i32, String)| text.contains("pnn:") && code & flags != 0;
     wait::until!(wait::is(ctdb(cluster, 0, "nodestatus all"), is_flagged), "the flags {flags}");
@@ -123,7 +124,8 @@ int ctdbd_migrate(void *connection, unsigned database, struct data key) {
     return ((typeof(ctdbd_migrate) *)dlsym(RTLD_NEXT, "ctdbd_migrate"))(connection, database, key);
 }"#;
 
-/// Drains a node, and pauses its client's reclaim after the claim, before the share modes have moved.
+/// Drains a node, and pauses the client's reclaim halfway: the open has been claimed, but its share-mode
+/// record has not yet moved to the new node.
 async fn reclaim_slowly(node_dies: bool) {
     let preload = Preload::compile(PAUSE).unwrap();
     let mut cluster = Cluster::start(all_active().with_preload(&preload)).await.unwrap();
@@ -244,8 +246,8 @@ async fn a_full_file_system_fails_only_the_requests_that_need_space() {
     cluster.kill_all().unwrap();
 }
 
-/// The node's former `clusterd` is still listed as a member. No other member is running that could expel it,
-/// and the node's sidecar still answers.
+/// When the cluster restarts, the reconfigured node's old `clusterd` is still listed as a member. It must be
+/// expelled, although no other member is running yet and the node's sidecar is alive.
 #[test(Samba, Long)]
 async fn a_file_server_that_returns_as_a_voter_or_without_clusterd_blocks_no_other_node() {
     for first_removed_section in ["[samba]", "[samba.clusterd]"] {
@@ -469,7 +471,8 @@ async fn an_smbd_with_share_modes_of_its_own_is_refused_and_a_stopped_one_is_no_
         assert!(cluster.connect(&Client::new(cluster.credentials()), node).await.is_err(), "node {node}");
     }
 
-    // The refused smbd still has its own database open, and a new sidecar does not know of the refusal.
+    // Correct `smb.conf` and restart the sidecar, so that it forgets having refused smbd. The running smbd
+    // still uses its unclustered database.
     cluster.kill_sidecar(1).unwrap();
     replace_in(&cluster.smbd(1).config_file(), "ctdb:locking.tdb = no", "");
     cluster.start_sidecar(1).unwrap();

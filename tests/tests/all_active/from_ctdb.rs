@@ -58,7 +58,8 @@ fn the_guide_updates_samba_beside_ctdb() {
         machines[0].run(&format!(r"printf '{password}\n{password}\n' | smbpasswd -sa {user}"));
         steps("from-ctdb.md", "Prepare").iter().for_each(|step| follow(step, &machines));
         for machine in &machines[..2] {
-            // Without this section, Holdfast stays beside CTDB.
+            // Remove the `[samba.clusterd]` section, so that Holdfast runs beside CTDB instead of replacing
+            // it.
             machine.run(r"sed -i '/^\[samba.clusterd\]/d' /etc/holdfast/holdfast.toml");
             machine.run("systemctl enable holdfast && systemctl restart holdfast smbd");
         }
@@ -123,7 +124,7 @@ fn the_guide_leads_from_a_running_ctdb_and_back() {
 async fn samba_does_not_start_until_the_databases_of_ctdb_are_imported() {
     let mut cluster = Cluster::start(all_active()).await.unwrap();
     cluster.kill_all().unwrap();
-    // Each node is left with nothing but the files of a CTDB.
+    // Imitate a former CTDB cluster: each node keeps only its databases, exported in CTDB's format.
     for node in 0..cluster.len() {
         let path = |name| cluster.config_file(node).with_file_name(name).display().to_string();
         let export = ["databases", "export", "--ctdb-node", &node.to_string(), &path("of-ctdb")];

@@ -1,4 +1,4 @@
-//! Long runs. `HOLDFAST_ROUNDS` changes the number of deaths or of opens.
+//! Long-running tests. Set `HOLDFAST_ROUNDS` to change how many nodes they kill or how many files they open.
 
 use std::{cell::Cell, net::SocketAddr};
 
@@ -157,7 +157,8 @@ async fn ten_handles_come_back_and_survivors_open_files_after_each_kind_of_death
     }
 }
 
-/// Runs tests with their connections spread over the nodes in rotation. `None` stands for a test that hangs.
+/// Runs `smbtorture` tests, sending each new connection to the next node. The result of a test is `None` if
+/// it hangs.
 async fn torture(options: ClusterOptions, tests: &[String]) -> Vec<(Option<TestResult>, Option<String>)> {
     let cluster = Cluster::start(options.with_time_for_sidecars()).await.unwrap();
     let nodes = [0, 1, 2].map(|node| cluster.smb_address(node));

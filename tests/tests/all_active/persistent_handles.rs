@@ -56,7 +56,7 @@ async fn persistent_handles_and_their_data_survive_the_death_of_one_node_and_of_
     cluster.wait_until("a spare node", 0, |status| status.failure_tolerance == 1).await.unwrap();
 }
 
-/// The client asks for handle caching, which Samba does not grant on such a share.
+/// The client asks for handle caching, which Samba does not grant on a continuously available share.
 #[test(SambaVersion("4.25"), Long)]
 async fn a_new_file_with_a_persistent_handle_is_not_reported_as_not_durable() {
     let mut cluster = Cluster::start(continuously_available()).await.unwrap();
@@ -127,7 +127,7 @@ async fn the_commands_handles_failovers_and_drill_include_persistent_handles() {
     cluster.wait_for_failover(2, |failover| failover.reclaimed == 1).await.unwrap();
 
     cluster.start_node(0).await.unwrap();
-    // With a client at another node, the drill moves in one direction only.
+    // Connect a client to another node too, so that the drill does not move the first client back afterwards.
     let other = ConnectedClient::connect(&cluster, 2).await;
     open(&other, CreateRequest::new("other")).await;
     cluster.wait_until("two handles", 2, |status| status.opens == 2 && status.is_protected).await.unwrap();
@@ -152,8 +152,8 @@ async fn the_commands_handles_failovers_and_drill_include_persistent_handles() {
 async fn is_free_after_the_timeout(options: ClusterOptions) -> bool {
     const TIMEOUT: Duration = Duration::from_secs(5);
     let mut cluster = Cluster::start(options).await.unwrap();
-    // The owner avoids node 0, which started first. Samba would notice the death of that node, because its
-    // cleanupd holds a lock.
+    // Do not connect the owner to node 0. That node started first and holds the cleanupd lock, so Samba would
+    // notice its death.
     let [owner, other] = two_clients(&cluster, [1, 2]).await;
     let mut request = alone("file").persistent();
     if let harness::smb_client::Durability::RequestV2 { timeout, .. } = &mut request.durability {

@@ -1,4 +1,4 @@
-//! `ctdbd`s without a sidecar, and clients of them.
+//! Helpers that start `ctdbd`s without a sidecar, and connect to them.
 
 use std::io::Write;
 
@@ -20,8 +20,8 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(90);
 const TUNABLES: [(&str, u32); 4] =
     [("ElectionTimeout", 1), ("MonitorInterval", 1), ("RecoverInterval", 1), ("RerecoveryTimeout", 1)];
 
-/// Makes elections begin after two seconds without a leader, who reports every second. This option is not a
-/// tunable, so it goes into `ctdb.conf`.
+/// Makes CTDB start an election when its leader, which normally reports every second, has been silent for two
+/// seconds. This option is not a tunable, so it goes into `ctdb.conf`.
 const QUICK_ELECTIONS: &str = "[cluster]\n\tleader timeout = 2\n";
 
 /// The `ctdbd`s of a cluster. Dropping this value stops them.

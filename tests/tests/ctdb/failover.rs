@@ -17,9 +17,9 @@ async fn clients_find_their_files_as_they_should_after_the_death_of_a_node() {
     clients_find_their_files(cluster).await;
 }
 
-/// Node 0 dies while clients are in different situations. Each of the functions below prepares one situation,
-/// and returns what its clients do after the death. All clients continue at once, before the death is
-/// noticed.
+/// Kills node 0 while its clients are in various situations. Each function below sets up one situation, and
+/// returns a closure that continues it after the kill. The closures all start together, before the cluster
+/// has noticed the death.
 pub(crate) async fn clients_find_their_files(mut cluster: Cluster) {
     let at_once = all_opens_are_reclaimed_at_once(&cluster).await;
     let lost_before = opens_whose_client_was_lost_before_are_reclaimed_too(&cluster).await;
@@ -134,7 +134,7 @@ async fn an_open_of_a_living_node_outlives_the_last_node_with_its_records(
     }
     async move |cluster: &Cluster| {
         let other = ConnectedClient::connect(cluster, 2).await;
-        // This succeeds when CTDB has recovered.
+        // This CREATE completes only after CTDB has recovered.
         let rival = other.share.create(CreateRequest::new(PATHS[2])).await.unwrap();
 
         assert_refused(rival.lock(&[LockElement::exclusive(0, 1)]).await, NtStatus::LOCK_NOT_GRANTED);
@@ -170,8 +170,8 @@ async fn conflicting_opens_after_the_recovery_are_granted_and_the_reclaims_refus
 ) -> impl AsyncFnOnce(&Cluster) + use<> {
     let mut owner = ConnectedClient::connect(cluster, 0).await;
     let kept = owner.open("kept").await;
-    // These opens are later reclaimed right after their purge, while their old records are still being
-    // removed.
+    // The client will try to reclaim these opens just after they are purged, while their records are still
+    // being removed.
     let mut purged = Vec::new();
     for number in 0..30 {
         purged.push(owner.open(&format!("late conflict {number}")).await);
@@ -191,8 +191,8 @@ async fn conflicting_opens_after_the_recovery_are_granted_and_the_reclaims_refus
     }
 }
 
-/// An open that only reads attributes does not conflict with others. (Samba 4.17 does not reclaim an open
-/// while another client has the file open, so the other client has closed it before.)
+/// An open that only reads attributes does not conflict with the orphan. The other client closes it before
+/// the reclaim, because Samba 4.17 refuses a reclaim while the file has another open.
 async fn a_stat_open_does_not_prevent_a_reclaim(cluster: &Cluster) -> impl AsyncFnOnce(&Cluster) + use<> {
     let mut owner = ConnectedClient::connect(cluster, 0).await;
     let open = owner.open("attributes").await;
@@ -206,8 +206,8 @@ async fn a_stat_open_does_not_prevent_a_reclaim(cluster: &Cluster) -> impl Async
     }
 }
 
-/// A write at another node sends a message to clients that cache reads, and does not wait for them. If the
-/// message is lost, the cache must not be reclaimed.
+/// A write sends a lease break to the clients that cache reads, but does not wait for them. If the break is
+/// lost with a client's node, that client must not get its lease back.
 async fn a_cache_whose_break_has_died_with_the_node_is_not_given_back(
     cluster: &Cluster,
 ) -> impl AsyncFnOnce(&Cluster) + use<> {
@@ -263,8 +263,8 @@ async fn files_that_the_node_should_have_deleted_are_gone_when_a_client_comes(
     }
 }
 
-/// `holdfast samba check` warns of settings with which both parts of a divided cluster might continue, or use
-/// old records.
+/// Asserts that `holdfast samba check` gives `verdict` for CTDB's settings. Unsafe settings could let both
+/// sides of a partition keep serving, or use outdated records.
 fn assert_ctdb_settings_are_judged(cluster: &Cluster, verdict: &str) {
     let report = cluster.samba_check(1).unwrap();
     let findings = report["findings"].as_array().unwrap();
@@ -300,7 +300,7 @@ async fn a_client_has_its_opens_back_from_records_of_different_ages() {
     let locked = owner.reclaim(&locked).await;
     open.rename("renamed", false).await.unwrap();
     locked.lock(&[LockElement::exclusive(0, 10)]).await.unwrap();
-    // A refused claim by another client moves the open's own record to another node.
+    // Move each open's own record to node 2, by letting another client try to reclaim it there.
     let other = ConnectedClient::connect(&cluster, 2).await;
     for open in [&again, &open, &locked] {
         other.share.create(open.reconnect_request()).await.unwrap_err();
@@ -327,8 +327,8 @@ async fn cluster_with_a_node_that_may_hang(ctdb_tunables: Vec<(&'static str, u32
     (cluster, [leader, other])
 }
 
-/// A node hangs, and the others continue without it. Later its ctdbd continues with old records, which CTDB
-/// might take for the newest ones.
+/// A node hangs, and the others continue without it. When its ctdbd resumes, CTDB could mistake that node's
+/// outdated records for the newest ones.
 #[test(Samba, Ctdb, Long, Alone)]
 async fn a_node_that_has_hung_brings_no_record_back() {
     let tunables = vec![("KeepaliveInterval", 1), ("KeepaliveLimit", 3)];
@@ -389,7 +389,7 @@ async fn an_smbd_is_ended_when_only_its_ctdbd_hangs() {
     let (mut cluster, [living, hung]) = cluster_with_a_node_that_may_hang(tunables).await;
     let mut owner = ConnectedClient::connect(&cluster, hung).await;
     let opens = owner.open_all_kinds("file").await;
-    // An smbd that has all its records does not ask ctdbd.
+    // Open a file now. Once its records are on this node, smbd can use the file without asking ctdbd.
     let open = owner.share.create(CreateRequest::new("in use")).await.unwrap();
 
     cluster.ctdbd(hung).unwrap().pause();
@@ -405,7 +405,7 @@ async fn an_smbd_is_ended_when_only_its_ctdbd_hangs() {
     }
     cluster.start_smbd(hung).await.unwrap();
     let other = ConnectedClient::connect(&cluster, hung).await;
-    // The open was closed with its smbd.
+    // An exclusive open succeeds, because the earlier open ended when its smbd was killed.
     other.share.create(alone("in use")).await.unwrap();
 }
 

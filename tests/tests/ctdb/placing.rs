@@ -1,4 +1,4 @@
-//! Orphans in the databases of a cluster.
+//! Tests placing orphans in the databases of a CTDB cluster.
 
 use std::{
     collections::BTreeMap,
@@ -72,7 +72,7 @@ impl Cluster {
         self.ctdbds.store(node).fetch(table, key).expect("it can be fetched")
     }
 
-    /// The records that an open shares with others.
+    /// Returns the records that an open may share with other opens: its share modes, locks and lease.
     fn shared_records(&self, node: usize, image: &OpenImage) -> BTreeMap<Database, Vec<u8>> {
         let keys = shared_keys(image).into_iter();
         keys.filter_map(|(database, key)| Some((database, self.record(node, database, &key)?))).collect()
@@ -186,8 +186,9 @@ fn a_contradicted_orphan_is_not_placed_and_leaves_no_trace(
     cluster.place(0, image).unwrap();
 }
 
-/// A recovery has brought back the records of an orphan that was reclaimed and closed in the meantime. The
-/// file is not open, and the stale locks are removed. Opens in unprotected shares keep their locks.
+/// A CTDB recovery brings back the records of an orphan that has since been reclaimed and closed. These
+/// records must not make the file count as open, and their locks must be removed. Opens in unprotected shares
+/// must keep their locks.
 fn records_that_a_recovery_brings_back_do_not_count_if_their_open_has_ended(
     cluster: &Cluster,
     image: &OpenImage,
@@ -198,8 +199,8 @@ fn records_that_a_recovery_brings_back_do_not_count_if_their_open_has_ended(
     cluster.place(0, image).unwrap();
     assert!(locks().is_some());
 
-    // The control: an orphan that the cluster knows, and an open in a share that the cluster does not
-    // protect.
+    // The control: the records are kept if the cluster knows the open, or if the open may belong to an
+    // unprotected share.
     for (is_known, may_exist) in [(true, false), (false, true)] {
         let databases = || cluster.databases(0).with_known_opens(move |_| is_known, move |_, _| may_exist);
         databases().remove_stale_locks().unwrap();
@@ -216,8 +217,8 @@ fn records_that_a_recovery_brings_back_do_not_count_if_their_open_has_ended(
     assert_eq!(cluster.record(0, Database::Locking, &file_key(file)), None);
 }
 
-/// An `smbd` finds what was placed through another node. When another client wants the file, `smbd` purges
-/// the orphan by its own rules. All nodes can check the processes of `smbd`.
+/// An `smbd` sees an orphan that was placed from another node, and purges it as usual when another client
+/// wants the file. Every node can also check whether that `smbd`'s processes exist.
 async fn smbd_of_another_node_finds_the_orphan(cluster: &Cluster, image: &OpenImage) {
     let locking = |node| cluster.record(node, Database::Locking, &file_key(image.file()));
     let share = cluster.connect(&cluster.smbd).await;
@@ -236,14 +237,14 @@ async fn smbd_of_another_node_finds_the_orphan(cluster: &Cluster, image: &OpenIm
     share.create(CreateRequest::new(image.path())).await.unwrap().close().await.unwrap();
     let given_up = locking(2);
     assert_eq!(image.clone().update_locking(given_up.as_deref()).unwrap(), ImageChange::Gone);
-    // Only the open's own record is left to remove. In a real cluster, the orphan would not be placed again,
-    // because the cluster closes the open before smbd's store proceeds.
+    // Only the open's own record is left to remove. A real cluster would not place the orphan again, because
+    // it closes the open before it lets smbd complete the purge.
     let removed = cluster.databases(2).remove(image.durable_file_id(), image.file());
     assert_eq!(removed.unwrap(), Removed::Removed);
 }
 
-/// A node dies with all the records of its opens, and another one places them again: a thousand at once
-/// through one connection, beginning before CTDB has noticed the death.
+/// A node dies, and the records of its thousand opens are lost. Another node places them all in one batch,
+/// starting before CTDB has noticed the death.
 fn a_thousand_orphans_of_a_dead_node_are_placed(cluster: &mut Cluster, images: &[OpenImage]) {
     let orphans: Vec<_> = images.iter().map(orphan).collect();
     let placed = cluster.databases(1).place(&orphans);

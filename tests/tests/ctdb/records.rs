@@ -67,8 +67,8 @@ fn one_node_returns_its_databases_and_records_and_refuses_what_it_does_not_know(
     what_ctdbd_does_not_know_is_an_error(&ctdbds);
 }
 
-/// A refused request returns an error, and one without a reply ends at its time limit. Neither breaks the
-/// connection.
+/// A request fails if ctdbd refuses it or does not reply in time. In both cases the connection remains
+/// usable.
 fn what_ctdbd_does_not_know_is_an_error(ctdbds: &Ctdbds) {
     let mut connection = Connection::open(&ctdbds.socket(0), Duration::from_secs(2)).unwrap();
     let unknown = DatabaseId(7);
@@ -123,7 +123,8 @@ fn store_after_the_death_of(dead: usize, keys: &[Vec<u8>], survivor: &mut Cluste
     for (number, key) in keys.iter().enumerate().rev() {
         let before = store(survivor, key, b"after");
         let was_lost = number % 3 == dead;
-        // Node 1 dies first. After that, all records are on the survivor.
+        // Node 0 dies second. By then, the call for node 1 has moved all records to the survivor, so none is
+        // lost.
         let expected = if dead == 0 { &b"after"[..] } else { b"before" };
         assert_eq!(before.as_deref(), (!was_lost || dead == 0).then_some(expected), "{number}");
     }
@@ -174,8 +175,8 @@ fn a_process_of_another_node_exists_while_it_is_connected(here: &mut Connection)
     }
 }
 
-/// The records of a banned node do not count any more. These `ctdbd`s open their databases without mutexes,
-/// and a process that expects mutexes cannot open such a file.
+/// A node's records become invalid when the node is banned. The test also covers databases without mutexes,
+/// which a client cannot open if it expects mutexes.
 #[test(Samba, Ctdb, Long)]
 fn node_that_was_banned_forgets_its_records() {
     let ctdbds = Ctdbds::start(&samba(), 2, "[database]\n\ttdb mutexes = false\n");

@@ -1,4 +1,5 @@
-//! In a `relaxed` share, an open that has changed nothing, or is dirty, is replicated after its response.
+//! Tests deferred replication. In a `relaxed` share, `smbd` responds before it replicates a new open,
+//! provided that the open is either dirty or has changed nothing.
 
 use std::os::unix::fs::MetadataExt;
 
@@ -9,7 +10,8 @@ use crate::prelude::*;
 /// than the service lease.
 const BLOCKED_AFTER: Duration = Duration::from_millis(500);
 
-/// A client that can open the existing file `path`. The first open of a process is never deferred.
+/// Creates the file `path`, and connects a client. The client opens and closes another file, because the
+/// first open of an `smbd` process is never deferred.
 async fn client_with(scene: &Scene, path: &str) -> Visitor {
     make_file(&scene.path(path), OLD);
     let client = scene.client().await;
@@ -267,8 +269,8 @@ async fn a_death_at_a_random_moment_loses_only_opens_within_their_delay() {
     }
 }
 
-/// The process syncs and reports one file after the other while it exits. So the cluster never knows of a
-/// dirty open, and slow syncs make the process look as if it hung.
+/// An exiting `smbd` process syncs each file before it reports the open, so the cluster never sees a dirty
+/// open. With slow syncs, the drain could mistake the process for a hung one and kill it.
 #[test(Samba, Long)]
 async fn a_drain_waits_for_the_opens_that_the_cluster_does_not_know_yet() {
     for sync_delay in [Duration::from_millis(100), Duration::ZERO] {
@@ -279,7 +281,7 @@ async fn a_drain_waits_for_the_opens_that_the_cluster_does_not_know_yet() {
             // opens would be reported in that time.
             cluster.lead(1).await.unwrap();
             let mut client = ConnectedClient::connect(&cluster, 0).await;
-            // The first open of a process is never deferred.
+            // Open another file first, because the first open of a process is never deferred.
             client.open("first").await.close().await.unwrap();
             let mut opens = Vec::new();
             for number in 0..32 {

@@ -1,5 +1,5 @@
-//! Files that were to be deleted when their node died. The result is the same as if `smbd` had lost the
-//! client.
+//! Tests files whose deletion was pending when their node died. The result must be the same as after a lost
+//! connection.
 
 use futures::future::join_all;
 use harness::storage::{HangingFile, private_mounts};
@@ -25,8 +25,9 @@ async fn save(client: &Visitor, path: &str) -> Result<(), SmbError> {
     open.close().await
 }
 
-/// Alice's open deletes the file at its close, and Bob's open delays that. Carol either cannot save under
-/// that name until Bob's open has ended, or her file stays.
+/// Alice has opened a file with delete-on-close, but Bob's open delays the deletion. Carol then saves a file
+/// under the same name. Her save may be refused while Bob's open lasts, but if it succeeds, her file must not
+/// be deleted.
 #[test(EverySamba, Ci)]
 async fn a_pending_deletion_never_hits_a_file_that_was_saved_afterwards() {
     const BOBS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -195,7 +196,8 @@ async fn a_pending_deletion_has_only_the_rights_of_its_user() {
     }
 }
 
-/// Only the forced user may delete the file, and only the user who logs on may enter the share.
+/// Only the share's `force user` may delete the file, but that user may not connect to the share. The
+/// deletion therefore needs both that identity and the client's own.
 #[test(Samba, Root)]
 async fn a_pending_deletion_has_the_rights_of_the_forced_user() {
     for mode in [Mode::Plain, Mode::Strict] {

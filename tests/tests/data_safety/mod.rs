@@ -1,5 +1,5 @@
-//! A handle comes back only with its data: what happens to files, and to what clients know about them, when
-//! a node dies.
+//! Tests that a client gets its handle back after a node's death only if the file's data and the client's
+//! cache are intact.
 //!
 //! The control of these tests is [`scene::Mode::Plain`]: the same steps on Samba without Holdfast, where the
 //! failure is a lost connection.

@@ -1,7 +1,7 @@
-//! Every kind of change, acknowledged just before the node loses its power.
+//! Tests every kind of change by cutting the node's power just after the change is acknowledged.
 //!
-//! A sync of one file also commits the metadata of all others in its file system. So each change has a share
-//! and a volume of its own, and is the last thing that happens there.
+//! Syncing one file also commits the metadata of other files in its file system, which could hide a missing
+//! sync. Each change therefore gets its own share and volume, where nothing else happens afterwards.
 
 use std::{
     collections::BTreeMap,
@@ -47,7 +47,8 @@ enum Change {
     Overwrite,
     MoveToOtherDirectory,
     Delete,
-    /// `smbd` never makes the open of a stream durable. The client has a durable open of its file.
+    /// The client writes to a stream. A stream's open is never durable, so the client also holds a durable
+    /// open of the file itself.
     WriteStream,
     /// A durable open reads what an ordinary open has written.
     ReadOthersWrite,
@@ -105,7 +106,8 @@ impl Change {
         matches!(self, Self::WriteAndCommitTimes | Self::ReadOthersWriteAndCommitTimes)
     }
 
-    /// Makes the change. Returns the client's durable open with its present path, unless it is closed.
+    /// Makes the change. Returns the client's durable open and the file's current path, or `None` if the open
+    /// has been closed.
     async fn make(self, client: &Visitor, dir: &Path) -> Option<(Opened, &'static str)> {
         let mut path = FILE;
         let open = match self {
@@ -327,7 +329,8 @@ async fn with_relaxed_durability_no_handle_comes_back_without_its_changes() {
 /// The control. It also shows that the power cut loses each of these changes unless it is synced.
 #[test(Samba, VfsModules, Ext4, Xfs)]
 async fn without_holdfast_a_power_cut_takes_each_change_and_the_reclaim_is_refused() {
-    // Samba compares only metadata, so it can miss a loss of data alone.
+    // Plain Samba compares only metadata, so it may grant the reclaim if the times reached the disk but the
+    // data did not.
     let is_wrong =
         |outcome: &Outcome| outcome.is_kept || (outcome.is_silent_loss() && !outcome.change.commits_times());
     assert_none("kept or reclaimed", &wrong_outcomes(Mode::Plain, &BOTH, is_wrong).await);

@@ -16,7 +16,8 @@ async fn two_readers(scene: &Scene) -> Vec<(Visitor, Opened)> {
     readers
 }
 
-/// An open of a file that its user may not open again. `smbd` finds that out late in the reclaim.
+/// Opens a file, and then removes all permissions from it. `smbd` will refuse the reclaim, but only at a late
+/// stage.
 async fn forbidden(scene: &Scene, client: &Visitor) -> Opened {
     let open = client.open("forbidden").await;
     set_mode(&scene.path("forbidden"), 0);
@@ -71,7 +72,7 @@ async fn only_reclaims_that_samba_has_granted_are_reported_as_reclaimed() {
     }
 }
 
-/// Why the open of a file with this name is lost.
+/// Returns the reason that the cluster should report for losing the open of `path`.
 fn reason(path: &str) -> &'static str {
     match path {
         "shared" => "several-opens",
@@ -81,7 +82,8 @@ fn reason(path: &str) -> &'static str {
     }
 }
 
-/// `failovers`, the metrics, `handles`, `handles explain` and the log all say what the clients have seen.
+/// Asserts that the granted and refused reclaims are reported correctly by the metrics, the log, and the
+/// commands `failovers`, `handles` and `handles explain`.
 async fn assert_reported(scene: &mut Scene, granted: &[&str], refused: &[&Opened]) {
     let failover = scene.finished_failover().await;
     for (result, count) in [("reclaimed", granted.len()), ("refused", refused.len())] {
@@ -183,7 +185,8 @@ async fn a_refused_open_keeps_neither_its_file_nor_its_share() {
     }
 }
 
-/// With a lease, `smbd` refuses a reclaim by a wrong name and keeps the open.
+/// If a client reclaims a leased open under the wrong file name, `smbd` refuses the request but keeps the
+/// open.
 #[test(Samba, Long)]
 async fn an_attempt_after_which_samba_keeps_the_open_is_neither_a_reclaim_nor_a_loss() {
     for mode in [Mode::Plain, Mode::Strict] {

@@ -1,4 +1,5 @@
-//! `holdfast:durability = relaxed`: an open with unsynced changes is dirty, and is refused after a death.
+//! Tests `holdfast:durability = relaxed`. An open with unsynced changes is dirty, and cannot be reclaimed if
+//! its node dies.
 
 use crate::data_safety::scene::{Mode, NEW, OLD, Scene, close_reason, id_of};
 use crate::prelude::*;
@@ -16,7 +17,7 @@ async fn make_dirty(scene: &Scene, open: &Opened) {
     wait::until!(open.write(0, OLD).await.is_ok() && is_dirty(scene, open), "a dirty open");
 }
 
-/// The page cache survives here, so nothing about the file can be the reason for the refusal.
+/// The page cache survives in this test, so the file is intact. Only the dirty mark can cause the refusal.
 #[test(Samba, Ext4, Ci)]
 async fn a_dirty_open_is_shown_as_such_and_refused_after_a_death() {
     let mut scene = Scene::on_volume(Mode::Relaxed, FileSystem::Ext4).await;
@@ -103,7 +104,8 @@ async fn status_names_a_relaxed_tree_connect_whatever_smb_conf_says() {
         cluster.wait_until("a reload of smb.conf", 0, is_reloaded).await.unwrap();
     }
 
-    // The new sidecar has never seen the option, and the client is idle.
+    // The new sidecar must still report the share as relaxed, although the option is no longer in `smb.conf`
+    // and the idle client sends no request.
     restart_sidecar(cluster, 0);
 
     let status = cluster.wait_until("a spare", 0, |status| status.failure_tolerance > 0).await.unwrap();
@@ -132,7 +134,7 @@ async fn a_tree_connect_is_strict_if_the_sidecar_cannot_record_it_as_relaxed() {
     assert!(!is_dirty(&scene, &open));
     scene.cluster.wait_for_log(scene.node, "strict instead of relaxed").await.unwrap();
 
-    // An unreadable journal costs no client its connection.
+    // Make the journal unreadable. This must not disconnect any client.
     scene.cluster.kill_sidecar(scene.node).unwrap();
     fs::remove_file(&journal).unwrap();
     fs::create_dir_all(journal.join("1.1")).unwrap();
@@ -220,13 +222,13 @@ async fn a_later_open_of_a_file_does_not_hide_that_an_earlier_one_is_dirty() {
     make_dirty(&scene, &first).await;
 }
 
-/// The node is switched off as soon as it has no client.
+/// The drained node loses power as soon as its last client has left.
 #[test(Samba, Ext4)]
 async fn a_drain_loses_no_handle_and_no_change_in_either_mode() {
     for mode in [Mode::Strict, Mode::Relaxed] {
         let mut scene = Scene::on_volume(mode, FileSystem::Ext4).await;
         let client = scene.client().await;
-        // The first open of a process is never deferred.
+        // Open another file first, because the first open of a process is never deferred.
         client.open("first").await.close().await.unwrap();
         let open = client.open("file").await;
         open.write(0, NEW).await.unwrap();

@@ -16,7 +16,7 @@ pub(crate) const NEW: &[u8] = b"new contents";
 /// A day in 2001, in seconds since 1970.
 pub(crate) const LONG_AGO: u32 = 1_000_000_000;
 
-/// What serves the clients.
+/// The kind of server that a test runs against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mode {
     /// Samba without Holdfast.
@@ -126,7 +126,8 @@ impl Scene {
         serde_json::Deserializer::from_slice(&output.stdout).into_iter().map(Result::unwrap).collect()
     }
 
-    /// The newest failover with its handles, once none of them waits for its client.
+    /// Waits until no handle of the latest failover is waiting for its client, and returns the report of that
+    /// failover.
     pub(crate) async fn finished_failover(&mut self) -> Value {
         self.cluster.wait_for_failover(self.node, |failover| failover.waiting == 0).await.unwrap();
         self.ask(&["failovers", "show"]).remove(0)
@@ -199,7 +200,7 @@ pub(crate) fn id_of(open: &Opened) -> String {
     DurableFileId(open.file_id().persistent).to_string()
 }
 
-/// Why an open was lost in a failover. Null if it was not.
+/// Returns the reason why an open was lost in a failover, or null if it was not lost.
 pub(crate) fn close_reason(failover: &Value, open: &Opened) -> Value {
     let mut handles = failover["handles"].as_array().into_iter().flatten();
     handles

@@ -142,7 +142,7 @@ async fn a_change_that_samba_refuses_costs_no_handle() {
         other.write("source", NEW).await;
         let open = owner.open("file").await;
         let source = other.open("source").await;
-        // This access breaks no lease.
+        // Ask only for the attributes, so that the open does not break the lease.
         let request =
             CreateRequest { desired_access: AccessMask::READ_ATTRIBUTES, ..CreateRequest::new("file") };
         let target = other.tree.create(request).await.unwrap();
@@ -235,8 +235,8 @@ async fn a_file_that_has_gone_back_to_an_older_state_costs_the_handle() {
     }
 }
 
-/// Two failovers in a row, with writes before each. Samba 4.17 sets the write time two seconds after the
-/// first write of an open, and the first power cut comes later than that.
+/// Runs two failovers in a row, with writes before each. The first power cut comes after Samba 4.17 has
+/// updated the write time, which it does two seconds after an open's first write.
 #[test(Samba, Xfs)]
 async fn access_times_block_counts_and_the_clients_own_writes_cost_no_handle() {
     let mut scene = Scene::on_volume(Mode::Strict, FileSystem::Xfs).await;
@@ -292,7 +292,8 @@ int ndr_pull_struct_blob_all(void *blob, void *parent, void *value, void *decode
     return result;
 }"#;
 
-/// The break goes to a disconnected open, and so reaches nobody. The control is the same without the write.
+/// Until the reclaim is granted, the open is disconnected, so the write's lease break reaches no client. The
+/// control runs the same steps without the write.
 #[test(EverySamba, Long)]
 async fn a_write_between_the_claim_and_the_grant_ends_the_reclaim() {
     let preload = Preload::compile(PAUSE_AFTER_COMPARISON).unwrap();

@@ -7,7 +7,7 @@ use crate::prelude::*;
 
 #[test(Samba, Ext4, Ci)]
 async fn a_sync_that_fails_is_an_error_for_the_client() {
-    // A file system gives up after its first error, so each request gets its own file system.
+    // A file system becomes unusable after its first I/O error, so each request gets its own file system.
     let requests = ["write", "extend", "rename"];
     for mode in [Mode::Plain, Mode::Strict] {
         let options =
@@ -179,7 +179,8 @@ async fn changes_are_synced_in_a_share_with_aio_pthread() {
     changes_are_synced_with("streams_xattr aio_pthread\naio_pthread:aio open = yes").await;
 }
 
-/// The first batch is synced file by file, and the second with its whole file system.
+/// Two files are synced one by one, whereas 80 files cause a sync of the whole file system. The test covers
+/// both cases.
 #[test(Samba, Ext4, Ci)]
 async fn a_relaxed_share_syncs_closed_files_in_the_background() {
     for (mode, count) in [(Mode::Plain, 2), (Mode::Relaxed, 2), (Mode::Relaxed, 80)] {
@@ -241,7 +242,8 @@ async fn finder_info_can_be_written_beside_a_durable_open() {
     }
 }
 
-/// A library that lets a write of [`NEW`] reach its file after a delay, and never end.
+/// Builds a library that intercepts writes of [`NEW`]. The data reaches the file after `delay`, but the call
+/// never returns.
 fn endless_write(delay: Duration) -> Preload {
     let source = r#"
         #include <string.h>
@@ -274,7 +276,8 @@ async fn begin_write(scene: &Scene, open: &Opened) {
     }
 }
 
-/// Since 4.23, Samba sets a sticky write time again only when the write has ended.
+/// Since 4.23, Samba restores a sticky write time only after a write has completed. An interrupted write
+/// therefore leaves the wrong time on the file.
 #[test(EverySamba, Long)]
 async fn an_interrupted_write_does_not_replace_a_sticky_write_time() {
     let endless = endless_write(Duration::ZERO);
@@ -300,7 +303,7 @@ async fn an_interrupted_write_does_not_replace_a_sticky_write_time() {
     }
 }
 
-/// The write takes longer than one announcement is valid.
+/// The write is so slow that its first announcement expires before the data reaches the file.
 #[test(Samba, Long, Alone)]
 async fn a_slow_write_that_is_in_flight_at_the_death_costs_no_handle() {
     let late = endless_write(Duration::from_secs(1));
@@ -313,8 +316,8 @@ async fn a_slow_write_that_is_in_flight_at_the_death_costs_no_handle() {
     scene.again(&client).await.reclaim(&open).await.unwrap();
 }
 
-/// Each commit takes longer than an ordinary announcement is valid. The write blocks `smbd`, so nothing
-/// renews the announcement afterwards.
+/// Commits are so slow that an ordinary announcement would expire before it is committed. The write blocks
+/// `smbd`, which therefore cannot renew the announcement afterwards.
 #[test(Samba, Long)]
 async fn a_write_waits_for_a_valid_announcement_even_if_all_commits_are_slow() {
     let endless = endless_write(Duration::ZERO);
@@ -347,7 +350,8 @@ async fn a_cancelled_write_is_synced_and_costs_no_handle() {
     assert_eq!(open.read(0, 100).await.unwrap(), NEW);
 }
 
-/// Samba sets a sticky write time once more when it loses the client. No client is told of that.
+/// Samba sets a sticky write time again when the client disconnects. This change is not acknowledged to any
+/// client, so it must not make the open dirty.
 #[test(Samba, Long)]
 async fn a_clean_open_with_a_sticky_write_time_stays_clean_while_it_is_disconnected() {
     let slow = slow_syncs(Duration::from_secs(2));
@@ -366,7 +370,8 @@ async fn a_clean_open_with_a_sticky_write_time_stays_clean_while_it_is_disconnec
     scene.again(&client).await.reclaim(&open).await.unwrap();
 }
 
-/// A drain kills a process that has not ended after a second, but not one that still syncs.
+/// A drain normally kills a process that has not exited after a second. It must spare a process that is still
+/// syncing.
 #[test(Samba, Long)]
 async fn a_drain_waits_for_the_slow_sync_of_a_dirty_open() {
     let slow = slow_syncs(Duration::from_secs(4));

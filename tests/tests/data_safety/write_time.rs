@@ -43,7 +43,7 @@ async fn a_write_time_and_a_sparse_flag_that_the_client_has_set_survive_with_the
     }
 }
 
-/// Before 4.23, the file has the time of its last write until the CLOSE.
+/// Before 4.23, Samba applies a sticky write time to the file only at the CLOSE, so the CLOSE has to sync it.
 #[test(Samba, Ext4)]
 async fn a_power_cut_after_the_close_keeps_a_sticky_write_time() {
     for mode in [Mode::Plain, Mode::Strict] {

@@ -43,7 +43,7 @@ async fn opens_after_rename(options: ClusterOptions, renamed: CreateRequest, to:
 
     if cluster.has_holdfast() {
         assert!(again.unwrap().is_durable());
-        // A lease that is in use still belongs to one name.
+        // While the lease is in use, its key must still be refused for any other file name.
         let share = cluster.site().share_dir();
         fs::rename(share.join(path.replace('\\', "/")), share.join("moved")).unwrap();
         assert_refused(
@@ -123,7 +123,8 @@ async fn a_handle_that_is_kept_after_a_refusal_counts_as_lost_when_it_is_closed(
 
 #[test(Samba, Long)]
 async fn an_open_that_purges_one_lease_and_breaks_another_misses_no_wake_up() {
-    /// A process of Samba that misses its wake-up tries a lock again after 5 to 9 s.
+    /// A Samba process that misses its wake-up retries the lock only after 5 to 9 s. A wait of this length
+    /// therefore counts as a hang.
     const HUNG: Duration = Duration::from_secs(5);
     let mut cluster = Cluster::start(separate()).await.unwrap();
     let paths = Vec::from_iter((0..40).map(|number| format!("file{number}")));
@@ -136,7 +137,7 @@ async fn an_open_that_purges_one_lease_and_breaks_another_misses_no_wake_up() {
     let opener = ConnectedClient::connect(&cluster, 1).await;
     let mut breaks = holder.session.breaks();
     for path in &paths {
-        // A stat open gets a lease, and purges nothing.
+        // An open that only reads attributes gets a lease without purging the disconnected open.
         let stat = CreateRequest {
             desired_access: AccessMask::READ_ATTRIBUTES,
             ..CreateRequest::durable_v2_with_lease(path)
@@ -153,7 +154,7 @@ async fn an_open_that_purges_one_lease_and_breaks_another_misses_no_wake_up() {
     }
 }
 
-/// Before 4.20.6, Samba reclaims no handle of a file with several opens.
+/// This test needs Samba 4.20.6 or newer. Older versions refuse a reclaim while the file has several opens.
 #[test(SambaVersion("4.22"))]
 async fn a_break_reaches_a_client_that_has_reclaimed_only_one_handle_of_its_lease() {
     for options in topologies_and_control() {

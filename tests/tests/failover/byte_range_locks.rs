@@ -1,5 +1,5 @@
-//! Databases lock thousands of ranges of one file. Holdfast replicates as many as smbd allows, and smbd
-//! survives that.
+//! Databases lock thousands of ranges in one file. These tests check that Holdfast replicates large numbers
+//! of locks without harming smbd.
 
 use std::ops::Range;
 
@@ -8,7 +8,7 @@ use crate::prelude::*;
 /// A number of locks that does not fit into the description of an open.
 const LOCKS: u64 = 1000;
 
-/// Elements in one LOCK request.
+/// The number of ranges that each LOCK request locks.
 const AT_ONCE: u64 = 50;
 
 /// Locks every other byte of a file, so that no two locks are adjacent.
@@ -47,7 +47,7 @@ async fn thousands_of_locks_survive_the_death_of_their_node() {
     let (_session, share) = cluster.connect(&client, 1).await.unwrap();
     let open = reclaim(&share, &open).await.unwrap();
 
-    // smbd itself checks the locks for another open under the same lease.
+    // Probe the locks through a second open under the same lease, for which smbd enforces them.
     let other = share.create(request).await.unwrap();
     other.lock(&[LockElement::exclusive(0, 2)]).await.unwrap();
     for locked in [2, LOCKS, 2 * (LOCKS - 1)] {

@@ -1,5 +1,5 @@
-//! Reclaims when the file's metadata or its name have changed since the CREATE, or differ between smbd and
-//! the disk. Both are normal on every server.
+//! Tests reclaims of files whose metadata or name has changed since the CREATE, or which smbd presents
+//! differently from how they are stored. Both situations are normal on any server.
 
 use std::{
     ffi::OsStr,
@@ -51,7 +51,8 @@ fn usual_cases(directory: &Path) -> Vec<Case> {
     vec![case("written", written_back), case("backed up", backed_up)]
 }
 
-/// Files that are opened as by Linux clients: every CREATE asks for the inode number, also that of a reclaim.
+/// Returns cases that imitate a Linux client, which asks for the inode number in every CREATE, even in a
+/// reclaim.
 fn linux_cases(directory: &Path) -> Vec<Case> {
     let case = |path, durable: fn(CreateRequest) -> CreateRequest| {
         let case = Case::new(directory, path, nothing);
@@ -147,8 +148,8 @@ async fn an_open_survives_what_usually_happens_to_its_file() {
     let by_name = |path: &str| CreateRequest { path: path.to_owned(), ..renamed.reconnect_request() };
     let by_old_name = by_name("before");
     let by_new_name = by_name("after");
-    // Imitate a node that dies between a rename and the store of the new name. smbd would announce the
-    // rename. Here the write causes that announcement instead.
+    // Imitate a node that dies after renaming a file, but before recording the new name. A real rename would
+    // be announced to the cluster, so write to the file to cause an announcement.
     fs::rename(directory.join("before"), directory.join("after")).unwrap();
     renamed.write(0, b"renamed").await.unwrap();
     cluster.kill(0).unwrap();
@@ -156,7 +157,7 @@ async fn an_open_survives_what_usually_happens_to_its_file() {
     let (_session, share) = cluster.connect(&client, 1).await.unwrap();
     reclaim_all(&share, &cases, opens).await;
     assert_only_others_deletions_are_survived(&share, deleted, &directory).await;
-    // With a lease, smbd refuses the old name and keeps the open.
+    // Because the open has a lease, smbd refuses a reclaim under the old name but keeps the open.
     assert_refused(share.create(by_old_name).await, NtStatus::INVALID_PARAMETER);
     let renamed = share.create(by_new_name).await.unwrap();
     assert_eq!(renamed.read(0, 7).await.unwrap(), b"renamed");
@@ -190,8 +191,9 @@ async fn an_open_survives_what_happens_to_its_file_during_a_drain() {
     assert_no_contradiction(&cluster, 1).await;
 }
 
-/// A file that another program has created has no creation time in Samba's metadata until a client first
-/// writes to it. `smbd` compares the creation time with the one at the CREATE.
+/// Opens files that were created outside Samba. Samba stores a creation time for such a file only when a
+/// client first writes to it. This matters because a reclaim compares the creation time with its value at the
+/// CREATE.
 async fn open_files_of_another_program(share: &Tree, directory: &Path) -> [Opened; 2] {
     let [written, read] = ["written by both", "read"].map(async |path| {
         make_file(&directory.join(path), b"from elsewhere");
@@ -226,7 +228,8 @@ async fn without_holdfast_opens_of_files_with_unusual_metadata_survive_a_lost_co
     let mut cases = unusual_cases(&directory);
     cases.extend(usual_cases(&directory).into_iter().map(|case| Case { meanwhile: nothing, ..case }));
     let opens = open_all(&share, &cases).await;
-    // Plain Samba refuses a reclaim if the kernel's writeback has changed the number of blocks meanwhile.
+    // Flush the files now. A later writeback could change their block counts, and plain Samba would then
+    // refuse the reclaims.
     cases.iter().for_each(|case| written_back(&case.file));
     let of_linux = open_all(&share, &linux_cases(&directory)).await;
     let deleted = open_and_delete(&share).await;

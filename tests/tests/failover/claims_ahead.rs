@@ -1,5 +1,5 @@
-//! A client's first reclaim claims its other handles too. Those that it does not ask for must behave like any
-//! other disconnected handle.
+//! When a client reclaims its first handle, the sidecar also claims the client's other handles. Until the
+//! client asks for these, they must behave like any other disconnected handle.
 
 use crate::prelude::*;
 
@@ -11,7 +11,7 @@ struct Returned {
     client: Client,
     session: Session,
     share: Tree,
-    /// The handles that the client has not asked for yet. The name of each file is its position.
+    /// The handles that the client has not asked for yet. Each file is named after its index in this list.
     others: Vec<Opened>,
 }
 
@@ -58,7 +58,8 @@ async fn only_the_first_reclaim_waits_for_a_commit_and_no_stale_cache_comes_back
     let failover = cluster.wait_for_failover(1, |failover| failover.waiting == 1).await.unwrap();
     assert_eq!((failover.purged, failover.lost), (1, 0), "{failover:?}");
 
-    // Samba refuses a lease key for another file for as long as it has the record of the purged lease.
+    // Check that the purged lease's record is gone. Otherwise Samba would refuse to use its key for another
+    // file.
     let same_key = CreateRequest::new("another file").with_lease(others[0].response().lease.unwrap());
     share.create(same_key).await.unwrap();
 

@@ -2,8 +2,8 @@
 
 use crate::prelude::*;
 
-/// Closes one file before the death of the sidecar, and another one before the death of the node. The client
-/// does not wait for the commit, so it does not repeat its CLOSE.
+/// Closes one file just before the sidecar dies, and another just before the node dies. Neither CLOSE is
+/// committed, but the client has had its responses and does not retry.
 #[test(Samba, Ctdb, Long, Alone)]
 async fn a_close_that_was_never_committed_leaves_nothing_behind() {
     for options in [separate(), with_ctdb()] {

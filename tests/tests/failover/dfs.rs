@@ -17,7 +17,7 @@ impl Site {
     async fn start(samba: SambaTools) -> Self {
         let smbclient = samba.program("smbclient").unwrap();
         let mut options = ClusterOptions::with_samba(PROGRAM, samba);
-        // Clients follow a referral to this port only.
+        // Use the standard port, because clients cannot follow a DFS referral to any other.
         options.smbd.port = Some(SMB_PORT);
         let mut cluster = Cluster::start(options).await.unwrap();
         // Restart the nodes with the DFS settings, now that their addresses are known.
@@ -77,7 +77,7 @@ impl Site {
 #[test(Samba, Smbclient, Networks, Ci)]
 fn smbclient_follows_the_links_to_the_serving_node_through_a_failover_and_back() {
     let samba = samba();
-    // This thread, and everything that it starts, gets a network of its own, in which the port is free.
+    // Move this thread and its children into a new network namespace, where the SMB port is free.
     unshare(CloneFlags::CLONE_NEWNET).expect("root makes namespaces; a container needs CAP_SYS_ADMIN");
     assert!(Command::new("ip").args(["link", "set", "lo", "up"]).status().unwrap().success());
     on_this_thread(follow_the_links(samba));
@@ -95,7 +95,7 @@ async fn follow_the_links(samba: SambaTools) {
     }
     assert_eq!((site.followed(0), site.followed(2)), (1, 1));
 
-    // That node dies. A client that still gets the old link finds the next target.
+    // Kill the serving node. A client that still gets the old link falls back to the link's next target.
     site.cluster.kill(1).unwrap();
     let next = site.followed(0);
     assert_ne!(next, 1);

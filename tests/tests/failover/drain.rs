@@ -14,7 +14,7 @@ use statedb::ClusterVersion;
 
 use crate::{failover::reclaim::fill_and_lose, prelude::*};
 
-/// Runs `holdfast nodes VERB NODE` on another node, and returns its output.
+/// Builds the command `holdfast nodes VERB NODE` for the node `on`, with its output piped.
 fn nodes(cluster: &Cluster, on: usize, verb: &str, node: usize) -> Command {
     let mut command = cluster.holdfast(on, &["nodes", verb, &node_id(node).to_string(), "--output", "json"]);
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -72,8 +72,8 @@ async fn drain_under_load(
     (report, clients)
 }
 
-/// Installs a hook on a node that records its events, and fails for one of them. When the node has no clients
-/// any more, the hook copies the files, as for a replica of the storage.
+/// Installs a hook that records its events, and fails for the event `fails_for`. At the event `released`, the
+/// hook copies the share's files, as if it were replicating the storage.
 fn install_hook(cluster: &Cluster, node: usize, fails_for: &str) {
     let files = cluster.site().share_dir();
     let script =
@@ -149,8 +149,9 @@ async fn no_handle_is_lost_when_a_node_is_drained() {
     );
 }
 
-/// A user has a file open whose handle would be lost. The command refuses the drain, or waits until the file
-/// is closed. Then the storage cannot leave the node, so the node serves its clients again.
+/// While a non-durable handle is open, the command either refuses the drain or waits for the handle to be
+/// closed. The hook that releases the storage then fails, so the drain ends and the node serves its clients
+/// again.
 #[test(Samba, Long)]
 async fn a_drain_waits_for_handles_that_are_not_durable_and_ends_if_a_hook_fails() {
     let cluster = cluster().await;
@@ -158,7 +159,7 @@ async fn a_drain_waits_for_handles_that_are_not_durable_and_ends_if_a_hook_fails
     let (client, session, share) = new_client(&cluster, 0).await;
     let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
     let draft = share.create(CreateRequest::new("draft")).await.unwrap();
-    // Clients reopen a directory transparently, so it does not count.
+    // An open directory must not hold up the drain, because clients reopen directories transparently.
     let folder = CreateRequest { options: CreateOptions::DIRECTORY_FILE, ..CreateRequest::new("folder") };
     let _folder = share.create(folder).await.unwrap();
 
@@ -187,12 +188,12 @@ async fn a_drain_waits_for_handles_that_are_not_durable_and_ends_if_a_hook_fails
     assert_eq!(hooks_of(&cluster, 0).last(), Some(&format!("takeover {SHARE}")), "the storage is not back");
 }
 
-/// A hook of an earlier drain fails after the node has been drained again. The second drain continues, and
-/// the hook is told of the end of both drains. If that call fails, it is repeated.
+/// A hook from an earlier drain fails after a second drain has begun. The second drain must continue. The
+/// hook gets an `undrained` event for each drain, which is retried if it fails.
 #[test(Samba, Long)]
 async fn the_late_failure_of_a_hook_does_not_end_the_next_drain() {
     let mut cluster = cluster().await;
-    // The first `draining` waits for the end of this test's next step, and fails.
+    // At the first `draining` event, the hook waits until the test tells it to go on, and then fails.
     let script = "if test $1 = draining -a ! -e $0.began; then\n\
                   touch $0.began; while test ! -e $0.goes-on; do sleep 0.1; done; false\nfi\n\
                   if test $1 = undrained -a -e $0.fails; then rm $0.fails; false; fi";
@@ -214,7 +215,8 @@ async fn the_late_failure_of_a_hook_does_not_end_the_next_drain() {
     events.extend(["undrained", "undrained"]);
     hooks_have_run(&cluster, 0, &events).await;
 
-    // The other checks are made again after a search for opens that are not durable.
+    // `opens_are_checked` skips only the search for non-durable opens. The other checks must still refuse an
+    // unsafe drain.
     cluster.kill(1).unwrap();
     cluster.wait_until("node 1 is silent", 0, |status| !status.nodes[1].is_reachable).await.unwrap();
     let request = DrainNodeRequest { node_id: node_id(0), opens_are_checked: true, ..Default::default() };
@@ -222,8 +224,9 @@ async fn the_late_failure_of_a_hook_does_not_end_the_next_drain() {
     assert!(checked.drain.is_none() && !checked.warnings.is_empty(), "{checked:?}");
 }
 
-/// A node without a running `smbd` is drained: the command waits until its hooks have released the storage.
-/// The next drain ends when no node is left that could serve the clients, and they stay.
+/// First drains a node whose `smbd` is not running. The command must wait until the hooks have released the
+/// storage. A second drain is then cancelled because no other node can take the clients, so they stay where
+/// they are.
 #[test(Samba, Long)]
 async fn a_drain_waits_for_its_hooks_and_ends_if_the_clients_can_go_nowhere() {
     let mut cluster = cluster().await;
@@ -252,7 +255,8 @@ async fn a_drain_waits_for_its_hooks_and_ends_if_the_clients_can_go_nowhere() {
     open.write(0, b"still connected").await.unwrap();
 }
 
-/// Only `smbd` ends, and the machine lives on. Another node may need its storage.
+/// `smbd` exits, but its machine keeps running. The node must release the storage, because another node may
+/// need it.
 #[test(Samba, Long)]
 async fn the_storage_leaves_a_node_whose_smbd_has_ended() {
     let mut cluster = cluster().await;
@@ -267,8 +271,9 @@ async fn the_storage_leaves_a_node_whose_smbd_has_ended() {
     assert_eq!(hooks_of(&cluster, 0), [&take_over, "released", &take_over]);
 }
 
-/// Two clients wait for the share of a drained node, each at another node. One of them gets it. The other one
-/// is told to go elsewhere, without the long wait that applies while the serving node might be dead.
+/// Two clients wait at different nodes for the share of a drained node. Only one of these nodes gets the
+/// share. The other must refuse its client promptly, instead of waiting as it would if the serving node might
+/// be dead.
 #[test(Samba, Long)]
 async fn a_client_does_not_wait_at_a_node_that_has_not_got_the_share() {
     let cluster = cluster().await;
@@ -284,8 +289,8 @@ async fn a_client_does_not_wait_at_a_node_that_has_not_got_the_share() {
     assert!(began.elapsed() < HELD_MAX, "it has waited for a node that serves no client");
 }
 
-/// A client moves to another node and releases a lock there. The first node has the handle again later, and
-/// must not report the lock that it knew before.
+/// A client moves to another node, releases a lock there, and moves back. The first node must not bring back
+/// the released lock.
 #[test(Samba, Long)]
 async fn a_node_that_gets_a_handle_back_knows_what_has_changed_elsewhere() {
     let cluster = cluster().await;

@@ -85,7 +85,8 @@ async fn a_dead_service_with_a_process_that_hangs_is_declared_down() {
     let reclaimed = share.create(open.reconnect_request()).await.unwrap();
     assert_eq!(reclaimed.file_id().persistent, open.file_id().persistent);
     assert!(!creating.is_finished() && kill(Pid::from_raw(stuck), None).is_ok(), "nothing hangs");
-    // Wait for the message, because another node may have declared the service down before this node logs it.
+    // Wait for the log message. Another node may declare the service down before this node has logged the
+    // stuck process.
     cluster.wait_for_log(0, &format!("stuck=[{stuck}]")).await.unwrap();
 
     storage.thaw().unwrap();

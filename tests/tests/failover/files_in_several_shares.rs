@@ -1,5 +1,5 @@
-//! Files that clients reach through several shares: nested, linked, or mounted twice. A client finds the
-//! opens of all others, whichever share they use.
+//! Tests files that are reachable through several shares, because the shares are nested, linked or mounted
+//! twice. Opens of such a file must be checked against each other, whichever share they use.
 
 use std::os::unix::fs::symlink;
 
@@ -7,7 +7,8 @@ use futures::future::join_all;
 
 use crate::prelude::*;
 
-/// Shares that contain `files/x/data`, and the path from their root to its files.
+/// The shares through which `files/x/data` can be reached, each with the path of that directory within the
+/// share.
 const WAYS: [(&str, &str); 5] =
     [("above", r"data\"), ("linked", ""), ("again", ""), ("users", r"x\data\"), ("wide", r"link\")];
 
@@ -152,7 +153,8 @@ async fn a_share_with_wide_links_keeps_no_other_node_from_an_unrelated_share() {
     }
 }
 
-/// Only the `smbd` that has granted a lease can break it, so the other nodes refuse the share.
+/// Only the `smbd` that granted a lease can break it. The other nodes must therefore refuse every share with
+/// the same files, even a share without durable handles.
 #[test(Samba, Long)]
 async fn a_client_of_a_share_without_durable_handles_breaks_the_leases_of_other_shares() {
     let mut options = separate();
@@ -180,9 +182,9 @@ async fn a_client_of_a_share_without_durable_handles_breaks_the_leases_of_other_
     }
 }
 
-/// A node on which the storage has another device number cannot protect an orphan's file. So the orphan is
-/// closed before any client connects to the share there, and cannot be reclaimed through another node. The
-/// control is a share whose storage has the same number everywhere.
+/// If the storage has a different device number on some node, that node cannot protect an orphan's file from
+/// other clients. The orphan is therefore closed in the whole cluster before that node admits a client to the
+/// share. The control is a share whose device number is the same on all nodes.
 #[test(Samba, Ext4)]
 async fn a_node_with_another_device_number_closes_the_orphan() {
     let mut cluster = cluster().await;

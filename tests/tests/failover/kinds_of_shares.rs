@@ -108,7 +108,7 @@ async fn reclaim_all(session: &Session, smbd: &Smbd, opens: &[Opened]) {
     }
 }
 
-/// The sidecar was started before any of the shares existed, and cannot read the paths of all of them in
+/// The shares are added after the sidecar has started, and some of their paths cannot be determined from
 /// `smb.conf`.
 #[test(Samba, Mounts)]
 async fn opens_in_shares_of_all_kinds_survive_the_death_of_their_node() {

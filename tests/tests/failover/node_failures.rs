@@ -61,8 +61,8 @@ async fn an_open_survives_the_death_of_its_node_while_that_node_is_a_follower() 
     assert!(expected.iter().all(|kind| steps(&failover).contains(kind)), "{failover:?}");
 }
 
-/// While another node dies, the owner continues to grant opens, and these survive its own death as the
-/// leader. The nodes have certificates, as in production.
+/// A node keeps granting opens while the leader dies. Later that node is the leader and dies too, and its
+/// opens must survive. The nodes use certificates, as in production.
 #[test(Samba, Ci)]
 async fn a_node_keeps_granting_opens_when_the_leader_dies() {
     let mut cluster = Cluster::start(separate().with_tls()).await.unwrap();
@@ -162,7 +162,8 @@ async fn a_leader_that_is_cut_off_declares_no_node_down() {
     let successor = (leader + 1) % cluster.len();
 
     cluster.cut_off(leader);
-    // This takes longer than the old leader needs to miss the heartbeats of all others.
+    // By the time the old leader is declared down, it has had enough time to consider all other nodes
+    // overdue.
     let is_down =
         |status: &StatusResponse| status.nodes.iter().any(|node| node.node_id == node_id(leader) && !node.up);
     cluster.wait_until("the old leader is down", successor, is_down).await.unwrap();

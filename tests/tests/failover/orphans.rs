@@ -1,6 +1,5 @@
-//! The end of an open whose client does not reconnect: another client wants the file, the open expires, or
-//! the file was to be deleted with it. After the death of a node, the result is the same as after the loss of
-//! a connection.
+//! Tests how an open ends if its client does not reconnect: it is purged for another client, it expires, or
+//! its file is deleted. A node's death must have the same result as a lost connection.
 
 use proto::pb::ops::v1::{Failover, FailoversRequest};
 use shim_protocol::Database;
@@ -8,14 +7,15 @@ use statedb::{DurableFileId, OpenState};
 
 use crate::prelude::*;
 
-/// No client that may open a file has to wait until an orphan expires. This limit is much less than the 35 s
-/// after which an unacknowledged break ends, and the 300 s of the opens here.
+/// The time limit for opening a file that has an orphan. It is far below both the 35 s timeout of a lease
+/// break and the 300 s timeout of the orphans, so waiting for either fails the test.
 const AT_ONCE: Duration = Duration::from_secs(10);
 
 /// How much later than its deadline an open may end.
 const TOLERANCE: Duration = Duration::from_secs(1);
 
-/// How long before the deadline a reclaim is sent. On a busy machine a test sees a disconnection late.
+/// How long before an open's deadline the test sends its reclaim. The margin is needed because on a busy
+/// machine the test notices the disconnect late.
 const IN_TIME: Duration = Duration::from_secs(2);
 
 /// The limit for the cluster to declare a node down.
@@ -43,8 +43,8 @@ pub(crate) async fn disconnected(cluster: &Cluster, node: usize, open: &Opened) 
     Instant::now()
 }
 
-/// Samba's scavenger closes an open when its time is up, counted from the first loss of the connection, even
-/// if the client has been back since.
+/// Samba's scavenger counts an open's timeout from the first disconnect, even if the client has reclaimed the
+/// open since. With Holdfast, each disconnect must restart the timeout.
 #[test(Samba, Long)]
 async fn an_open_has_its_whole_time_after_each_lost_connection() {
     const TIMEOUT: Duration = Duration::from_secs(12);
@@ -61,8 +61,8 @@ async fn an_open_has_its_whole_time_after_each_lost_connection() {
     reclaim_at(&cluster, &client, 0, [&open]).await;
 }
 
-/// A client purges every open that conflicts with its own, and gets the file at once. The purged opens stay
-/// closed, whether or not that client keeps the file open. An open that breaks nothing purges nothing.
+/// A new open purges the orphans that conflict with it, and is granted at once. The purged opens stay closed,
+/// even if the new open is closed again. An open that needs no lease break leaves the orphans alone.
 #[test(Samba, Long)]
 async fn another_client_has_the_file_at_once_and_the_owner_is_refused() {
     let mut cluster = start_cluster().await;
@@ -178,8 +178,8 @@ async fn time_without_service_does_not_count_against_an_open_and_is_reported_in_
     reclaim_at(&cluster, &client, survivor, [&open]).await;
 }
 
-/// If a record is locked for longer than the sidecar waits, it is removed soon after it is unlocked, without
-/// any other event.
+/// The sidecar times out waiting for a locked record. It must retry by itself, and remove the record soon
+/// after it is unlocked.
 #[test(Samba, Long)]
 async fn an_expired_orphan_with_a_locked_record_is_removed_after_the_unlock() {
     const COMPLAINT: &str = "cannot remove the records of an orphan yet";
@@ -287,15 +287,15 @@ async fn a_crash_deletes_the_same_files_as_a_clean_loss() {
     assert_eq!(files_left_after_loss(&mut cluster, 0, 1, Loss::Crash).await, after_a_clean_loss);
 }
 
-/// A new file often gets the inode of a deleted one, and with it the records of that inode. Locks of a dead
-/// process in these records must not cost the new file its oplock, and so its durability.
+/// A new file often reuses the inode of a deleted file, and so inherits its records. If these still held a
+/// dead process's locks, the new file would get no oplock, and hence no durable handle.
 #[test(Samba, Long)]
 async fn a_deleted_file_leaves_no_lock_for_a_new_one_with_its_inode() {
     let cluster = start_cluster().await;
     let [owner, other] = [(); 2].map(|()| Client::new(cluster.credentials()));
     let (session, share) = cluster.connect(&owner, 0).await.unwrap();
-    // This link stands for the new file, because it certainly has the same inode. It is made before the open,
-    // because a later change of the inode would cancel the deletion.
+    // Use a hard link in place of the new file, because it is sure to have the same inode. Create the link
+    // before the open, because changing the inode later would cancel the deletion.
     share.create(CreateRequest::new("next")).await.unwrap().close().await.unwrap();
     let directory = cluster.site().share_dir();
     fs::hard_link(directory.join("next"), directory.join("marked")).unwrap();
@@ -338,9 +338,9 @@ async fn an_orphan_that_cannot_be_placed_does_not_block_its_share() {
     cluster.wait_for_log(1, "closing an orphan: it cannot be placed on this node").await.unwrap();
 }
 
-/// If a node does not find the files of orphans, only their own clients lose handles. The cases are a deleted
-/// file, one in a file system that is not mounted there, and one in a share that `root preexec` fails to
-/// mount. Files that the dead node should have deleted are deleted where they can be found.
+/// If a node cannot find an orphan's file, only that handle is lost. The test covers a deleted file, a file
+/// system that is not mounted on the node, and a share that `root preexec` fails to mount. Pending deletions
+/// are still completed for the files that can be found.
 #[test(Samba, Ext4)]
 async fn orphans_whose_files_are_missing_do_not_block_their_shares() {
     let mut cluster = start_cluster().await;
@@ -387,7 +387,7 @@ async fn orphans_whose_files_are_missing_do_not_block_their_shares() {
     assert!(!stays.join("going").exists());
 }
 
-/// As many handles as fit are kept, and all clients can connect.
+/// The node keeps as many handles as fit into its lock directory, and all clients can still connect.
 #[test(Samba, Mounts)]
 async fn a_full_lock_directory_does_not_block_a_share() {
     const OPENS: usize = 1500;
@@ -402,7 +402,7 @@ async fn a_full_lock_directory_does_not_block_a_share() {
     }
     cluster.kill(0).unwrap();
 
-    // Closing hundreds of orphans may take longer than one tree connect waits.
+    // Retry, because the tree connect may time out while the node is closing hundreds of orphans.
     let (_session, share) = wait::until!(cluster.connect(&owner, 1).await, "the share");
     let mut back = 0;
     for open in &opens {

@@ -1,4 +1,5 @@
-//! Orphans in the databases of a running `smbd`, without a cluster. The images are those of real opens.
+//! Tests placing orphans in the databases of a running `smbd`, without a cluster. The orphans' images are
+//! taken from real opens.
 
 use std::{collections::BTreeSet, time::SystemTime};
 
@@ -15,7 +16,7 @@ use statedb::LeaseState;
 
 use crate::prelude::*;
 
-/// Time limit for the lock of a record.
+/// How long to wait for a locked record.
 const LOCKED_AT_MOST: Duration = Duration::from_secs(5);
 
 /// An `smbd` without Holdfast.
@@ -55,14 +56,14 @@ impl Server {
         self.smbd.database(database).fetch(key).unwrap()
     }
 
-    /// The databases that have a record which the open shares with others.
+    /// Returns the databases that contain the open's share modes, locks or lease.
     fn shared_records(&self, image: &OpenImage) -> BTreeSet<Database> {
         let keys = shared_keys(image).into_iter();
         keys.filter_map(|(database, key)| self.record(database, &key).map(|_| database)).collect()
     }
 }
 
-/// The keys of the records that an open shares with others.
+/// Returns the keys of the records that an open may share with other opens: its share modes, locks and lease.
 pub(crate) fn shared_keys(image: &OpenImage) -> Vec<(Database, Vec<u8>)> {
     let file = file_key(image.file()).to_vec();
     let mut keys = vec![(Database::Locking, file.clone()), (Database::Brlock, file)];
@@ -90,7 +91,8 @@ async fn orphans_are_placed_found_purged_and_removed() {
     smbd_purges_an_orphan_for_another_client(&server).await;
     orphans_of_two_files_are_independent(&server).await;
     another_open_under_the_same_id_is_a_conflict_and_leaves_no_trace(&server).await;
-    // Opening a database that no smbd has open would empty it.
+    // Once smbd has stopped, opening its databases must fail, because the first process to open one empties
+    // it.
     server.smbd.stop().await.unwrap();
     let refused = open_databases(&server.smbd, server.layout);
     assert!(matches!(refused, Err(StoreError::Tdb(LibtdbError::NotOpenElsewhere { .. }))));
@@ -116,10 +118,9 @@ async fn an_orphan_is_placed_found_and_removed_without_a_trace(server: &Server) 
     assert_eq!(server.shared_records(&image), BTreeSet::new());
 }
 
-/// smbd finds the placed records. When another client wants the file, smbd purges the orphan by its own
-/// rules. It removes the entry, so that the open cannot be reclaimed any more, and leaves the open's own
-/// record and its lease, as for opens that it has disconnected itself. Placing the orphan again does not
-/// bring it back.
+/// When another client wants the file, smbd purges a placed orphan like any other disconnected open. It
+/// removes the share-mode entry, which prevents a reclaim, but leaves the records of the open and its lease.
+/// Placing the orphan again must not revive it.
 async fn smbd_purges_an_orphan_for_another_client(server: &Server) {
     for request in [CreateRequest::durable_v2_with_batch("plan.xlsx"), leased("report.docx")] {
         let has_lease = request.lease.is_some();
@@ -173,7 +174,8 @@ async fn names_are_hashed_as_smbd_hashes_them() {
 #[test(Samba)]
 async fn orphans_that_have_ended_or_may_have_a_stale_cache_are_not_placed() {
     let server = Server::start(samba()).await;
-    // Another client has opened the file before the orphan is placed.
+    // The cluster has closed the first orphan before it is placed, as happens when another client opens the
+    // file.
     let [ended, mut image] = server.images(["ended", "report"].map(leased)).await;
     let id = ended.durable_file_id();
     let knows = move |known| known != id;
@@ -185,7 +187,7 @@ async fn orphans_that_have_ended_or_may_have_a_stale_cache_are_not_placed() {
     assert_eq!(server.shared_records(&ended), BTreeSet::new());
     server.databases().remove(image.durable_file_id(), image.file()).unwrap();
 
-    // The client was lost when another client was about to change the file, and has not received the break.
+    // Imitate a client that disconnected before it received the lease break for another client's change.
     let read_handle = LeaseState(LeaseState::READ | LeaseState::HANDLE);
     let lease = LeaseRecord { current_state: read_handle, ..image.lease().unwrap().clone() };
     let key = image.lease_record_key().unwrap();

@@ -42,10 +42,11 @@ const STOPPED_FOR: Duration = Duration::from_millis(500);
 /// The number of client machines that open files until the node dies.
 const CLIENTS: usize = 5;
 
-/// The clients lose their node after this many opens were granted, or up to half as many more.
+/// The node fails after a random number of opens, between this minimum and 1.5 times as many.
 const OPENS_MIN: usize = 200;
 
-/// Lets several clients open files on a node, takes the node from them meanwhile, and returns their opens.
+/// Lets several clients open files on a node, and calls `lose` while they are busy. Returns the opens that
+/// they were granted.
 pub(crate) async fn fill_and_lose(
     credentials: Credentials,
     server: SocketAddr,
@@ -129,8 +130,8 @@ async fn every_acknowledged_open_survives_the_kill_of_its_node() {
     eprintln!("{promised} durable opens were granted and reclaimed");
 }
 
-/// Until the old process has stored an open as disconnected, `smbd` refuses to reclaim it. So the client has
-/// to wait for that. Here the old process is stopped for a moment.
+/// `smbd` refuses a reclaim until the client's old process has marked the open as disconnected, so Holdfast
+/// has to delay the reclaim. The test provokes this by briefly stopping the old process.
 #[test(Samba, Ci)]
 async fn a_client_that_reconnects_before_its_old_process_ends_reclaims_its_opens() {
     let cluster = start_cluster().await;
@@ -148,7 +149,8 @@ async fn a_client_that_reconnects_before_its_old_process_ends_reclaims_its_opens
     };
     let go_on = async {
         wait::let_pass("the stop of the old process", STOPPED_FOR).await;
-        // On a busy machine, the process may have self-fenced by now. Then its opens can be reclaimed, too.
+        // Ignore the error. On a busy machine the process may have self-fenced by now, which also makes its
+        // opens reclaimable.
         let _ = kill(old_process, Signal::SIGCONT);
     };
     let ((leased, batch), ()) = tokio::join!(claim(), go_on);
@@ -157,8 +159,8 @@ async fn a_client_that_reconnects_before_its_old_process_ends_reclaims_its_opens
     }
 }
 
-/// `smbd` disconnects opens while the cluster has no leader. That takes as long as the election, and the
-/// opens survive.
+/// A client disconnects while the cluster has no leader. `smbd` has to wait for the election before it can
+/// mark the opens as disconnected, but they must survive.
 #[test(Samba, Long)]
 async fn an_open_survives_the_loss_of_its_connection_while_a_new_leader_is_elected() {
     let mut cluster = start_cluster().await;
@@ -190,8 +192,8 @@ async fn an_open_survives_the_loss_of_its_connection_while_a_new_leader_is_elect
     assert!(!cluster.site().share_dir().join("going").exists());
 }
 
-/// The shim reports the opens, breaks, upgrades and closes of a real `smbd`. By the rules of the replicated
-/// state, these never contain two opens that exclude each other.
+/// The cluster's rules for conflicts must agree with Samba's. Whatever opens and leases a real `smbd` grants,
+/// the cluster must never consider two of them incompatible.
 #[test(Samba, Smbtorture, Long)]
 async fn opens_that_smbd_grants_never_contradict_each_other() {
     let cluster = start_cluster().await;

@@ -1,5 +1,5 @@
-//! Samba is updated beside running sidecars: to a known version, to an unknown one, or to one that a vendor
-//! has patched. The last two are imitated by changing a text in copies of Samba's libraries.
+//! Tests updating Samba while the sidecars keep running. The new version is known, unknown, or patched by a
+//! vendor. Unknown and patched versions are imitated by changing a string in copies of Samba's libraries.
 
 use std::{
     net::SocketAddr,
@@ -101,7 +101,8 @@ async fn an_unknown_samba_serves_at_one_node_without_durable_handles_and_self_fe
     assert!(open.write(0, b"split").await.is_err(), "the node without a sidecar was not fenced");
 }
 
-/// The patched node cannot announce its changes. So the handle must not come back at a third node either.
+/// The patched node does not tell the cluster when it changes a file. Once it has served the share, an
+/// orphan's cache may be stale, so no other node may give the handle back either.
 #[test(Samba, Long)]
 async fn a_patched_samba_is_named_and_the_orphans_are_closed_before_it_serves() {
     let tools = patched(samba());
@@ -127,8 +128,9 @@ async fn a_patched_samba_is_named_and_the_orphans_are_closed_before_it_serves() 
     cluster.wait_for_protection(2).await.unwrap();
 }
 
-/// Each new name has the GNU hash of the old one, so Samba's libraries still find the function. The first is
-/// used only by the VFS module, and the others also by the gate of an unknown Samba.
+/// Renames one symbol at a time. Each new name has the same GNU hash as the old name, so Samba's libraries
+/// still find the function. Only the VFS module uses the first symbol. The others are also used to hold tree
+/// connects in an unknown Samba version.
 #[test(EverySamba, Long)]
 async fn a_samba_that_lacks_a_symbol_serves_without_protection_and_the_symbol_is_named() {
     for (symbol, renamed) in [
@@ -205,7 +207,7 @@ struct Load {
 }
 
 impl Load {
-    /// Panics if the node with the address refuses the client.
+    /// Connects to the node that currently has the address. Panics if that node refuses the client.
     async fn connect(&self, client: &Client) -> (Session, Tree) {
         loop {
             let node = self.node.load(SeqCst);
@@ -222,7 +224,8 @@ impl Load {
         }
     }
 
-    /// Writes the number of its writes into a file, under a lock. Returns the last acknowledged number.
+    /// Repeatedly writes an increasing counter to a locked file. Returns the last value that was
+    /// acknowledged.
     async fn write(self: Arc<Self>, client: Client, number: usize) -> u64 {
         let writes = &self.writes[number];
         let mut before = None::<Opened>;
@@ -264,7 +267,8 @@ impl Load {
         }
     }
 
-    /// Follows the guide: drain, update, restart, undrain. Each node has the clients when its turn comes.
+    /// Updates each node as the guide says: drain, update, restart, undrain. The clients are always on the
+    /// node that is updated next.
     async fn update(&self, cluster: &mut Cluster, nodes: &[usize], tools: &SambaTools) {
         for &node in nodes {
             self.progress().await;
@@ -305,7 +309,7 @@ async fn under_load_samba_is_updated_node_by_node_to_a_known_and_then_to_an_unkn
         assert_eq!((load.reclaimed.load(SeqCst), load.lost.load(SeqCst)), (3 * clients, 0));
         cluster.wait_for_protection(2).await.unwrap();
 
-        // Node 0 comes twice, so that clients also move between two unknown versions.
+        // Update node 0 a second time, so that the clients also move between two nodes with an unknown Samba.
         load.update(&mut cluster, &[0, 1, 2, 0], &unknown).await;
         assert_eq!(load.lost.load(SeqCst), clients, "each handle is lost at the first unknown node");
         until_unprotected(&mut cluster, "Samba 4.99").await;

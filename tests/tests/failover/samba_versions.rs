@@ -52,8 +52,8 @@ async fn without_a_sidecar_smbd_works_as_if_the_shim_were_not_there() {
     assert_eq!(report.result, TestResult::Success, "Samba {version}: {}", report.output);
 }
 
-/// An `smbd` of each version reclaims the opens of a dead one of each version. The opens are captured from
-/// the records of the dead `smbd` and placed into the databases of the other one, without a cluster.
+/// Tests reclaims between every pair of Samba versions. No cluster is involved: the test copies the opens
+/// from the records of a dead `smbd` into the databases of another.
 #[test(EverySamba, Long)]
 async fn open_of_each_version_is_given_back_by_each_version() {
     // Versions that are not installed are skipped here. Their own instances of this test are reported as
@@ -155,7 +155,7 @@ async fn opens_of_each_version_have_ids_of_their_own_node_and_survive_its_death(
     let closed = share.create(closed).await.unwrap();
     let claim_of_closed = closed.reconnect_request();
     closed.close().await.unwrap();
-    // The CLOSE is committed before this CREATE.
+    // A CLOSE does not wait for its commit. This CREATE does, which ensures that the CLOSE is committed too.
     share.create(CreateRequest::durable_v2_with_lease("last")).await.unwrap();
 
     cluster.kill(0).unwrap();

@@ -55,8 +55,8 @@ impl Cached {
     }
 }
 
-/// When a client writes, smbd sends the clients that cache reads a break, and continues at once. A break that
-/// a dead process has not forwarded must not be forgotten.
+/// When a client writes, smbd sends a lease break to the processes of the caching clients, and does not wait.
+/// If such a process dies before it forwards the break, its client's cache is stale.
 #[test(Samba, Long)]
 async fn an_open_whose_break_was_lost_with_the_process_cannot_be_reclaimed() {
     let cached = Cached::start().await;
@@ -82,9 +82,9 @@ async fn enter_when_free(session: &Session, share: &str) -> Tree {
     wait::until!(session.tree_connect(share).await, "the move of {share}")
 }
 
-/// A file with two names can be in two shares that have no directory in common. Two `smbd`s each grant a
-/// client a write cache. The cluster does not protect the second open, and reports it. It is too late to
-/// refuse that open: Samba has truncated the file.
+/// A hard-linked file can be in two shares that have no directory in common, so two `smbd`s can each grant
+/// write caching on it. The cluster reports the second open and leaves it unprotected. Refusing that open is
+/// not an option, because Samba has already truncated the file.
 #[test(Samba, Ci)]
 async fn two_nodes_do_not_both_grant_a_durable_open_of_a_file_with_two_names() {
     use harness::smb_client::CreateDisposition::{Open, Overwrite, OverwriteIf, Supersede};
@@ -167,8 +167,8 @@ async fn a_restarted_sidecar_knows_through_which_of_two_shares_a_file_is_opened(
     }
 }
 
-/// A new sidecar receives no request from an idle client, but that client must still keep its share from
-/// moving to another node. A client that disconnected while the sidecar was down must not.
+/// An idle client sends nothing to a restarted sidecar, but its share must still stay on this node. In
+/// contrast, a share whose client disconnected while the sidecar was down must be free to move.
 #[test(Samba, Long)]
 async fn a_restarted_sidecar_knows_the_clients_of_a_share() {
     let mut cluster = cluster_with_two_shares(false).await;
@@ -179,8 +179,8 @@ async fn a_restarted_sidecar_knows_the_clients_of_a_share() {
     cluster.kill_sidecar(0).unwrap();
     cluster.smbd(0).kill_child(leaving.client_address()).await.unwrap();
     cluster.start_sidecar(0).unwrap();
-    // A third client connects and disconnects. It is not the last one, although the new sidecar has seen no
-    // other.
+    // A third client connects and disconnects. The share must not be released, although this is the only
+    // client that the new sidecar has heard from.
     let passing = Client::new(cluster.credentials()).connect(cluster.smb_address(0)).await.unwrap();
     passing.tree_connect(&cluster.share(0)).await.unwrap().disconnect().await.unwrap();
 

@@ -13,7 +13,7 @@ async fn a_write_that_breaks_a_lease_waits_for_the_disks_and_a_create_or_a_close
     let cluster = Cluster::start(options).await.unwrap();
     let (_reader, readers) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
     let (_writer, writers) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
-    // Beside an open without a lease, Samba would grant no handle caching.
+    // The writer needs a lease too. Otherwise Samba would not grant handle caching to the reader.
     let with_lease = || CreateRequest::new("file").with_lease(Lease::request(LeaseState::READ_HANDLE));
     let written = writers.create(with_lease()).await.unwrap();
     let cache = async || {

@@ -17,7 +17,7 @@ fn sound_configuration_is_read() {
     assert_eq!(config.section_of(&ShareName::new("another")), None);
 }
 
-/// The problems of the section from which smbd creates a share.
+/// Returns the problems in the `smb.conf` section that defines this share.
 fn wrong_options(config: &SambaConfig, share: &str) -> Vec<String> {
     let section = config.section_of(&ShareName::new(share)).expect("there is a section for every name");
     section.problems.iter().map(Problem::to_string).collect()

@@ -1,4 +1,5 @@
-//! One process, one service or one sidecar that dies alone or restarts, and hundreds of processes at once.
+//! Tests the death or restart of a single `smbd` process, of all of `smbd`, and of a sidecar. One test also
+//! runs hundreds of processes at once.
 
 use std::collections::BTreeSet;
 
@@ -63,8 +64,8 @@ async fn the_client_of_a_process_that_dies_alone_has_its_opens_back_at_once() {
     assert!(status.nodes.iter().all(|node| node.up && node.incarnation == 1), "{:?}", status.nodes);
 }
 
-/// A process dies while it disconnects the opens of a client that is gone. The cluster has decided about its
-/// last change, and the process has not stored it.
+/// A process dies while it is marking a lost client's opens as disconnected. The cluster has committed the
+/// last of these changes, but the process has not yet written it to Samba's database.
 #[test(Samba, Long)]
 async fn a_process_that_dies_while_it_disconnects_opens_loses_none() {
     // Slow disks make each change take long enough for the process to be killed in the middle of one.
@@ -91,14 +92,15 @@ async fn a_process_that_dies_while_it_disconnects_opens_loses_none() {
     }
 }
 
-/// Opens that are not durable have locks too. If their process dies alone, these locks must not prevent an
-/// oplock for the next client.
+/// Non-durable opens can have locks too. If their process dies while the node stays up, the leftover locks
+/// must not keep the next client from getting an oplock.
 #[test(Samba, Long)]
 async fn the_locks_of_a_process_that_dies_alone_go_with_it() {
     let cluster = start_cluster().await;
     let [owner, other] = [(); 2].map(|()| Client::new(cluster.credentials()));
     let (_others, others_share) = cluster.connect(&other, 0).await.unwrap();
-    // The order in which the kernel ends a process varies, so this is repeated.
+    // Repeat the test, because the kernel does not always release a dying process's resources in the same
+    // order.
     for round in 0..5 {
         let path = format!("file {round}");
         let (session, share) = cluster.connect(&owner, 0).await.unwrap();
@@ -185,11 +187,11 @@ async fn a_child_that_hangs_does_not_keep_up_a_service_whose_main_process_has_di
     cluster.start_smbd(0).await.unwrap();
 }
 
-/// After the end of the service lease, requests are not answered, although the client sends them
-/// continuously. Only then can another node grant the open.
+/// A client sends requests continuously. `smbd` must stop answering them when its service lease expires, and
+/// no other node may grant the open before then.
 #[test(Samba, Long)]
 async fn after_the_sidecar_ends_smbd_serves_only_until_its_lease_expires() {
-    // The lease ends at most this long after the sidecar.
+    // The service lease expires at most this long after the sidecar has died.
     let self_fence_after = Duration::from_millis(TimingConfig::default().self_fence_after_ms);
     let mut cluster = start_cluster().await;
     let (client, session, share) = new_client(&cluster, 0).await;
@@ -363,8 +365,8 @@ impl Footprint {
     }
 }
 
-/// Each client has its own process, which acts as its user. When the clients are gone, only the promised
-/// opens remain.
+/// Each client has its own process, which runs as the client's user. When the clients are gone, nothing but
+/// their disconnected durable opens may remain.
 #[test(Samba, Long)]
 async fn hundreds_of_processes_of_several_users_leave_nothing_behind_but_their_opens() {
     const CLIENTS: usize = 240;
@@ -416,9 +418,8 @@ async fn hundreds_of_processes_of_several_users_leave_nothing_behind_but_their_o
     assert_eq!(cluster.opens(1).await.unwrap().len(), away.len());
 }
 
-/// Newer versions of Samba close an open with its connection if it has byte-range locks and a lease without
-/// WRITE caching, as Windows does. On each version, a death has to have the same result as a clean
-/// disconnect.
+/// Like Windows, newer Samba versions close an open at a disconnect if it has byte-range locks but no write
+/// caching. On every version, a crash must have the same result as a clean disconnect.
 #[test(EverySamba, Long)]
 async fn locks_without_write_caching_fare_after_a_death_as_after_a_clean_loss() {
     #[derive(Clone, Copy, Debug)]

@@ -57,8 +57,8 @@ impl Drop for Cgroup {
     }
 }
 
-/// Keeps clients busy for three leases while their processes have the lowest possible quota. The main process
-/// is spared, so that the node stays healthy.
+/// Keeps clients busy for three service lease periods, while their processes have the lowest possible CPU
+/// quota. The main process is not limited, so the node stays healthy.
 async fn starve_clients(smbd: &Smbd, credentials: Credentials, group: &Cgroup) -> Vec<Session> {
     let mut sessions = Vec::new();
     for _ in 0..60 {

@@ -12,8 +12,8 @@ async fn tree_connect(tools: SambaTools, options: SmbdOptions) -> Result<(), Smb
     session.tree_connect(&smbd.share()).await.map(drop)
 }
 
-/// All `smbd`s preload a function that would end them if it were reached. [`crate::conformance`] has the
-/// failovers of such a Samba.
+/// Each `smbd` preloads a function that would make it exit, which proves that the function is bypassed.
+/// Failovers with such a Samba are tested in [`crate::conformance`].
 #[test(Samba, Long)]
 async fn opens_are_protected_although_calls_within_a_library_cannot_be_interposed() {
     let symbolic = samba().symbolic().unwrap();

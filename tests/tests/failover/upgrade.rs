@@ -7,7 +7,7 @@ use std::sync::{
 
 use crate::prelude::*;
 
-/// After this time without a majority, a client that always works has a request that waits.
+/// How long the quorum has to be missing until a busy client is sure to have a request waiting.
 const REQUEST_WAITS_AFTER: Duration = Duration::from_millis(100);
 
 /// Opens, writes and closes files until `stop` is set. Returns how many.
@@ -22,8 +22,8 @@ async fn work(share: Tree, stop: Arc<AtomicBool>) -> Result<usize, SmbError> {
     Ok(files)
 }
 
-/// The nodes get the next release one after the other. What is new takes effect when all have it, and then
-/// the old release is refused.
+/// The nodes are upgraded one at a time. The new cluster version takes effect after the last upgrade, and
+/// from then on the old release is refused.
 #[test(Samba, Ci)]
 async fn clients_notice_nothing_while_the_nodes_are_upgraded() {
     let mut cluster = Cluster::start(separate().with_time_for_sidecars()).await.unwrap();
@@ -42,7 +42,8 @@ async fn clients_notice_nothing_while_the_nodes_are_upgraded() {
             assert_eq!(status.cluster_version, old.0);
         }
         if node == 0 {
-            // The sidecar of the client ends while it has a request that nobody commits.
+            // Pause the other nodes, so that the client's sidecar is restarted while it has an uncommitted
+            // request.
             for other in [1, 2] {
                 cluster.pause_sidecar(other);
             }

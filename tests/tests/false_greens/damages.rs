@@ -9,7 +9,8 @@ use crate::moved_addresses::{FaithfulClient, LOG_CLIENTS, at_all_addresses, conn
 use crate::prelude::*;
 use crate::real_storage::Logged;
 
-/// The time for the status to turn red. Expensive rehearsals pause for up to 30 s, and then fail twice.
+/// The time limit for the status to turn red. Expensive rehearsals can be up to 30 s apart, and a rehearsal
+/// has to fail twice.
 const NOTICED_WITHIN: Duration = Duration::from_secs(40);
 
 /// How long the status must stay green after a harmless damage. If the status is red, the failover must keep
@@ -18,10 +19,11 @@ const WATCHED_FOR: Duration = Duration::from_secs(12);
 
 /// Three machines with the distribution's `smb.conf`, and with a second network for the clients.
 pub(crate) struct Site {
-    // This field is dropped first, so that their programs end before the cluster's directories are removed.
+    // This field is dropped first, so that the machines' processes end before the cluster's directories are
+    // removed.
     pub(crate) machines: Vec<Arc<Machine>>,
     pub(crate) cluster: Logged,
-    /// Where a client finds the first node, and the second one after a failover.
+    /// The addresses at which a client reaches the first node and, after a failover, the second node.
     pub(crate) addresses: [IpAddr; 2],
 }
 
@@ -164,7 +166,7 @@ async fn try_one(options: ClusterOptions, [name, named, flags, script]: [&str; 4
     };
     let within = if named == "-" { WATCHED_FOR } else { NOTICED_WITHIN };
     let is_noticed = |status: &StatusResponse| match named {
-        // Even a harmless change is unverified until it was rehearsed.
+        // Even after a harmless change, the status says "unverified" until the next rehearsal.
         "-" => status
             .findings
             .iter()

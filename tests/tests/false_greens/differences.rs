@@ -14,7 +14,7 @@ fn doctor(cluster: &Cluster, node: usize) -> (String, bool) {
     (String::from_utf8_lossy(&ended.stdout).into_owned(), ended.status.success())
 }
 
-/// The node that is asked is not the one that differs, and no client has connected.
+/// The difference must be found before any client connects, and must be reported by the other nodes too.
 #[test(Samba, Ci)]
 async fn another_sid_or_share_is_found_while_the_cluster_runs() {
     let mut cluster = Cluster::start(separate()).await.unwrap();
@@ -100,8 +100,8 @@ async fn modules_that_keep_a_database_on_each_node_are_named() {
     assert!(!cluster.status(0).await.unwrap().warnings.concat().contains(modules[0]));
 }
 
-/// A client does not reconnect to a server with other capabilities (MS-SMB2 3.2.5.2). The control is the
-/// option that the guide gives for an update.
+/// A client does not reconnect to a server with different capabilities (MS-SMB2 3.2.5.2). As a control, the
+/// test then sets the option that the upgrade guide recommends, which must clear the warning.
 #[test(SambaVersion("4.22"), Samba)]
 async fn a_newer_samba_with_another_capability_is_named() {
     let installed = ClusterOptions::with_samba(PROGRAM, SambaTools::find().unwrap());
@@ -116,8 +116,8 @@ async fn a_newer_samba_with_another_capability_is_named() {
     cluster.wait_for_protection(0).await.unwrap();
 }
 
-/// All nodes of a test see one mount. So the storage changes its device number while the first node is dead,
-/// and is not mounted when that node returns.
+/// All test nodes share one mount. To imitate storage that moves between them, the test changes the device
+/// number while the first node is dead, and unmounts the storage before that node returns.
 #[test(Samba, Mounts, Ext4)]
 async fn another_device_number_is_found_although_the_storage_is_mounted_on_one_node_at_a_time() {
     let mut cluster = Cluster::start(with_share_apart("data")).await.unwrap();

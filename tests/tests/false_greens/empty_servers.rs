@@ -1,4 +1,4 @@
-//! Servers that are all alike, and on which there is nothing to check.
+//! Tests the status of servers that are identical, but have nothing that a check could verify.
 
 use crate::{all_active::tool, prelude::*};
 

@@ -11,11 +11,11 @@ const FAULTS: [&str; 4] = [
     "mount -i -t fuse -o fd=9,rootmode=40000,user_id=0,group_id=0,allow_other none $SHARE 9<>/dev/fuse",
     "switch link set client$NODE down",
     "kill -9 $SMBD",
-    // The hook is also an event script, if the node has CTDB.
+    // If the node runs CTDB, also install the hook as an event script.
     "hook 'test $1 != monitor'; cp $HOOKS/hook $HOOKS/../ctdb/events/legacy/60.site.script || true",
 ];
 
-/// After this time, rehearsals have their longest interval.
+/// After this time, the interval between rehearsals has grown to its maximum.
 const AT_REST_AFTER: Duration = Duration::from_secs(20);
 
 /// Injects a fault, and returns how long the public address takes to move to another machine.
@@ -81,7 +81,8 @@ async fn with_event_scripts(fault: &str) -> Duration {
     site.give_ctdb_the_address().await;
     site.on_ctdb_nodes("ln -s $SCRIPTS/50.samba.script events/legacy");
     site.on_ctdb_nodes("hook 'touch $CTDB_BASE/$1'; mv $HOOKS/hook events/legacy/99.mark.script");
-    // CTDB monitors after 2, 4 and 8 s, and then every 15 s. A fault in the middle takes the average time.
+    // CTDB runs its monitor after 2, 4 and 8 s, and then every 15 s. To measure the average detection time,
+    // inject the fault halfway through a 15 s interval.
     wait::let_pass("its short intervals", Duration::from_secs(10)).await;
     site.on_ctdb_nodes(
         "if ip address | grep -q 100.100/; then rm -f monitor; until test -e monitor; do sleep 0.1; done; fi",
@@ -195,7 +196,8 @@ fn the_setting_holds_a_drain_back_and_the_status_and_the_events_say_why() {
     });
 }
 
-/// `smbd` learns of a deletion before the sidecar does, and each sidecar at another time.
+/// When a share is deleted, `smbd` notices before its sidecar does, and the sidecars notice at different
+/// times. These brief disagreements must not count as a fault.
 #[test(Samba, Long)]
 async fn a_deleted_share_of_the_registry_is_no_fault() {
     let mut options = all_active();
@@ -257,7 +259,8 @@ fn a_drill_proves_a_standby_without_the_storage() {
     });
 }
 
-/// The distribution's configuration names no socket.
+/// The distribution's configuration does not specify ctdbd's socket, so the sidecar must use the same default
+/// as `smbd`.
 #[test(Samba, Ctdb, Networks)]
 fn the_socket_of_ctdbd_has_the_default_of_smbd() {
     in_network(async {

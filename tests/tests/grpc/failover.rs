@@ -14,7 +14,7 @@ use tonic::transport::Endpoint;
 use super::{KINDS, open_files, reclaim_all, start};
 use crate::prelude::*;
 
-/// The first `count` events after the event `after`, as a node numbers them.
+/// Returns the first `count` events that follow the sequence number `after`, as reported by `node`.
 async fn events(cluster: &Cluster, node: usize, after: u64, count: usize) -> Vec<(u64, Option<Kind>)> {
     let channel = Endpoint::from_shared(cluster.sidecar(node)).unwrap().connect().await.unwrap();
     let mut client = EventServiceClient::new(channel);
@@ -26,7 +26,8 @@ async fn events(cluster: &Cluster, node: usize, after: u64, count: usize) -> Vec
     events.take(count).try_collect().await.unwrap()
 }
 
-/// The controls are opens that must not come back: the survivor is told of none of them.
+/// As a control, the test also makes opens that must not survive. None of them may be offered to the
+/// surviving server.
 #[test]
 async fn each_kind_of_handle_is_reclaimed_at_another_node_with_its_lease_or_oplock_and_its_locks() {
     let (mut cluster, servers) = start(without_samba()).await;
@@ -63,7 +64,7 @@ async fn each_kind_of_handle_is_reclaimed_at_another_node_with_its_lease_or_oplo
     assert_eq!(deletions, [("deleted", true)]);
     beta.request(Request::FileDeleted(deleted.file)).await.unwrap();
 
-    // The client moves on without a death. The third server refuses one reclaim.
+    // The client now moves to the third server, although no node has died. That server refuses one reclaim.
     for open in &opens {
         assert!(beta.disconnect(open.durable_file_id).await.unwrap());
     }
@@ -106,7 +107,7 @@ async fn a_server_whose_sidecar_stays_away_stops_before_its_opens_go_to_another_
     take_over_from_a_living_server(|cluster| cluster.kill_sidecar(0).unwrap()).await;
 }
 
-/// Repeats a request until the restarted sidecar has the server's incarnation again.
+/// Closes an open, retrying until the server has reattached to its restarted sidecar.
 async fn close_after_restart(server: &SmbServer, open: &OpenDescription) {
     while let Err(error) = server.close(open.durable_file_id).await {
         assert!(matches!(error, SmbServerError::AnswerLost), "{error}");

@@ -1,4 +1,4 @@
-//! The history of failovers and lost handles lasts, and is the same on all nodes.
+//! Checks that the history of failovers and lost handles survives restarts, and is the same on all nodes.
 
 use serde_json::Value;
 use statedb::Instance;
@@ -16,8 +16,9 @@ async fn attach(cluster: &Cluster, node: usize) -> SmbServer {
     SmbServer::attach(&cluster.sidecar(node), Instance(rand::random())).await.unwrap()
 }
 
-/// The only SMB server dies. While a handle waits, its node is rebuilt from a snapshot, and all nodes
-/// restart. The control is a handle that its client has closed, which is only remembered in memory.
+/// The only SMB server dies. While a handle is waiting for its client, the dead node is rebuilt from a
+/// snapshot, and all nodes restart. The control is a handle that was closed normally, whose history is kept
+/// only in memory.
 #[test(Long)]
 async fn a_failover_outlasts_a_rebuild_and_a_restart_of_all_nodes() {
     let began = Instant::now();
@@ -44,13 +45,14 @@ async fn a_failover_outlasts_a_rebuild_and_a_restart_of_all_nodes() {
     cluster.start_sidecar(0).unwrap();
     cluster.wait_until("the rebuild", 0, |status| status.opens == 1 && status.nodes[0].votes).await.unwrap();
     cluster.wait_for_failover(0, |rebuilt| *rebuilt == failover).await.unwrap();
-    // A clean stop stores the state. A killed node may replay the failover from its log instead.
+    // Stop one node cleanly and kill the others. The stopped node saves its state, whereas the killed nodes
+    // may have to replay the failover from their logs.
     cluster.stop_sidecar(2).await.unwrap();
     cluster.kill_all().unwrap();
     cluster.start_all().await.unwrap();
 
     let server = attach(&cluster, 1).await;
-    // The last heartbeat may reach the leader after the kill.
+    // Allow a second of slack, because the node's last heartbeat may reach the leader after the kill.
     let at_least = killed.elapsed() - Duration::from_secs(1);
     client.reclaim(&server, &opens[0]).await.unwrap();
     let true_length = at_least..began.elapsed();

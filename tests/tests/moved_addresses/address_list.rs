@@ -64,7 +64,7 @@ fn an_added_address_survives_a_restart_of_its_sidecar_and_a_forced_quorum() {
         node_with_address(&mut cluster, 0, address, |node| node == 0).await;
         assert!(machines[0].has_address(address));
 
-        // The forced node discards the replicated state.
+        // Forcing the quorum discards the replicated state, but the list of addresses must survive.
         cluster.kill_all().unwrap();
         machines[0].sh(&format!("ip address flush to {address}"));
         cluster.start_sidecar(0).unwrap();

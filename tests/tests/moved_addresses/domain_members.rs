@@ -1,4 +1,5 @@
-//! Members of a domain with groups, or whose winbindd cannot log users on. Scripts stand in for the domain.
+//! Tests domain members: how they handle a user's domain groups, and what happens if winbindd cannot
+//! authenticate users. Scripts simulate the domain.
 
 use std::{os::unix::fs::symlink, sync::Arc};
 
@@ -15,8 +16,8 @@ fn a_member_that_can_log_nobody_on_is_not_ready_and_takes_no_address() {
     on_machines(3, lose_winbindd);
 }
 
-/// Samba's cache of ids stands in for winbindd. All nodes map a group of the domain to `staff`, but the user
-/// is its member only during one logon at the first node.
+/// The test fills Samba's id cache instead of running winbindd. All nodes map a domain group to `staff`, but
+/// the user belongs to that group only for one logon at the first node.
 #[test(EverySamba, Networks, Long)]
 fn rehearsals_and_deletions_have_the_groups_of_the_logon() {
     const GROUP: &str = "S-1-5-21-7-8-9-2000";
@@ -36,8 +37,8 @@ fn rehearsals_and_deletions_have_the_groups_of_the_logon() {
         let (_, session, share) = new_client(&site.cluster.0, 0).await;
         site.sh(0, &format!("net -s $CONF cache del {MEMBERSHIP}"));
 
-        // The rehearsal reports `read list` only after the share has admitted it, which proves that it has
-        // the user's group.
+        // A rehearsal can fail on `read list` only after passing `valid users`. This finding therefore proves
+        // that the rehearsal has the user's group.
         site.sh(1, "share read list = @staff");
         site.until_finding("its user may not write").await;
         site.sh(1, "share invalid users = @staff");

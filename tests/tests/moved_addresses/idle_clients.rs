@@ -24,7 +24,8 @@ use crate::moved_addresses::{
 };
 use crate::prelude::*;
 
-/// How soon the client notices that its address has moved. Without Holdfast it notices nothing in this time.
+/// The time limit for the client to notice that its address has moved. Without Holdfast, it notices nothing
+/// within this time.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(8);
 
 #[test(Samba, Networks, Ci)]
@@ -79,7 +80,7 @@ const KEPT_MAX: Duration = Duration::from_secs(300);
 /// How many clients are idle.
 const IDLE_CLIENTS: usize = 5;
 
-/// The client that works has at least this many opens when it loses its server.
+/// The busy client has at least this many opens when it loses its server.
 const OPENS_MIN: usize = 50;
 
 /// The size of one WRITE, and the number of WRITEs that fill the file. After that, the client starts again at
@@ -196,8 +197,9 @@ async fn write_until_disconnected(open: &Opened) -> u64 {
     }
 }
 
-/// Kills a machine after it has answered the requests in flight. A client whose request TCP has acknowledged
-/// retransmits nothing while it waits, so it notices a death no sooner than an idle client.
+/// Kills a machine after it has answered all requests in flight. Otherwise a busy client could be left
+/// waiting for a response with nothing to retransmit, and would notice the death no sooner than an idle
+/// client.
 fn kill(machines: &[Arc<Machine>], cluster: &mut Cluster, node: usize) {
     // The clients run on this thread, so they send no further request meanwhile.
     wait::blocking_let_pass("the idle time after which smbd reports its files", Duration::from_secs(2));
@@ -222,7 +224,7 @@ fn idle_and_busy_clients_keep_their_handles_when_their_node_is_drained_and_when_
     });
 }
 
-/// The control. Clients that work notice the death by themselves.
+/// This test is the control. Without tickle ACKs, only the busy clients notice that their server has died.
 #[test(Samba, Networks)]
 fn idle_clients_lose_their_handles_if_they_are_not_told_to_reconnect() {
     on_machines(3, async |machines| {

@@ -12,10 +12,10 @@ use harness::samba::SMB_PORT;
 
 use crate::prelude::*;
 
-/// The filter of the sidecars' logs that [`until_known`] needs.
+/// The log filter that the sidecars must use for [`until_known`] to work.
 pub(crate) const LOG_CLIENTS: &str = "info,steering::idle_clients=trace";
 
-/// Waits until the node of a client has told all others of its connection.
+/// Waits until all other nodes have learned of this session's connection.
 pub(crate) async fn until_known(cluster: &Cluster, session: &Session) {
     let client = format!("client: {} ", session.client_address());
     let knowing = || (0..cluster.len()).filter(|node| cluster.sidecar_log(*node).contains(&client)).count();

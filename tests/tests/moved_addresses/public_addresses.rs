@@ -69,7 +69,7 @@ async fn move_a_public_address(machines: &[Arc<Machine>]) {
     wait::until!(cluster.smbd_mut(preferred).has_ended(), "the smbd that was cut off has ended");
     wait::until!(!machines[preferred].has_address(address), "its machine has no address");
 
-    // An address stays where it is when its preferred node is back.
+    // The address must not move back when its preferred node returns.
     machines[preferred].plug_in();
     cluster.restart_self_fenced().await;
     cluster
@@ -172,7 +172,7 @@ async fn use_two_file_servers(machines: &[Arc<Machine>]) {
     }
     at_one.session.echo().await.unwrap();
 
-    // The processes of a node end, and its machine goes on answering for the address.
+    // Kill a node's processes, but let its machine keep answering at the address.
     cluster.kill(other).unwrap();
     machines[other].keep_address(ipv6);
     let next = node_with_address(&mut cluster, third, ipv6, |has_it| has_it != other).await;
@@ -185,24 +185,24 @@ async fn use_two_file_servers(machines: &[Arc<Machine>]) {
     at_one.session.echo().await.unwrap();
 }
 
-/// A command prefix that makes `holdfast` look for programs next to its configuration file first. The file is
-/// its third argument.
+/// A command prefix that puts the directory of the configuration file at the front of `PATH`. It takes the
+/// file's path from the third argument of `holdfast`.
 const WITH_OWN_PROGRAMS: &str = "env PATH=\"$(dirname \"$3\"):$PATH\"";
 
-/// Replaces `ip` of a node by one that fails.
+/// Replaces a node's `ip` command with a script that fails.
 fn break_ip(cluster: &Cluster, node: usize) -> PathBuf {
     let ip = cluster.config_file(node).with_file_name("ip");
     write_program(&ip, "echo 'RTNETLINK answers: No buffer space available' >&2; exit 2");
     ip
 }
 
-/// Whether the node that was asked says why clients cannot connect to its address.
+/// Whether the status warns that `node` cannot add its address, and quotes the error from `ip`.
 fn warns(status: &StatusResponse, node: usize) -> bool {
     let of_node = format!("node {}:", node_id(node));
     status.warnings.iter().any(|warning| warning.starts_with(&of_node) && warning.contains("No buffer space"))
 }
 
-/// An SMB server that uses gRPC has the address here. It needs no `smbd`.
+/// This test uses an SMB server that is attached over gRPC, so it needs no `smbd`.
 #[test(Networks)]
 fn an_address_that_a_machine_cannot_add_goes_to_another_one_and_one_that_was_used_stays() {
     on_machines(3, async |machines| {
@@ -275,7 +275,8 @@ fn addresses_spread_over_active_nodes_leave_in_a_drain_and_are_moved_back() {
         client.follow(&cluster).await;
         assert!(is_spread(&cluster.status(0).await.unwrap()) && machines[2].has_address(client.address));
 
-        // The old node ends the process of a client that does not follow its address.
+        // If a client does not reconnect after its address has moved, the old node must end the client's
+        // `smbd` process.
         until_known(&cluster, &client.session).await;
         cluster.drain(2).await.unwrap();
         client.follow(&cluster).await;

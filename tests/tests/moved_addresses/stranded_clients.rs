@@ -1,4 +1,5 @@
-//! No client is left with a connection that nobody serves, and no such connection keeps a share.
+//! Checks that no client is left waiting on a dead connection, and that a dead connection does not keep a
+//! share from moving.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -77,8 +78,8 @@ async fn move_away_from_an_idle_client(cluster: &Cluster, machines: &[Arc<Machin
     machines[1].remove_address(address);
 }
 
-/// No other machine gets the address, so only the node itself can tell a client. A client with a second
-/// channel keeps working, as in plain Samba, until the share has to move.
+/// The address is removed without moving to another machine, so only the old node can reset its clients. A
+/// client with a second channel keeps working, as in plain Samba, until the share has to move.
 #[test(Samba, Networks)]
 fn a_client_ends_with_its_last_address_or_when_its_share_is_wanted() {
     on_machines(3, async |machines| {
@@ -87,7 +88,7 @@ fn a_client_ends_with_its_last_address_or_when_its_share_is_wanted() {
         machines[0].add_address(address);
         let (single, _) = connect(&Client::new(cluster.credentials()), address, SHARE).await.unwrap();
         let (client, channels, open) = with_two_channels(&cluster, address).await;
-        // The sidecar polls the addresses, and has to see this one.
+        // The sidecar polls the machine's addresses. Wait until it has seen this address before removing it.
         until_known(&cluster, &channels[0]).await;
         machines[0].remove_address(address);
         assert_ended(&[single], &cluster).await;
@@ -99,7 +100,7 @@ fn a_client_ends_with_its_last_address_or_when_its_share_is_wanted() {
     });
 }
 
-/// The control is a client whose other channel has not moved.
+/// The control is a second client, whose floating address does not move. Its channel must not be reset.
 #[test(Samba, Networks)]
 fn all_channels_of_an_idle_client_are_reset_after_the_death_of_its_machine() {
     on_machines(3, async |machines| {

@@ -1,4 +1,5 @@
-//! What Holdfast cannot protect is granted without durability. No request fails, and no other user suffers.
+//! Checks that an open which Holdfast cannot protect is granted without durability. No request may fail, and
+//! other users must not be affected.
 
 use std::os::unix::fs::MetadataExt;
 
@@ -101,8 +102,8 @@ async fn tens_of_thousands_of_the_longest_paths_stay_within_the_default_budget()
     open_the_longest_paths(32_768).await;
 }
 
-/// Makes `opens` opens with the longest paths, under a budget that holds only some of them. For 32,768 opens,
-/// that budget is the default.
+/// Opens `opens` files with very long paths, under a budget that is too small for all of them. The budget
+/// scales with `opens`, and equals the default at 32,768.
 async fn open_the_longest_paths(opens: u64) {
     let budget = opens * 4096;
     for options in options(&[("user_bytes_max", budget)]).plain_and_protected() {
@@ -156,7 +157,8 @@ async fn fail_over_within_the_guide(cluster: &mut Cluster, client: &Client, kept
     assert!(memory < 200 * MIB + 6 * held && stored < 32 * MIB + 4 * held);
 }
 
-/// All opens of a file change with its write time. Together they are larger than a log entry.
+/// Setting a file's write time updates all its opens. Here the updates together are too large for one log
+/// entry.
 #[test(Samba, Root, Long)]
 async fn a_file_with_many_large_opens_can_be_changed_and_they_stay_protected() {
     set_the_write_time_of_a_file_with(80, 10).await;
@@ -167,7 +169,7 @@ async fn a_file_with_thousands_of_locks_can_be_changed_and_they_stay_protected()
     set_the_write_time_of_a_file_with(32, 750).await;
 }
 
-/// A user who may only read has the opens, and another user sets the time.
+/// One user opens a file many times for reading, and another user then sets its write time.
 async fn set_the_write_time_of_a_file_with(open_count: usize, locks_each: usize) {
     for options in options(&[]).plain_and_protected() {
         let cluster = Cluster::start(options).await.unwrap();
@@ -188,7 +190,7 @@ async fn set_the_write_time_of_a_file_with(open_count: usize, locks_each: usize)
         let locks: Vec<_> =
             (0..locks_each as u64).map(|at| LockElement::shared((1 << 62) + at, 1 << 61)).collect();
         for open in &opens {
-            // Samba reads only one byte of LockCount.
+            // Send fewer than 256 locks per request, because Samba reads only one byte of LockCount.
             for locks in locks.chunks(250) {
                 open.lock(locks).await.unwrap();
             }
@@ -217,7 +219,7 @@ async fn an_open_that_outgrows_the_budget_goes_on_and_is_never_reclaimed() {
     renamed.rename(&format!("{deep}renamed"), false).await.unwrap();
     let locks: Vec<_> = (0..500).map(|at| LockElement::exclusive(2 * at, 1)).collect();
     locked.lock(&locks).await.unwrap();
-    // No later change brings such an open back without its locks.
+    // Later changes must not make the open protected again, because the cluster would lack its locks.
     locked.lock(&[LockElement::unlock(0, 1)]).await.unwrap();
     locked.write(0, b"the client has its file").await.unwrap();
     assert_eq!(cluster.metric(0, "holdfast_unprotected_opens").await, 2.0);
@@ -227,7 +229,8 @@ async fn an_open_that_outgrows_the_budget_goes_on_and_is_never_reclaimed() {
     assert!(drain.contains("2 of its handles are not durable"), "{drain}");
     renamed.close().await.unwrap();
     wait_for_metric(&cluster, 0, "holdfast_unprotected_opens", 1.0).await;
-    // The next sidecar finds the open in Samba's records. The lock waits until that sidecar serves.
+    // A restarted sidecar must find the unprotected open in Samba's records. The LOCK request serves to wait
+    // until that sidecar is ready.
     restart_sidecar(&mut cluster, 0);
     kept.lock(&[LockElement::exclusive(0, 1)]).await.unwrap();
     wait_for_metric(&cluster, 0, "holdfast_unprotected_opens", 1.0).await;

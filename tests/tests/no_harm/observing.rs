@@ -1,4 +1,5 @@
-//! Observe mode disturbs nothing, counts what it would have done, and is left and entered while clients work.
+//! Checks that observe mode does not affect clients, counts what protection would have done, and can be
+//! switched on and off while clients work.
 
 use crate::prelude::*;
 
@@ -43,7 +44,7 @@ async fn an_observed_smbd_serves_whatever_happens_to_the_sidecars_and_the_self_f
     cluster.smbd(0).lose_client(&session).await.unwrap();
     let _share = reclaim_at(&cluster, &client, 0, [&first]).await;
 
-    // A boot empties the run directory.
+    // Imitate a reboot, which empties the run directory.
     cluster.kill_smbd(0).unwrap();
     fs::remove_dir_all(cluster.config_file(0).with_file_name("run").join(shim_protocol::PRIVATE_DIR))
         .unwrap();
@@ -84,7 +85,8 @@ async fn protection_ends_and_begins_under_a_client_and_covers_only_later_opens()
     wait::let_pass("more than the service lease", LONGER_THAN_A_LEASE).await;
     before.write(0, b"more").await.unwrap();
 
-    // The paused node may serve without a lease, so nothing is taken over from it.
+    // Switch protection on. The paused node has not armed its self-fence and may still be serving, so no
+    // other node may take over its share yet.
     cluster.run(1, &["settings", "set", "observe=false"]).await.unwrap();
     cluster.wait_for_warning(1, "when node 1 has armed").await.unwrap();
     let (other, _share) = cluster.connect(&client, 1).await.unwrap();
@@ -105,7 +107,7 @@ async fn protection_ends_and_begins_under_a_client_and_covers_only_later_opens()
         |status: &StatusResponse| !status.is_protected && warns_of(status, "2 of its durable handles");
     cluster.wait_until("a warning about the older opens", 1, is_honest).await.unwrap();
 
-    // The self-fence ends smbd now.
+    // Now that protection is on, killing the sidecar makes smbd self-fence.
     cluster.kill_sidecar(0).unwrap();
     let (_session, share) = cluster.connect(&client, 1).await.unwrap();
     assert!(cluster.smbd_mut(0).has_ended());

@@ -20,7 +20,7 @@ const STEPS: usize = 250;
 /// Two clients for each of two users. A third user only keeps a handle.
 const CLIENTS: usize = 4;
 
-/// How many handles of a client the steps refer to.
+/// How many handles each client keeps available for later steps.
 const SLOTS: usize = 4;
 
 /// A user's budget holds two opens with long paths, or twenty with short paths. The cluster's budget is less
@@ -162,12 +162,12 @@ struct Side {
     cluster: Cluster,
     /// Whether `smbd` has ended a connection since the clients have connected.
     has_lost_client: bool,
-    /// A line for each step so far, and one for its answers.
+    /// A log of the steps so far, each followed by a line with its answers.
     steps: String,
     trees: Vec<Tree>,
     breaks: Vec<Breaks>,
     slots: [[Option<Opened>; SLOTS]; CLIENTS],
-    /// Every handle that has got an oplock, to acknowledge its break.
+    /// The handles that were granted an oplock. They are kept so that their breaks can be acknowledged.
     with_oplocks: Vec<(usize, Opened)>,
 }
 
@@ -235,7 +235,7 @@ impl Side {
         fs::read_to_string(self.cluster.smbd(0).config_file().with_file_name("log")).unwrap_or_default()
     }
 
-    /// Ends the test with the last steps and the ends of the logs.
+    /// Fails the test, and prints the most recent steps and log lines.
     fn fail(&self, why: &str) -> ! {
         let end = |text: &str, lines: usize| {
             let last: Vec<_> = text.lines().rev().take(lines).collect();
@@ -261,7 +261,8 @@ impl Side {
         )
     }
 
-    /// Waits for a request, and acknowledges all breaks that it causes, also those that it does not wait for.
+    /// Waits for a request to complete, and acknowledges every break that it causes, even if the server does
+    /// not wait for that break.
     async fn acknowledging<T>(&mut self, request: impl Future<Output = T>) -> T {
         let mut request = std::pin::pin!(request);
         let result = loop {
@@ -352,8 +353,8 @@ async fn random_requests_get_the_answers_of_plain_samba() {
     let (_session, share) = protected.cluster.connect(&bystander, 0).await.unwrap();
     let kept = share.create(CreateRequest::durable_v2_with_lease("kept")).await.unwrap();
 
-    // Random steps may never exceed the budgets. So one user deliberately exceeds the per-user budget, and
-    // another the cluster's budget.
+    // The random steps are not certain to exceed the budgets. So one user deliberately exceeds the per-user
+    // budget, and another user exceeds the cluster's budget.
     tokio::join!(plain.connect(), protected.connect());
     for client in 0..2 {
         let action = Action::Create(CreateRequest::durable_v2_with_lease(format!("many {client}")), 60);

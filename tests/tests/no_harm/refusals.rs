@@ -1,4 +1,4 @@
-//! Holdfast refuses no request after Samba has changed something for it.
+//! Checks that Holdfast never refuses a request for which Samba has already made a change.
 
 use crate::data_safety::scene::{Mode, NEW, OLD, Scene, reading, sharing};
 use crate::prelude::*;
@@ -14,8 +14,8 @@ fn deleting(path: &str) -> CreateRequest {
     CreateRequest { options, desired_access: AccessMask::READ_DATA | AccessMask::DELETE, ..sharing(path) }
 }
 
-/// Alice's node dies while she has a delete-on-close open. Carol then saves the file, which purges its last
-/// open: Bob's orphan.
+/// Alice's node dies while she has a file open with delete-on-close. The deletion waits for Bob's orphan, the
+/// file's last open. Carol then saves the file, which purges that orphan.
 #[test(EverySamba, Ci)]
 async fn an_overwrite_of_a_file_whose_deletion_waits_for_an_orphan_succeeds() {
     for mode in [Mode::Plain, Mode::Strict] {
@@ -76,7 +76,8 @@ async fn an_overwrite_of_a_file_whose_deletion_waits_for_an_orphan_succeeds() {
     }
 }
 
-/// The deletion may become due at any moment after the writer's CREATE has been allowed.
+/// Carol already has the file open when Alice's process dies and its deletion becomes due. If Carol then
+/// writes to the file, it must not be deleted.
 #[test(EverySamba, Long)]
 async fn a_deletion_that_becomes_due_spares_a_writer_that_is_admitted_already() {
     for mode in [Mode::Plain, Mode::Strict] {
@@ -106,7 +107,8 @@ async fn a_deletion_that_becomes_due_spares_a_writer_that_is_admitted_already() 
     }
 }
 
-/// The module opens a directory to sync it, which plain Samba never does.
+/// The VFS module has to open a directory in order to sync it. Plain Samba does not need that descriptor, so
+/// a failure to get it must not fail the request.
 #[test(EverySamba, Long)]
 async fn a_sync_that_cannot_be_started_costs_the_protection_and_fails_no_request() {
     const NO_DESCRIPTORS: &str = r#"

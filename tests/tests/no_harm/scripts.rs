@@ -46,7 +46,7 @@ int execl(const char *path, const char *first, ...) {
 "#;
 
 /// A script that appends one line about its own process to a file. It counts the descriptors of event loops,
-/// because the shim has a loop of its own. The script for the many logons starts no further programs.
+/// to check that the shim leaks none. The script for the many logons starts no further programs.
 const SCRIPT: &str = r#"
 name=${0##*/}
 if test $name = map; then echo "map $BEFORE_EXEC" >>${0%/*}/seen; exit; fi
@@ -59,7 +59,7 @@ echo "$name $BEFORE_EXEC $signals $scheduling $events $library $environment" >>$
 test $name != dfree || echo 1000 500
 "#;
 
-/// What the scripts of one server have seen, without repetitions.
+/// Starts a server, makes it run its scripts, and returns the distinct lines that they have recorded.
 async fn run_scripts(options: ClusterOptions, dir: &Path, logons: usize) -> BTreeSet<String> {
     let seen = dir.join("seen");
     make_file(&seen, "");
@@ -127,7 +127,7 @@ async fn compare_scripts(logons: usize) {
     assert_eq!(protected, plain);
 }
 
-/// The child is stopped and the sidecar too, so only its own timer can end it.
+/// Both the child and the sidecar are stopped, so only the child's own kernel timer can kill it.
 #[test(EverySamba, VfsModules, Ci)]
 async fn a_child_that_writes_for_its_parent_ends_with_the_lease() {
     let options = separate().with_share_option("vfs objects", "aio_fork");

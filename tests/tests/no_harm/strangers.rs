@@ -1,4 +1,5 @@
-//! Other programs, other `smbd`s, callers and the reader of the log cannot stop a node.
+//! Checks that a node cannot be stopped by other programs, a second `smbd`, a flood of API calls or a blocked
+//! log.
 
 use std::{
     process::{Command, Stdio},
@@ -119,7 +120,8 @@ async fn over_a_thousand_handles_fail_over_with_blocked_logs() {
     fail_over_with_blocked_logs(1500).await;
 }
 
-/// Each orphan gets a line in the log. In the control, the logs are read.
+/// Fails over while nobody reads the sidecars' log pipes, to which a line is written for each orphan. In the
+/// control, the pipes are read.
 async fn fail_over_with_blocked_logs(opens: usize) {
     for is_blocked in [false, true] {
         let mut cluster = Cluster::start(ClusterOptions { log_pipes: true, ..separate() }).await.unwrap();

@@ -12,14 +12,15 @@ use crate::prelude::*;
 /// This limit is shorter than the 15 s for which a tree connect can be held.
 const AT_ONCE: Duration = Duration::from_secs(10);
 
-/// Installs a hook that ends with `status` at a `takeover`. Returns a function that counts these runs.
+/// Installs a hook that exits with `status` at each `takeover` event. Returns a function that counts these
+/// events.
 fn count_takeovers(cluster: &Cluster, node: usize, status: u8) -> impl Fn() -> usize + use<> {
     let script = format!("test $1 = takeover || exit 0\necho >>$0.runs\nexit {status}");
     let hook = write_hook(cluster, node, "50-count", &script);
     move || fs::read(hook.with_extension("runs")).unwrap_or_default().len()
 }
 
-/// The value of a path in a node's configuration.
+/// Returns the path to which the key `name` is set in a node's configuration.
 fn configured(cluster: &Cluster, node: usize, name: &str) -> PathBuf {
     let config = fs::read_to_string(cluster.config_file(node)).unwrap();
     let value = config.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(" = "));
@@ -143,8 +144,8 @@ async fn an_smbd_whose_sidecar_hangs_resets_connections_at_once() {
     }
 }
 
-/// The new sidecar waits for the lease of the previous `smbd` to end, which takes seconds. Windows would use
-/// up its three retries meanwhile.
+/// A new sidecar registers `smbd` only after the previous service lease has expired, which takes seconds. If
+/// clients were refused meanwhile, Windows would use up its three retries.
 #[test(Samba, Long)]
 async fn an_smbd_that_is_being_registered_holds_its_clients() {
     let options = ClusterOptions { nodes: 1, ..separate() };
@@ -166,7 +167,8 @@ async fn tens_of_thousands_of_tree_connects_take_no_more_space_than_in_plain_sam
     compare_the_space_of_tree_connects(13, 3700).await;
 }
 
-/// Samba's own records of the tree connects are in its lock directory, which is usually in `/run` too.
+/// Compares the space that tree connects use with and without Holdfast. Samba's lock directory counts too,
+/// because it is usually in `/run` as well.
 async fn compare_the_space_of_tree_connects(connections: usize, of_connection: usize) {
     let mut used = Vec::new();
     // A relaxed share is the worst case, because the sidecar records more about its tree connects.
@@ -195,7 +197,8 @@ async fn compare_the_space_of_tree_connects(connections: usize, of_connection: u
     assert!(used[1] < used[0] * 3 / 2 + (1 << 20), "{used:?} bytes without and with Holdfast");
 }
 
-/// Both directories of a node are on a small file system that is full. The sidecar is restarted meanwhile.
+/// A node's `run_dir` and `memory_dir` are on a small, full file system. The test also restarts the sidecar
+/// in this state.
 #[test(Samba, Mounts)]
 fn thousands_of_tree_connects_need_no_space_in_a_full_run_directory() {
     const TREE_CONNECTS: usize = 4200;
@@ -234,8 +237,8 @@ fn thousands_of_tree_connects_need_no_space_in_a_full_run_directory() {
     });
 }
 
-/// From the next start of node 0, its `testparm` reads the registry's shares only while the returned file
-/// does not exist.
+/// Wraps the `testparm` of node 0, with effect from the node's next start. While the returned file exists,
+/// any call that reads the registry's shares hangs.
 fn slow_testparm(cluster: &Cluster) -> PathBuf {
     let slow = cluster.site().dir().join("testparm");
     let real = configured(cluster, 0, "testparm");
@@ -287,7 +290,8 @@ async fn a_restarted_sidecar_serves_its_smbd_while_all_programs_of_samba_hang() 
             reconfigure(&cluster, 0, name, &programs.join(name));
         }
 
-        // Restart twice. The second sidecar's predecessor never got a result from any of Samba's programs.
+        // Restart twice, so that the second restart follows a sidecar that never got a result from Samba's
+        // programs.
         for path in ["first", "second"] {
             restart_sidecar(&mut cluster, 0);
 
@@ -296,7 +300,8 @@ async fn a_restarted_sidecar_serves_its_smbd_while_all_programs_of_samba_hang() 
                 new_client(&cluster, 0).await;
                 open_durable(&share, path).await
             };
-            // This is less than the timeout of any of the programs.
+            // This limit is shorter than the sidecar's timeouts for Samba's programs, so waiting for one of
+            // them fails the test.
             let open = timeout(Duration::from_secs(8), work).await.expect("no client waits for a program");
             opens.push(open);
             assert!(!cluster.status(0).await.unwrap().is_protected, "saved options prove nothing");
@@ -342,7 +347,8 @@ async fn a_new_share_is_protected_at_once_however_long_testparm_takes() {
     fs::remove_file(hangs).unwrap();
 }
 
-/// The recovery has made another node the master of the tree connect's record.
+/// After a CTDB recovery, the record of a tree connect may be on another node. The restarted sidecar must
+/// still find it.
 #[test(Samba, Ctdb, Long)]
 async fn a_restarted_sidecar_knows_the_tree_connects_in_a_ctdb_cluster() {
     let mut cluster = Cluster::start(with_ctdb().with_time_for_sidecars()).await.unwrap();
@@ -359,7 +365,7 @@ async fn a_restarted_sidecar_knows_the_tree_connects_in_a_ctdb_cluster() {
     cluster.wait_until("both opens are protected", 0, |status| status.opens == 2).await.unwrap();
 }
 
-/// The requests of SMB1 bypass the shim.
+/// SMB1 requests bypass the shim, so a protected share has to refuse SMB1 clients.
 #[test(Samba, Smbclient, Long)]
 async fn smb1_is_served_only_in_unprotected_shares() {
     let mut options = ClusterOptions { unprotected_shares: vec!["old".to_owned()], ..separate() };

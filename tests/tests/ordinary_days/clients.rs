@@ -1,4 +1,5 @@
-//! Clients that work all the time. Each has a thread, because the steps of the harness block.
+//! Clients that read and write continuously. Each runs on its own thread, because the harness blocks the
+//! test's thread.
 
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
@@ -29,7 +30,7 @@ pub(super) struct Observations {
     served_at: Option<Instant>,
 }
 
-/// A client of one share. It works until this is dropped.
+/// A client that keeps using one share until this value is dropped.
 pub(super) struct WorkingClient {
     pub(super) role: Role,
     pub(super) mode: DurabilityMode,
@@ -149,7 +150,8 @@ impl Worker {
         }
     }
 
-    /// The file's open. A file whose handle is lost is opened again, so that its contents are still checked.
+    /// Returns an open of the file. If the handle was lost, opens the file again so that its contents can
+    /// still be checked.
     async fn open(&self, tree: &Tree, file: &mut File) -> Result<Opened, SmbError> {
         let request = match &file.handle {
             Handle::Connected(open) => return Ok(open.clone()),

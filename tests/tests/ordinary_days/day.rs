@@ -1,4 +1,4 @@
-//! One cluster with working clients, to which events happen.
+//! Runs events against a cluster while its clients keep working.
 
 use std::{mem, net::IpAddr};
 
@@ -17,13 +17,13 @@ use crate::prelude::*;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The time between two nodes in a staggered event.
+/// In a staggered event, the delay before the event reaches the next node.
 const STAGGER: Duration = Duration::from_secs(2);
 
 /// In an event with [`Flag::Prompt`], it counts as harm if one round of a client takes this long.
 const LONG_WAIT: Duration = Duration::from_secs(5);
 
-/// The time after an event for the clients to be served, and for the status to turn green.
+/// How soon after an event the clients must be served again and the status must be green.
 const RECOVERS_WITHIN: Duration = Duration::from_secs(90);
 
 #[derive(Clone, Copy, PartialEq)]
@@ -70,7 +70,8 @@ pub(super) struct Day {
     site: Site,
     serving_node: usize,
     has_clusterd: bool,
-    /// On real storage, the processes behind the mount of each role.
+    /// The PIDs of the processes that serve each node's mount, indexed by role. `None` unless the storage is
+    /// real.
     mounts: Option<[Vec<i32>; 3]>,
     outcome: Outcome,
 }
@@ -89,7 +90,7 @@ impl Day {
             mounts: None,
             outcome: Outcome::default(),
         };
-        // The paths and the host names are known only now.
+        // Prepare the nodes only after the start, because their paths and host names are not known earlier.
         if first.has(Flag::RealStorage) {
             ROLES.into_iter().for_each(|role| drop(day.sh(role, "prepare_real_storage")));
         } else {
@@ -269,12 +270,13 @@ impl Day {
         if !cluster.smbd_mut(node).is_running()
             && (self.mounts.is_none() || cluster.smbd_mut(node).try_kill())
         {
-            // `smbd` may wait for its `clusterd`, or end again. Neither must prolong the event.
+            // Limit the wait and ignore errors. `smbd` may wait for its `clusterd` or exit again, and neither
+            // may prolong the event.
             let _ = timeout(POLL_INTERVAL, cluster.smbd_mut(node).start()).await;
         }
     }
 
-    /// Waits until all is well again, and collects the harm.
+    /// Waits until the cluster has recovered, and returns the harm that the event has done.
     async fn conclude(&mut self, event: &Event) -> Outcome {
         let began = Instant::now();
         loop {

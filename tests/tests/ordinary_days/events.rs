@@ -86,7 +86,7 @@ impl Event {
         self.flags.contains(&flag)
     }
 
-    /// The nodes on which its scripts run.
+    /// The nodes on which the event's scripts run.
     pub(super) fn roles(&self) -> &'static [Role] {
         match self.place {
             Place::Serving => &[Role::Serving],

@@ -4,7 +4,8 @@ use harness::samba::DurabilityMode;
 
 use super::events::{Event, Flag, Role};
 
-/// Harm to a node, or to a client that began there. It has no details, so that two runs can be compared.
+/// Harm done to a node, or to a client that first connected to that node. Details are left out so that two
+/// runs can be compared.
 #[derive(Clone, Copy, PartialEq, derive_more::Display)]
 #[display("{role}: {kind:?}")]
 pub(super) struct Harm {
@@ -29,8 +30,8 @@ pub(super) enum HarmKind {
 }
 
 impl Harm {
-    /// Whether this harm is an expected part of moving clients away from a node on which the event makes them
-    /// fail.
+    /// Whether this harm is acceptable because the event breaks a node for its clients, who therefore have to
+    /// be moved.
     pub(super) fn is_allowed_by(self, event: &Event) -> bool {
         use HarmKind::{AddressLeft, Disconnect, Fenced, LostPlainHandle, MountEnded, SmbdEnded};
 

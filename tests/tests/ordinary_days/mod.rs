@@ -19,14 +19,14 @@ use self::{
 };
 use crate::prelude::*;
 
-/// Events of one group can share a cluster. Events that move clients need new handles: a handle whose sync
-/// has failed in an earlier event can no longer be reclaimed.
+/// Returns a key that is equal for events that can share a cluster. Events that move clients are kept apart,
+/// because a handle cannot be reclaimed if its sync failed in an earlier event.
 fn group(event: &Event) -> (bool, bool) {
     (event.has(Flag::Domain), event.has(Flag::FailsClients))
 }
 
-/// Runs events on one new cluster, up to the first that does harm or needs another cluster. Returns at least
-/// one outcome. `None` stands for a panic, such as that of a script which fails.
+/// Runs events on a new cluster, until one of them does harm or needs a different cluster. Returns at least
+/// one outcome. An outcome is `None` after a panic, for example because a script failed.
 fn run_on_one_cluster(options: ClusterOptions, fence: Fence, events: &[Event]) -> Vec<Option<Outcome>> {
     let mut outcomes = Vec::new();
     let run = || {

@@ -1,16 +1,17 @@
-//! Two file servers join a real domain by its guide, and serve the clients of `tests/production/client.py`.
+//! Two file servers join a real Active Directory domain by following the guide, and serve the clients in
+//! `tests/production/client.py`.
 
 use std::{fs, path::Path, thread};
 
 use crate::booted::{MACHINES, Machine, follow, in_own_network, package, steps};
 
-/// The password of all users, as Samba's programs take it.
+/// The password of all users, as an environment variable for Samba's programs.
 const PASSWORD: &str = "PASSWD=Test-1234";
 
 /// The address of `files.example.test`.
 const ADDRESS: &str = "192.0.2.10";
 
-/// The only group that may use the share `projects`, and its directory.
+/// The only group that has access to the share `projects` and to its directory.
 const STAFF: &str = r"EXAMPLE\staff";
 
 /// Where `tests/production/install` puts the packages from PyPI.
@@ -112,14 +113,16 @@ impl Domain {
         }
     }
 
-    /// Whether `smbclient` can log on at `files2`, with a new ticket for the common name.
+    /// Whether `smbclient` can log on at `files2` with a new Kerberos ticket for the name that both servers
+    /// share.
     fn standby_accepts_a_ticket(&self) -> bool {
         self.dc.run(&format!("{PASSWORD}; echo $PASSWD | kinit alice"));
         let logon = "smbclient -s /dev/null -N --use-kerberos=required -I 192.0.2.2 //files.example.test/IPC$ -c exit";
         self.dc.output(logon).status.success()
     }
 
-    /// Asserts what becomes of the handles of all clients, which write at `files1` during the `fault`.
+    /// Injects `fault` while all clients are writing at `files1`, and asserts that their reclaims have the
+    /// `expected` result.
     fn assert_clients(&mut self, expected: &str, fault: impl FnOnce(&mut [Machine; 3])) {
         assert!(self.standby_accepts_a_ticket());
         self.machines[0].run(&format!("chown 'root:{STAFF}' projects && chmod 2770 projects"));
@@ -152,7 +155,7 @@ impl Domain {
     fn install_holdfast(&self, dir: &Path, guide: &str, sections: &[&str]) {
         package(dir);
         for mut step in sections.iter().flat_map(|section| steps(guide, section)) {
-            // The address is added below, with a preferred node.
+            // Leave out the public address here. It is added below, with a preferred node.
             step.block = step.block.replace(&format!("--public-address {ADDRESS}"), "");
             follow(&step, &self.machines);
         }

@@ -91,7 +91,7 @@ impl Browser {
         result["result"]["value"].take()
     }
 
-    /// Fails if the page has thrown an exception since the last call.
+    /// Calls a DevTools method. Panics if the page has thrown an exception since the previous call.
     async fn call(&mut self, method: &str, parameters: Value) -> Value {
         let mut request = json!({ "id": 1, "method": method, "params": parameters });
         if let Some(session) = &self.session {

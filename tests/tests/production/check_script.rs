@@ -1,4 +1,4 @@
-//! The shell script with which users check a failover reports damaged data.
+//! Users can verify a failover with a shell script. This test checks that the script detects damaged data.
 
 use std::{
     fs,

@@ -1,5 +1,5 @@
-//! Holdfast is added to a working pair under Pacemaker or keepalived, by the guides. Then one open file has
-//! to survive one fault after the other.
+//! Follows the guides to add Holdfast to a working Pacemaker or keepalived pair. One open file then has to
+//! survive a series of faults.
 
 use std::thread;
 
@@ -9,7 +9,7 @@ use crate::prelude::*;
 /// The address that moves.
 const ADDRESS: &str = "192.0.2.10";
 
-/// Longer than a cluster manager takes to move the service away from a node that is not ready.
+/// This time is longer than a cluster manager needs to move the service away from a node that is not ready.
 const REACTION_TIME: Duration = Duration::from_secs(30);
 
 const TYPO: &str = "echo 'tpyo = 1' >>/etc/holdfast/holdfast.toml";
@@ -26,7 +26,8 @@ struct Pair {
     site: SambaSite,
     client: Client,
     guide: &'static str,
-    /// A command that succeeds on a file server that the cluster manager would give the service.
+    /// A command that succeeds on a file server if the cluster manager considers it eligible to run the
+    /// service.
     is_eligible: &'static str,
 }
 
@@ -37,7 +38,7 @@ struct File {
 }
 
 impl Pair {
-    /// Both file servers run a plain Samba.
+    /// Boots the machines, and starts plain Samba on both file servers.
     fn boot(guide: &'static str, is_eligible: &'static str) -> Self {
         let site = SambaSite::new(samba()).unwrap();
         package(site.dir());
@@ -68,7 +69,7 @@ impl Pair {
         )
     }
 
-    /// Follows steps of a guide, and answers their questions for passwords.
+    /// Follows steps of a guide, and supplies the passwords for which their commands would prompt.
     fn follow(&self, steps: &[Step]) {
         for step in steps {
             let block = step.block.replace("passwd hacluster", SET_PASSWORD);
@@ -99,7 +100,8 @@ impl Pair {
         }
     }
 
-    /// Causes a fault on the active server. Returns that server, and the client's share at the other one.
+    /// Injects a fault on the active server. Returns that server's index, and the client's new tree connect
+    /// on the other server.
     async fn fail_over(&mut self, file: &File, fault: impl FnOnce(&mut Machine)) -> (usize, Tree) {
         let from = self.active();
         fault(&mut self.machines[from]);
@@ -155,7 +157,8 @@ impl Pair {
         file.open.close().await.expect("in observe mode, smbd needs no sidecar");
         active.run("systemctl start holdfast");
         wait::blocking_until!(active.output("holdfast settings show").status.success(), "it answers");
-        // The last step only shows the status, which warns of a standby that has never taken over.
+        // Skip the last step. It only shows the status, which would warn that the standby has never taken
+        // over.
         self.follow(&steps("install.md", "Protect")[..1]);
 
         active.run(RESTART);

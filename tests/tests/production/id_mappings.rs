@@ -6,7 +6,8 @@ use harness::process::ProcessGroup;
 
 use crate::prelude::*;
 
-/// `wbinfo` knows only the default socket.
+/// A script that allocates five ids. It mounts the node's socket directory at the default location, because
+/// `wbinfo` cannot use any other.
 const ALLOCATE: &str = r#"mount -t tmpfs none /run && mkdir -p /run/samba/winbindd &&
     mount --bind "$0" /run/samba/winbindd && for _ in 1 2 3 4 5; do wbinfo --allocate-uid || exit; done"#;
 

@@ -121,7 +121,8 @@ async fn prometheus_only_asks_for_a_drill_of_a_standby_and_reports_an_outage_and
 
     wait_for(r#"count_over_time(process_resident_memory_bytes{cluster!=""}[1m]) > 5"#, 3);
     wait_for(r#"ALERTS{id="standby",severity="warning"}"#, 1);
-    // No other alert is even pending. The machine of this test may really be slow.
+    // No other alert may be firing or pending. Alerts about slowness are ignored, because the test machine
+    // may really be slow.
     wait_for(r#"ALERTS{id!="standby",alertname!~"HoldfastSlow.*"}"#, 0);
 
     cluster.kill_sidecar(0).unwrap();

@@ -1,4 +1,5 @@
-//! Certificates renew themselves under the packaged unit, unless the key of the CA is offline.
+//! Checks that a sidecar running under the package's systemd unit renews its certificate, unless the CA's key
+//! is offline.
 
 use std::{
     path::Path,
@@ -23,7 +24,7 @@ fn outlive_the_certificates() {
     for mut step in steps("install.md", "Install").into_iter().take_while(|step| !step.block.contains("smbd"))
     {
         step.block = step.block.replace("--observe", "--topology grpc");
-        // The guide shows the output for nodes with Samba.
+        // Do not compare the output. The guide shows it for nodes with Samba, and these nodes have none.
         step.output.clear();
         follow(&step, &machines);
     }
@@ -37,7 +38,7 @@ fn outlive_the_certificates() {
         machine.run(&format!("mv node-{id}/* /etc/holdfast/tls && systemctl restart holdfast"));
     }
     wait::blocking_let_pass("the lifetime of the certificates", LIFETIME);
-    // A sidecar does not start with an expired certificate.
+    // A successful restart proves the renewal, because a sidecar does not start with an expired certificate.
     for machine in &machines {
         machine.run("systemctl restart holdfast");
         machine.until_healthy();
@@ -53,7 +54,8 @@ fn outlive_the_certificates() {
     wait::blocking_until!(are_valid() == [false; 3], "all have expired");
     files1.until_status_warns(&["A FAILOVER WOULD FAIL", "has expired"]);
 
-    // The connections have outlived the certificates. The CA refuses to renew a revoked certificate.
+    // Bring the CA back on another node. Existing connections still work, so the expired certificates can be
+    // renewed, except for the one that is revoked here.
     files1.run("mv /etc/holdfast/pki . && mv ca.key pki && holdfast pki revoke --dir pki node-3");
     machines[1].run("mv pki /etc/holdfast");
     files1.until_status_warns(&["node 2 (files2) does not sign: this certificate of node-3 is revoked"]);

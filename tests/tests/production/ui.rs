@@ -9,11 +9,12 @@ use crate::command_line::Page;
 use crate::moved_addresses::at_all_addresses;
 use crate::prelude::*;
 
-/// SMB forbids `<` in names. An entity also shows whether a name is parsed as HTML. U+202E reverses the text.
+/// A file name that the page must escape. SMB forbids `<` in names, so an HTML entity is used to reveal
+/// whether the name is parsed as HTML. U+202E would reverse the text.
 const HOSTILE: &str = "&lt;b&gt; ' invoice\u{202e}fdp.exe";
 const HOSTILE_ESCAPED: &str = r"&lt;b&gt; ' invoice\u{202e}fdp.exe";
 
-/// The newest failover.
+/// The CSS selector for the newest failover.
 const NEWEST: &str = "#failovers article";
 
 fn row(node: usize) -> String {
@@ -109,7 +110,8 @@ async fn follow(machines: &[Arc<Machine>]) {
     browser.shows(NEWEST, &["1 reclaimed, 1 lost", "Outage: "]).await;
     browser.shows("#events", &["its SMB service is down", HOSTILE_ESCAPED]).await;
 
-    // The node that was dead has the same history. A page without its server says so.
+    // The page must report that its server has gone. Then restart the dead node, which must show the same
+    // history.
     drop(page);
     browser.shows("#live", &["data is stale"]).await;
     cluster.start_node(0).await.unwrap();
@@ -125,7 +127,7 @@ async fn follow(machines: &[Arc<Machine>]) {
 
     cluster.drain(1).await.unwrap();
     session.ended().await;
-    // On a busy machine the drain can take longer than a tree connect is held.
+    // Wait for the drain before reconnecting. On a busy machine, the tree connect could otherwise time out.
     cluster.wait_until("the release of the share", 0, |status| status.shares.is_empty()).await.unwrap();
     let _share = reclaim_at(&cluster, &client, 0, [&kept]).await;
     let drain = browser.shows(NEWEST, &[&format!("{second} was drained"), "1 reclaimed", "was back"]).await;

@@ -45,7 +45,7 @@ fn a_restart_of_smbd_while_the_storage_is_slow_loses_no_saved_file() {
         let unfinished = TenFiles::open(cluster, 0, "unfinished").await.unwrap();
         cluster.fs().stall(Duration::from_secs(20));
         save(opens).await;
-        // This write is still in the mount when `smbd` ends.
+        // Stall the storage, so that the write is still buffered in the mount when `smbd` exits.
         if cluster.has_holdfast() {
             cluster.fs().stall(Duration::from_secs(20));
         }
@@ -57,7 +57,7 @@ fn a_restart_of_smbd_while_the_storage_is_slow_loses_no_saved_file() {
     });
 }
 
-/// The control shows that buffered data is otherwise lost with the node.
+/// The control shows that without Holdfast, the buffered data is lost when the node dies.
 #[test(Samba, Ceph, Ctdb, Manual)]
 fn a_closed_file_survives_the_fence_of_its_machine() {
     beside_ctdb(Cephfs, relaxed, async |cluster| {

@@ -87,8 +87,8 @@ fn a_write_time_that_was_set_survives_the_death_of_the_node_and_of_the_mds() {
     });
 }
 
-/// When the MDS trims its journal, it writes each file's path into the file's first object. An eviction then
-/// gives the file the time of that object.
+/// When the MDS trims its journal, it writes each file's path into the file's first RADOS object. After an
+/// eviction, the file takes on that object's newer time, and so appears to have changed.
 #[test(Samba, Ceph, Manual)]
 fn handles_survive_an_eviction_after_the_mds_has_trimmed_its_journal() {
     on(CephfsModule, separate(), async |cluster| {
@@ -142,7 +142,8 @@ fn a_drain_or_a_restart_lets_sambas_module_write_back_its_buffers() {
     });
 }
 
-/// A paused `smbd` imitates a process that is blocked in the storage, and the harness makes its late write.
+/// A paused `smbd` imitates a process that is blocked in the storage. The test performs the late write on its
+/// behalf.
 #[test(Samba, Ceph, Manual)]
 fn a_write_may_arrive_until_its_killed_process_has_exited() {
     on(Cephfs, separate(), async |cluster| {
@@ -220,7 +221,7 @@ fn an_evicted_mount_and_unsafe_settings_are_found() {
     });
 }
 
-/// There is no mount to probe, so only the rehearsal notices.
+/// With Samba's Ceph module there is no mount to probe, so only a rehearsal can detect the fault.
 #[test(Samba, Ceph, Manual)]
 fn a_node_whose_module_cannot_reach_the_storage_hands_its_clients_over() {
     on(CephfsModule, separate(), async |cluster| {

@@ -1,4 +1,4 @@
-//! Clocks that are five minutes apart cost no handle.
+//! Checks that no handle is lost when clocks differ by five minutes.
 
 use std::{os::unix::fs::MetadataExt, time::UNIX_EPOCH};
 
@@ -129,7 +129,8 @@ fn with_clock_skew_an_eviction_after_the_write_of_an_earlier_open_costs_no_handl
     });
 }
 
-/// The handle begins as dirty, and is reported as synced without a change of its own.
+/// The durable handle starts out dirty because of another handle's writes. It is later reported as clean
+/// without ever having changed the file itself.
 #[test(Samba, Ceph, Manual)]
 fn a_handle_that_inherits_unsynced_writes_keeps_the_later_time() {
     on(FsKind::Cephfs, separate().with_share_option("holdfast:durability", "relaxed"), async |cluster| {

@@ -1,4 +1,4 @@
-//! A real fence agent, whose power switch is a file. The storage is local.
+//! Tests a real fence agent that uses a file as its power switch. The storage is local.
 
 use harness::machines::Machine;
 use proto::pb::events::v1::CloseReason;

@@ -4,7 +4,8 @@ use harness::cluster_fs::FsKind::{Glusterfs, GlusterfsModule};
 
 use super::*;
 
-/// A distributed volume has no locks that would keep a second client waiting for the first.
+/// Returns the options for a distributed volume. Such a volume has no locks that would make a second client
+/// wait for the first.
 fn distributed() -> FsOptions {
     FsOptions { volume_type: "", ..Glusterfs.into() }
 }
@@ -76,7 +77,7 @@ fn a_second_volume_fails(fail: &str, repair: &str) {
     });
 }
 
-/// The node dies between the rename and the store of the new name.
+/// The node dies after the rename, but before it has recorded the new name.
 #[test(Samba, Gluster, Manual)]
 fn sambas_module_finds_a_file_that_was_being_renamed() {
     on(GlusterfsModule, separate(), async |cluster| {
@@ -168,7 +169,8 @@ fn unsafe_options_are_found_and_the_printed_commands_correct_them() {
     });
 }
 
-/// The file has no durable handle, and both clients share it. The link returns before TCP gives up.
+/// Two clients have the same file open, without durable handles. The cut link is restored before TCP times
+/// out, so the delayed write can still arrive.
 fn another_node_opens_a_file_with_a_write_in_flight(fs: FsOptions) {
     beside_ctdb(fs, identity, async |cluster| {
         let (_client, _session, dying) = new_client(cluster, 0).await;

@@ -1,5 +1,5 @@
-//! Two file servers with kernels of their own in qemu, with systemd and Holdfast's units. The voter runs
-//! beside the test. A power cut is a SIGKILL of qemu.
+//! Runs two file servers as qemu guests, each with its own kernel, systemd and Holdfast's units. The voter
+//! runs on the host. A power cut is simulated by killing qemu.
 
 use std::{
     io::{self, Read, Write},
@@ -32,7 +32,7 @@ struct Guests<'a> {
 /// The best status that is possible while the standby has no access to the volume and has never taken over.
 const ONLY_A_DRILL_IS_MISSING: &str = "Serving, but a failover is unverified.";
 
-/// Runs a script in a guest. The error has its output.
+/// Runs a script in a guest. If the script fails, the error contains its output.
 fn try_on(guest: usize, script: &str) -> io::Result<String> {
     let mut shell = TcpStream::connect((ADDRESSES[guest], 23))?;
     let mut output = String::new();
@@ -150,7 +150,8 @@ impl<'a> Guests<'a> {
         wait::blocking_until!(wait::is(self.holdfast("status"), |status| status.contains(text)), "{text}");
     }
 
-    /// Ten handles at a guest, with data and locks, must be back at the other one after `fault`.
+    /// Opens ten handles with data and locks on the guest `from`, injects `fault`, and checks that they can
+    /// be reclaimed on the other guest.
     async fn fail_over(&mut self, from: usize, fault: impl FnOnce(&mut Self)) {
         let client = Client { request_timeout: wait::LIMIT, ..Client::new(self.site.credentials()) };
         let (_session, share) = connect(&client, ADDRESSES[from]).await;

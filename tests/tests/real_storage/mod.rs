@@ -42,7 +42,7 @@ fn beside_ctdb(
     }
 }
 
-/// The IP addresses that Ceph's blocklist has for more than a year, one in each line.
+/// Returns the IP addresses that stay on Ceph's blocklist for more than a year, one per line.
 fn lasting_entries(cluster: &Cluster) -> String {
     cluster
         .fs()
@@ -86,7 +86,8 @@ async fn until_warned(cluster: &mut Cluster, texts: &[&str]) -> StatusResponse {
     status
 }
 
-/// Moves a client with all its handles. The newest failover must have had `step` before any reclaim.
+/// Moves a client with all its handles to `node`, and asserts that the failover performed `step` before the
+/// first reclaim.
 async fn fail_over(cluster: &mut Cluster, files: &mut TenFiles, node: usize, step: Step) {
     let (reclaimed, time) = files.move_to(cluster, node).await.unwrap();
     eprintln!("{reclaimed} handles are at node {node} after {time:.1?}");
@@ -123,7 +124,8 @@ fn written_last(cluster: &Cluster) -> Vec<u8> {
     fs::read(cluster.site().share_dir().join("file0")).unwrap().split_off(5)
 }
 
-/// The late write is lost, and node 0 comes back by itself: it takes the handles when node 1 dies.
+/// Checks that the late write is discarded, and that node 0 recovers by itself. To prove the recovery, node 0
+/// takes over the handles when node 1 dies.
 async fn a_node_is_cut_off_and_returns(cluster: &mut Cluster) {
     let (mut files, reclaimed) = cut_off_during_a_write(cluster, |_| ()).await;
     assert_eq!(reclaimed, 10);
@@ -154,7 +156,7 @@ async fn mounts_fail(cluster: &mut Cluster) {
     }
 }
 
-/// Neither the end of `smbd` nor a drain is a reason for a fence.
+/// Checks that a node is not fenced when its `smbd` exits or when it is drained.
 async fn smbds_end(cluster: &mut Cluster) {
     let clients = |cluster: &Cluster| [0, 1, 2].map(|node| cluster.fs().clients(node));
     let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();

@@ -1,4 +1,5 @@
-//! The fence of CephFS hits the sessions of `smbd` and no others, and only the dead node's files wait for it.
+//! Checks that the CephFS fence evicts only the sessions that `smbd` uses, and delays access only to the dead
+//! node's files.
 
 use harness::cluster_fs::FsKind::{Cephfs, CephfsModule};
 
@@ -68,7 +69,8 @@ fn the_session_of_the_libcephfs_proxy_is_fenced_and_its_node_comes_back() {
     });
 }
 
-/// A library with which the id of a session cannot be read while `condition`, an expression of C, holds.
+/// Builds a library that makes reading the Ceph session id fail with `error` while the C expression
+/// `condition` is true.
 fn without_client_id(condition: &str, error: &str) -> Preload {
     let source = format!(
         r#"#include <errno.h>

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{LAYERS as CRATES, files, is_comment};
 
-/// The top-level modules of a crate that are layers, from the top.
+/// The crates whose top-level modules form layers, each with its modules from the highest to the lowest.
 const LAYERS: [(&str, &[&str]); 2] = [
     (
         "node/smb-service",
@@ -37,7 +37,8 @@ type Name = Vec<String>;
 /// Pairs of sibling modules, such as `a::b` and `a::c`. The first one uses the second.
 type Imports = BTreeSet<(String, String)>;
 
-/// Splits a file into its code without comments and test items, and the test modules that it declares.
+/// Returns a file's code without its comments and test items, and the names of the test modules that it
+/// declares.
 fn without_tests(text: &str) -> (String, Vec<&str>) {
     let (mut code, mut test_modules) = (String::new(), Vec::new());
     let mut lines = text.lines().filter(|line| !is_comment(line));
@@ -54,7 +55,8 @@ fn without_tests(text: &str) -> (String, Vec<&str>) {
     (code, test_modules)
 }
 
-/// All paths in the path or `use` tree with which `text` begins: `a::{b, c::d}` has `a::b` and `a::c::d`.
+/// Expands the path or `use` tree at the start of `text`. For example, `a::{b, c::d}` yields `a::b` and
+/// `a::c::d`.
 fn expand(text: &str) -> Vec<Name> {
     let segments =
         |path: &str| Name::from_iter(path.split("::").filter(|it| !it.is_empty()).map(str::to_owned));
@@ -78,7 +80,7 @@ fn is_word(char: char) -> bool {
     char.is_alphanumeric() || char == '_'
 }
 
-/// What a path means in a module.
+/// Converts a path that is written in `module` to a path from the crate's root.
 fn resolve(module: &Name, path: Name) -> Name {
     let mut name = module.clone();
     for segment in path {
