@@ -579,6 +579,12 @@ impl OpenImage {
         bytes
     }
 
+    /// Whether `bytes` begin like an image of this crate. Other SMB servers store images of their own.
+    #[must_use]
+    pub fn has_known_format(mut bytes: &[u8]) -> bool {
+        matches!(take_u16(&mut bytes, "format version"), Ok(FORMAT_WITHOUT_GROUPS | FORMAT_VERSION))
+    }
+
     /// Decodes the bytes of [`OpenImage::encode`]. The image has no byte-range locks.
     ///
     /// # Errors

@@ -38,7 +38,7 @@ const PIPELINED: usize = 512;
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// How long to wait after a step before checking that the servers still have their service leases.
-const STAY: Duration = Duration::from_secs(1);
+const STAY: Duration = Duration::from_secs(3);
 
 /// A sidecar's memory usage counts as stable if it grows by fewer bytes than this during [`STAY`].
 const GROWTH_IGNORED: u64 = 1 << 20;

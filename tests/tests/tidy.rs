@@ -158,7 +158,7 @@ const LAYERS: [(&str, Option<&[&str]>); 23] = [
     ("node/support", Some(&["shim-protocol", "proto", "statedb"])),
     ("node/remediation", Some(&["statedb", "support"])),
     ("node/verdict", Some(&["proto", "support"])),
-    // The cluster crate knows nothing of Samba, except for the shared page that holds the service lease.
+    // The cluster crate knows nothing of Samba.
     ("node/cluster", Some(&["proto", "statedb", "support"])),
     ("node/steering", None),
     ("node/smb-service", None),
@@ -178,7 +178,7 @@ fn dependencies(manifest: &str) -> BTreeSet<String> {
 /// Returns the workspace crates that `manifest` depends on, but that are not in `allowed`.
 fn wrong_layers(manifest: &str, allowed: &[&str]) -> Vec<String> {
     let of_workspace =
-        ["clusterd", "shim-protocol", "holdfast_tdb", "node", "proto", "samba", "statedb", "cluster"];
+        Vec::from_iter(LAYERS.iter().filter_map(|(path, _)| path.rsplit('/').next()).chain(["holdfast_tdb"]));
     let is_wrong = |name: &String| of_workspace.contains(&&**name) && !allowed.contains(&&**name);
     dependencies(manifest).into_iter().filter(is_wrong).collect()
 }

@@ -8,7 +8,7 @@
 //!
 //! Once clients have used an address, a live node keeps it until it is drained, by an operator or by itself.
 //! Moving it would not help: the old `smbd` would not notice that its clients have left, and would keep the
-//! storage. So the new node would have to refuse the clients. Only a drain (`smb_service::drain`) disconnects
+//! storage. So the new node would have to refuse the clients. Only a drain (`lifecycle::drain`) disconnects
 //! the clients and releases shares and storage. An address is removed from the interface before it moves.
 //!
 //! If all nodes are active, any of them can serve the clients. Then a node passes an address without clients
@@ -100,7 +100,7 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct OwnAddresses {
     list: Arc<ClusterAddresses>,
-    /// Whether the SMB server is Samba. If so, `smb_service::drain` releases the addresses in a drain. If
+    /// Whether the SMB server is Samba. If so, `lifecycle::drain` releases the addresses in a drain. If
     /// not, they are released at once, and the SMB server disconnects its clients itself.
     has_samba: bool,
     replica: Replica,

@@ -32,6 +32,7 @@ const KERNEL_FILE_SYSTEMS: &[&str] = &[
     "devpts",
     "devtmpfs",
     "efivarfs",
+    "fuse.lxcfs",
     "fusectl",
     "hugetlbfs",
     "mqueue",
@@ -260,7 +261,7 @@ fn mounts_with_files<'a>(root: &Path, mounts: &'a Mounts) -> Vec<&'a Mount> {
         // This excludes automount triggers, and mounts that a later mount at the same point hides.
         let is_visible = mounts.at(point) == Some(*mount);
         let is_storage = !mount.is_private && !KERNEL_FILE_SYSTEMS.contains(&mount.file_system.as_str());
-        root.starts_with(point) || (is_visible && is_storage)
+        root.starts_with(point) || (is_visible && is_storage && !mount.is_read_only)
     };
     mounts.with_files_of(root).filter(has_files).collect()
 }
@@ -330,6 +331,7 @@ mod tests {
               6 1 0:6 / /share/trigger rw - autofs systemd-1 rw\n\
               7 1 0:7 / /share/covered rw - virtiofs tag rw\n\
               8 7 8:2 / /share/covered rw - xfs /dev/sda2 rw\n\
+              10 1 0:10 / /share/archive ro,nosuid - cifs //nas/b ro\n\
               9 1 0:9 / /share2 rw - 9p tag rw",
         );
         let found = mounts_with_files(Path::new("/share"), &mounts);

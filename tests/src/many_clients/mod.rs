@@ -50,7 +50,7 @@ const WATCHERS: usize = 2;
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long to keep watching after the last client has reconnected, so that a lost service lease can show up.
-const STAY: Duration = Duration::from_secs(1);
+const STAY: Duration = Duration::from_secs(3);
 
 /// The source of a library that gives a plain `smbd` the same listen backlog that the shim sets.
 const LONG_BACKLOG: &str = "#include <sys/syscall.h>\n#include <unistd.h>\n\

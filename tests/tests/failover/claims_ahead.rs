@@ -84,7 +84,8 @@ async fn unused_claims_are_returned_when_the_client_stops_reclaiming() {
 async fn unused_claims_are_returned_after_a_restart_of_the_sidecar() {
     let mut returned = Returned::start(separate().with_time_for_sidecars()).await;
     restart_sidecar(&mut returned.cluster, 1);
-    returned.cluster.wait_for_failover(1, |failover| failover.reclaimed == 1).await.unwrap();
+    wait::until!(returned.cluster.status(1).await.is_ok(), "the new sidecar");
+    returned.cluster.wait_for_failover(2, |failover| failover.reclaimed == 1).await.unwrap();
     wait::until!(connected(&returned.cluster).await == 1, "the return of the unused claims");
     for open in &returned.others {
         reclaim(&returned.share, open).await.unwrap();

@@ -154,7 +154,7 @@ impl KeyProbe {
             || raft
                 .read(State::copy_opens)
                 .iter()
-                .any(|open| open.description.tag.is_empty() && !open.description.is_only_listed());
+                .any(|open| lacks_tag(&open.description));
         has_old_records.then(|| {
             "that ends when the handles that are older than the key are closed or reclaimed; to hurry, drain each file server once".to_owned()
         })
@@ -183,8 +183,13 @@ impl KeyProbe {
 /// over. Such opens exist if an administrator has ended the upgrade early by creating the marker file.
 fn about_untagged<'a>(mut opens: impl Iterator<Item = &'a OpenDescription>) -> Option<Finding> {
     let text = "it cannot take over the handles that are older than the file servers' key, because it accepts only authenticated records: let the clients close those files and open them again; see docs/operating/security.md";
-    // An open without an image needs no tag: see `Authenticator::verified`.
-    opens.any(|open| open.tag.is_empty() && !open.image.is_empty()).then(|| finding(Cost::Protection, text))
+    opens.any(lacks_tag).then(|| finding(Cost::Protection, text))
+}
+
+/// Only Samba's opens need a tag. An SMB server that uses gRPC has no key, and Samba never takes over its
+/// opens.
+fn lacks_tag(open: &OpenDescription) -> bool {
+    open.tag.is_empty() && samba::OpenImage::has_known_format(&open.image)
 }
 
 /// Whether any record other than an open lacks its tag. The opens are checked separately, because there may
@@ -220,13 +225,14 @@ mod tests {
         let authenticator = Authenticator::default();
         authenticator.set_key(b"key");
         authenticator.require();
-        let untagged = OpenDescription { image: vec![1].into(), tag: Vec::new(), ..description(1) };
+        let untagged = OpenDescription { image: vec![3, 0].into(), tag: Vec::new(), ..description(1) };
         let tagged = OpenDescription { tag: vec![7; 32], ..untagged.clone() };
         let without_image = OpenDescription { image: Arc::default(), ..untagged.clone() };
         assert!(authenticator.verified(untagged.clone()).image.is_empty(), "no reclaim could succeed");
 
         let found = about_untagged([&tagged, &untagged].into_iter());
         assert_eq!(found.map(|found| found.cost()), Some(Cost::Protection));
-        assert_eq!(about_untagged([&tagged, &without_image].into_iter()), None);
+        let of_other_server = OpenDescription { image: b"{}".as_slice().into(), ..untagged.clone() };
+        assert_eq!(about_untagged([&tagged, &without_image, &of_other_server].into_iter()), None);
     }
 }

@@ -22,7 +22,7 @@ use crate::reporting::degraded::Unprotected;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The pause before a failed search for unprotected opens is repeated. Each search reads every open's record.
-const SEARCH_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+const SEARCH_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How many records are looked up in one batch. The reconciler is blocked during a batch.
 const LOOKED_UP_MAX: usize = 256;
