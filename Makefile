@@ -116,3 +116,9 @@ images:
 # micromamba. SCENARIOS="docker kubernetes-ceph:death" names some.
 test-containers:
 	tests/containers/run $(SCENARIOS)
+
+# The pictures of the README. Needs root, Samba, chromium and fonts-liberation.
+.PHONY: pictures
+pictures:
+	cargo run --bin demo -- --svg docs/images/demo.svg
+	UPDATE=1 HOLDFAST_REQUIRE_SAMBA=1 cargo test --workspace --test acceptance the_page_is_green -- --ignored

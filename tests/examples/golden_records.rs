@@ -333,7 +333,7 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// A stand-in for the sidecar, which allows and records every write to Samba's databases.
+/// A fake sidecar, which allows and records every write to Samba's databases.
 struct Recorder {
     page: Mutex<PageWriter>,
     stores: Mutex<Vec<String>>,
@@ -341,7 +341,7 @@ struct Recorder {
 
 impl Recorder {
     fn start(run_directory: &Path) -> Result<Arc<Self>> {
-        // This stand-in tracks only a few opens, so the smallest shared page is enough.
+        // The fake sidecar tracks only a few opens, so the smallest shared page is enough.
         let limits = Limits { fence_tick_ns: 1_000_000_000, opens_max: 0 };
         shim_protocol::make_private_dir(run_directory)?;
         let page = Mutex::new(PageWriter::open(&run_directory.join(shim_protocol::PAGE_FILE), limits)?);

@@ -137,7 +137,11 @@ fn table(failovers: &[Failover]) -> String {
             failover.id.to_string(),
             local_time(began(failover)),
             names::of(failover.died.unwrap_or_default().node_id),
-            cause_name(failover),
+            match failover.cause() {
+                // The JSON output keeps the name of earlier releases.
+                FailoverCause::Sick => "unhealthy".to_owned(),
+                _ => cause_name(failover),
+            },
             outage(failover).map_or("-".to_owned(), |(ms, _)| seconds(ms)),
             result(failover),
         ]

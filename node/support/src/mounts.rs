@@ -243,7 +243,9 @@ impl Mounts {
                 device: makedev(major.parse().ok()?, minor.parse().ok()?),
                 root: Directory::new(&fields.next()?),
                 point: Directory::new(&fields.next()?),
-                is_read_only: fields.next().is_some_and(|options| options.split(',').any(|option| option == "ro")),
+                is_read_only: fields
+                    .next()
+                    .is_some_and(|options| options.split(',').any(|option| option == "ro")),
                 file_system: fields.by_ref().skip_while(|field| field != "-").nth(1).unwrap_or_default(),
                 source: fields.next().unwrap_or_default(),
                 is_private: fields.next().is_some_and(|options| is_private(&options)),

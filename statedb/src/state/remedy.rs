@@ -114,7 +114,7 @@ pub struct Remediation {
     pub in_force: Option<InForce>,
     /// Explains which step remediation is withholding, and why. Empty if no step is withheld.
     pub held_back: Arc<str>,
-    /// When a step last came into force, and how often this node has needed one lately.
+    /// The time of this node's most recent remediation step, and how many steps it has needed lately.
     pub last_step: Option<Repeated>,
     /// When clients were last moved away from this node, and how often the cluster has moved clients lately.
     pub last_move: Option<Repeated>,

@@ -28,7 +28,7 @@ async fn open_for(share: &Tree, path: &str, timeout: Duration) -> Opened {
     open
 }
 
-/// Waits until `node` sees an open as disconnected. Returns when that was observed.
+/// Waits until `node` sees an open as disconnected. Returns the time of that observation.
 pub(crate) async fn disconnected(cluster: &Cluster, node: usize, open: &Opened) -> Instant {
     let id = DurableFileId(open.file_id().persistent);
     let state = async || {

@@ -85,8 +85,8 @@ fn without_client_id(condition: &str, error: &str) -> Preload {
     Preload::compile(&source).unwrap()
 }
 
-/// This is a regression test for a bug that `chaos` found: a mount crashed while a new process asked for its
-/// id, and the fence failed.
+/// This is a regression test for a bug that `chaos` found: a mount crashed while a new process asked for the
+/// mount's Ceph client id, and the fence failed.
 #[test(Samba, Ceph, Manual)]
 fn an_error_of_a_dying_mount_does_not_make_its_session_unknown() {
     let dying = without_client_id(r#"!access("/run/dying", F_OK)"#, "ENOTCONN");

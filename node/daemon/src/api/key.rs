@@ -151,10 +151,7 @@ impl KeyProbe {
             return Some("that ends when all nodes are reachable".to_owned());
         }
         let has_old_records = raft.read(has_untagged_records)
-            || raft
-                .read(State::copy_opens)
-                .iter()
-                .any(|open| lacks_tag(&open.description));
+            || raft.read(State::copy_opens).iter().any(|open| lacks_tag(&open.description));
         has_old_records.then(|| {
             "that ends when the handles that are older than the key are closed or reclaimed; to hurry, drain each file server once".to_owned()
         })

@@ -123,8 +123,8 @@ impl Shares {
         Arc::clone(&self.known.lock().config)
     }
 
-    /// Saves the initial options for the next sidecar. Later readings are saved automatically. This call
-    /// blocks.
+    /// Saves the first reading of `smb.conf` to disk, so that a restarted sidecar can use it. Later readings
+    /// are saved automatically. This call blocks.
     pub(crate) fn save(&self) {
         self.saved.save(&self.config());
     }

@@ -36,7 +36,8 @@ pub(crate) fn own_opens<R>(action: impl FnOnce(&mut OwnOpens) -> R) -> R {
 }
 
 impl OwnOpens {
-    /// Records that this process owns `open`, and sets the intent for the next store of its record.
+    /// Notes that this process owns `open`. When Samba next writes the open's record, the sidecar is given
+    /// `intent` as the purpose of that write.
     pub(super) fn expect(&mut self, open: u32, intent: Intent) {
         self.next.insert(open, intent);
     }

@@ -40,8 +40,8 @@ enum Relation {
     /// The process serves the open.
     Own,
     /// The change comes from the open's own client. Either the process serves another open of the same lease,
-    /// or it used to serve this open: a killed process's last request may be committed after its opens are
-    /// disconnected.
+    /// or it used to serve this open. The second case occurs if a killed process's last request is committed
+    /// after its opens are disconnected.
     SameClient,
     /// The open belongs to another client, but the process's SMB server knows it, and has already decided
     /// whether to break its oplock or lease.
