@@ -217,7 +217,7 @@ pub(crate) fn follow_on(machine: &Machine, step: &Step, machines: &[Machine]) {
     while let Some(command) = commands.next() {
         let shown = if commands.peek().is_none() { &step.output } else { "" };
         match Vec::from_iter(command.split_whitespace())[..] {
-            ["holdfast", "status"] if step.text.contains("only observes") => {
+            ["holdfast", "status"] if shown.contains("only observes") => {
                 until_prints(machine, command, shown, both_file_servers_observe);
             }
             // The cluster needs a moment to form, and a sidecar needs a moment to write the DFS links.

@@ -468,6 +468,8 @@ fn missing_files(path: &str, text: &str, names: &BTreeSet<String>) -> Vec<String
         let is_path = code.chars().all(|char| char.is_alphanumeric() || "_-./".contains(char));
         match code.split_once('/') {
             _ if !is_path => false,
+            // The contents of the build directory depend on what has been built on this machine.
+            Some(("target", _)) => false,
             Some((first, _)) if !first.is_empty() && root().join(first).is_dir() => !is_there(code),
             Some(_) => false,
             None => code.ends_with(".rs") && !names.contains(code),
@@ -487,7 +489,7 @@ fn files_that_documents_and_comments_name_exist() {
             comments.map(|line| line.trim_start().trim_start_matches(['/', '!'])).collect();
         missing_files(path, &comments.join("\n"), &names)
     });
-    let text = "`tests/no.rs`, `no.rs`, `tests/tests/tidy.rs`, `tidy.rs`, `no/such/directory`";
+    let text = "`tests/no.rs`, `no.rs`, `tests/tests/tidy.rs`, `tidy.rs`, `no/such/directory`, `target/no`";
     let names = BTreeSet::from(["tidy.rs".to_owned()]);
     assert_eq!(missing_files("new.md", text, &names), ["tests/no.rs", "no.rs"]);
 }
