@@ -222,7 +222,7 @@ pub fn recognise(shares: &[ShareSection], mounts: &Mounts) -> Vec<Recognised> {
             vec![found(StorageKind::Glusterfs, None)]
         } else {
             let path = resolved(&share.path, |path| mounts.at(path).and_then(kind_of).is_some());
-            let mounts = mounts.with_files_of(&path);
+            let mounts = mounts_of_share_path(&path, mounts).into_iter();
             mounts.filter_map(|mount| Some(found(kind_of(mount)?, Some(mount.clone())))).collect()
         }
     };
@@ -263,7 +263,18 @@ fn mounts_with_files<'a>(root: &Path, mounts: &'a Mounts) -> Vec<&'a Mount> {
         let is_storage = !mount.is_private && !KERNEL_FILE_SYSTEMS.contains(&mount.file_system.as_str());
         root.starts_with(point) || (is_visible && is_storage && !mount.is_read_only)
     };
-    mounts.with_files_of(root).filter(has_files).collect()
+    mounts_of_share_path(root, mounts).into_iter().filter(has_files).collect()
+}
+
+/// The mount that contains a share's `path`, and the mounts below it. A variable such as `%U` matches any name,
+/// because each user's directory may be a separate mount.
+fn mounts_of_share_path<'a>(path: &Path, mounts: &'a Mounts) -> Vec<&'a Mount> {
+    let fixed = path.ancestors().find(|above| !above.to_string_lossy().contains('%')).unwrap_or(path);
+    let is_on_path = |mount: &&Mount| {
+        let mut components = Path::new(mount.point.as_str()).iter().zip(path);
+        components.all(|(name, pattern)| shim_protocol::paths::component_matches(name, pattern))
+    };
+    mounts.with_files_of(fixed).filter(is_on_path).collect()
 }
 
 /// Resolves the symbolic links in a path, but stops where the path enters the storage. Reading a link on the
@@ -337,6 +348,20 @@ mod tests {
         let found = mounts_with_files(Path::new("/share"), &mounts);
         let file_systems = Vec::from_iter(found.iter().map(|mount| mount.file_system.as_str()));
         assert_eq!(file_systems, ["ext4", "cifs", "fuse.s3fs", "xfs"]);
+    }
+
+    #[test]
+    fn a_variable_in_the_path_of_a_share_matches_the_mounts_of_all_users() {
+        let mounts = Mounts::parse(
+            b"1 0 8:1 / / rw - ext4 /dev/sda1 rw\n\
+              2 1 0:2 / /srv/of-anna rw - nfs4 nas:/anna rw\n\
+              3 1 0:3 / /srv/of-bert/files/deep rw - ceph :/ rw\n\
+              4 1 0:4 / /srv/of-bert/private rw - cifs //nas/a rw\n\
+              5 1 0:5 / /srv/backup rw - cifs //nas/b rw",
+        );
+        let found = mounts_with_files(Path::new("/srv/of-%U/files"), &mounts);
+        let file_systems = Vec::from_iter(found.iter().map(|mount| mount.file_system.as_str()));
+        assert_eq!(file_systems, ["ext4", "nfs4", "ceph"]);
     }
 
     #[test]

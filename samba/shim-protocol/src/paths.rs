@@ -93,15 +93,20 @@ impl ConfiguredPath<'_> {
     }
 }
 
-/// Whether `root` matches `template`, component by component. In a component with a variable, only the text
-/// before the first variable is compared.
+/// Whether `root` matches `template`, component by component.
 fn matches(root: &Path, template: &Path) -> bool {
-    let fits =
-        |(found, wanted): (&OsStr, &OsStr)| match wanted.as_bytes().iter().position(|byte| *byte == b'%') {
-            Some(variable) => found != "/" && found.as_bytes().starts_with(&wanted.as_bytes()[..variable]),
-            None => found == wanted,
-        };
-    root.iter().count() == template.iter().count() && root.iter().zip(template).all(fits)
+    root.iter().count() == template.iter().count()
+        && root.iter().zip(template).all(|(name, pattern)| component_matches(name, pattern))
+}
+
+/// Whether `pattern`, which is one component of a `path` in `smb.conf`, can expand to `name`. If the pattern
+/// has variables, only the text before the first variable is compared.
+#[must_use]
+pub fn component_matches(name: &OsStr, pattern: &OsStr) -> bool {
+    match pattern.as_bytes().iter().position(|byte| *byte == b'%') {
+        Some(variable) => name != "/" && name.as_bytes().starts_with(&pattern.as_bytes()[..variable]),
+        None => name == pattern,
+    }
 }
 
 fn matches_behind_links(root: &Path, template: &Path) -> bool {
