@@ -390,11 +390,6 @@ fn unknown(id: DurableFileId) -> String {
 fn refusal(node: &Connection, id: DurableFileId, status: &tonic::Status) -> anyhow::Error {
     match status.code() {
         Code::NotFound => anyhow::Error::msg(unknown(id)),
-        Code::FailedPrecondition => anyhow::anyhow!(
-            "{}: only a handle of a disconnected client can be closed here. On that node, `smbstatus -L` names \
-             its smbd process, and `smbcontrol PID close-share SHARE` closes the client's files",
-            status.message()
-        ),
         _ => node.failure(status),
     }
 }

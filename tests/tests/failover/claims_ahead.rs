@@ -81,6 +81,19 @@ async fn unused_claims_are_returned_when_the_client_stops_reclaiming() {
 }
 
 #[test(Samba, Long)]
+async fn an_operator_can_close_a_handle_once_its_unused_claim_is_returned() {
+    let Returned { cluster, session: _session, share, others, .. } = Returned::start(separate()).await;
+    let opens = cluster.opens(2).await.unwrap();
+    let unused = opens.iter().find(|open| &*open.description.path == "0").unwrap();
+    let close = ["handles", "close", &unused.description.durable_file_id.to_string()];
+    let refusal = cluster.run(2, &close).await.unwrap_err().to_string();
+    assert!(refusal.contains("Try again") && !refusal.contains("close-share"), "{refusal}");
+
+    wait::until!(cluster.run(2, &close).await.is_ok(), "the return of the unused claim");
+    assert_no_reclaim(&share, &others[0]).await;
+}
+
+#[test(Samba, Long)]
 async fn unused_claims_are_returned_after_a_restart_of_the_sidecar() {
     let mut returned = Returned::start(separate().with_time_for_sidecars()).await;
     restart_sidecar(&mut returned.cluster, 1);

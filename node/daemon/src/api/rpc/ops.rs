@@ -131,13 +131,25 @@ impl OpsService {
             Outcome::Rejected(rejection @ (Rejection::NodeNotFound(_) | Rejection::OpenNotFound(_))) => {
                 Err(Status::not_found(rejection.to_string()))
             }
-            Outcome::Rejected(rejection @ Rejection::OpenConnected { .. }) => {
-                Err(Status::failed_precondition(rejection.to_string()))
-            }
+            Outcome::Rejected(rejection @ Rejection::OpenConnected { open, .. }) => Err(
+                Status::failed_precondition(format!("{rejection}: {}", self.how_to_close_connected(open))),
+            ),
             Outcome::Rejected(Rejection::NodeDrained(other)) => Err(Status::failed_precondition(format!(
                 "no other node can take this node's clients: run `holdfast nodes undrain {other}` first"
             ))),
             other => Err(Status::internal(other.to_string())),
+        }
+    }
+
+    /// Advice for an operator who has tried to close an open that the cluster counts as connected.
+    fn how_to_close_connected(&self, open: DurableFileId) -> &'static str {
+        // A connected open that still waits in a failover has been claimed, but no `smbd` process has it yet.
+        if self.raft.applied.history().failover_of(open).is_some() {
+            "that node has reserved the handle for a client that is reclaiming its handles. Try again in a few \
+             seconds, when the client has finished"
+        } else {
+            "only a handle of a disconnected client can be closed here. On that node, `smbstatus -L` names its \
+             smbd process, and `smbcontrol PID close-share SHARE` closes the client's files"
         }
     }
 
