@@ -74,7 +74,8 @@ pub struct FileSynced {
 impl FileState {
     /// Returns the reason to close the open if it is stale or dirty. Such an open cannot be reclaimed, even
     /// if its file appears unchanged.
-    pub(crate) fn loss(&self) -> Option<CloseReason> {
+    #[must_use]
+    pub fn loss(&self) -> Option<CloseReason> {
         let stale = self.is_stale.then_some(CloseReason::FileChanged);
         stale.or(self.is_dirty.then_some(CloseReason::Dirty))
     }

@@ -29,6 +29,7 @@
 //! update OWNER open=ID [DESCRIPTION]        changes only the named fields
 //! disconnect|close OWNER open=ID
 //! claim OWNER open=ID [create_guid=NAME]
+//! claim-ahead OWNER opens="ID,ID"
 //! grant-claim OWNER open=ID left=T
 //! unprotect OWNER open=ID                   its user is over budget
 //! refuse-claim OWNER open=ID                its file has gone back to an older state
@@ -91,6 +92,7 @@ scripts! {
     arbiters,
     budgets,
     budgets_of_deletions,
+    claims_ahead,
     close_by_operator,
     close_one_open_of_a_lease,
     cluster_time,

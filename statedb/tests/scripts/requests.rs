@@ -64,6 +64,9 @@ pub(crate) fn request(
             let create_guid = args.take("create_guid", create_guid)?.unwrap_or(made_with);
             Request::Claim(Reclaim { durable_file_id, create_guid })
         }
+        "claim-ahead" => Request::ClaimAhead {
+            opens: args.required("opens", |ids| ids.split(',').map(open_id).collect())?,
+        },
         "grant-claim" => Request::GrantClaim { open: open(args)?, left: args.required("left", length)? },
         "unprotect" => Request::Unprotect { open: open(args)?, reason: CloseReason::UserBudget },
         "refuse-claim" => Request::RefuseClaim { open: open(args)?, reason: CloseReason::FileRolledBack },

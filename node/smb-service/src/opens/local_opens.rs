@@ -525,6 +525,17 @@ fn batches(changed: &[Changed]) -> Vec<&[Changed]> {
     batches
 }
 
+/// Proposes a request, and waits until this node's replica has applied the decision.
+pub(crate) async fn propose_and_apply(
+    proposer: &Proposer,
+    replica: &Replica,
+    request: Request,
+) -> Result<Outcome, RequestError> {
+    let (log_id, outcome) = proposer.propose(request).await?;
+    replica.applied_through(log_id.index).await;
+    Ok(outcome)
+}
+
 /// The opens that share a record, as the cluster knows them.
 pub(crate) fn opens_sharing(state: &State, record: SharedRecord) -> Box<dyn Iterator<Item = &Open> + '_> {
     match record {

@@ -28,7 +28,7 @@ use tracing::{info, warn};
 use super::Capture;
 use super::degrade::{Scope, degrade};
 use crate::installation::topology::MinorChange;
-use crate::opens::local_opens::{LocalOpen, described};
+use crate::opens::local_opens::{LocalOpen, described, propose_and_apply};
 use crate::opens::orphans::databases::with_databases;
 use crate::opens::tree_connects::TreeConnect;
 use crate::process::connection::{Claim, SmbdConnection};
@@ -59,9 +59,8 @@ impl Capture {
         let timeout = local.description.durable_open_timeout;
         // A dirty or stale open must not be reclaimed. The cluster normally checks this, but it does not
         // repeat the check if the open was claimed before this sidecar restarted.
-        if known.is_some_and(|known| known.is_dirty || known.is_stale) {
-            let (log_id, _) = opens.proposer.propose(Request::Disconnect(id)).await?;
-            opens.replica.applied_through(log_id.index).await;
+        if known.is_some_and(|known| known.loss().is_some()) {
+            propose_and_apply(&opens.proposer, &opens.replica, Request::Disconnect(id)).await?;
             opens.index().remove(id);
             return Err(Refused::not_found(id));
         }

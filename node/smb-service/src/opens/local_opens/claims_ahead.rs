@@ -34,7 +34,7 @@ use support::{os, tasks};
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 use tokio::time::sleep;
 
-use super::{LocalOpen, LocalOpens, UNKNOWN_PROCESS, opens_sharing};
+use super::{LocalOpen, LocalOpens, UNKNOWN_PROCESS, opens_sharing, propose_and_apply};
 
 /// The minimum number of orphans that a client must have in a share for them to be claimed ahead. Claiming
 /// fewer orphans one by one takes only a few milliseconds. Saving that time would not justify restarting the
@@ -44,10 +44,12 @@ const ORPHANS_MIN: usize = 16;
 /// How many opens one log entry claims. All other requests wait while the entry is applied.
 const OPENS_PER_ENTRY: usize = 1024;
 
-/// A client has stopped reclaiming if it uses none of its claims for this long.
+/// A client has stopped reclaiming if it uses none of its claims for this long. The timeout has to outlast a
+/// pause on a busy node. It also has to be short, because an unused claim keeps its open from expiring.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How many claims are returned at the same time.
+/// How many claims are returned at the same time. Concurrent requests share a sync of the log, and the limit
+/// keeps thousands of returns from queueing ahead of other clients' requests.
 const RETURN_CONCURRENCY: usize = 64;
 
 type OrphansByClient = BTreeMap<ClientGuid, Vec<DurableFileId>>;
@@ -139,8 +141,8 @@ impl LocalOpens {
         if opens.is_empty() {
             return Ok(files);
         }
-        let (log_id, outcome) = self.proposer.propose(Request::ClaimAhead { opens: opens.clone() }).await?;
-        self.replica.applied_through(log_id.index).await;
+        let request = Request::ClaimAhead { opens: opens.clone() };
+        let outcome = propose_and_apply(&self.proposer, &self.replica, request).await?;
         if outcome != Outcome::Reclaimed {
             // The whole batch was rejected because one of its opens has been closed. The client's reclaims
             // will claim the remaining opens one by one.
@@ -192,9 +194,7 @@ impl LocalOpens {
         let returning = tasks::spawn("return-claim", async move {
             // Errors can be ignored: either the incarnation has ended, or the sidecar will give the claim
             // back after its restart.
-            if let Ok((log_id, _)) = proposer.propose(Request::Disconnect(claim.open)).await {
-                replica.applied_through(log_id.index).await;
-            }
+            let _ = propose_and_apply(&proposer, &replica, Request::Disconnect(claim.open)).await;
             in_order
         });
         // The task fails only while the sidecar exits.
@@ -285,11 +285,9 @@ pub(crate) async fn outdate_earlier_claims(proposer: &Proposer, replica: &Replic
     let serves_orphans = replica.read(|state| {
         state.shares().any(|(share, serving)| serving == proposer.owner() && state.has_orphans(share))
     });
-    if serves_orphans
-        && replica.timeouts().version() >= ClusterVersion::REMEDIATION
-        && let Ok((log_id, _)) = proposer.propose(Request::ClaimAhead { opens: Vec::new() }).await
-    {
-        replica.applied_through(log_id.index).await;
+    if serves_orphans && replica.timeouts().version() >= ClusterVersion::REMEDIATION {
+        // The request fails only if the incarnation is over or the sidecar is exiting.
+        let _ = propose_and_apply(proposer, replica, Request::ClaimAhead { opens: Vec::new() }).await;
     }
 }
 
@@ -326,5 +324,5 @@ fn claimable(state: &State, id: DurableFileId, first: &OpenDescription) -> Optio
 
 /// Whether the cluster would accept an ordinary claim of this open.
 fn is_intact(open: &OpenDescription) -> bool {
-    open.outlives_its_connection() && open.file_state.is_none_or(|known| !known.is_dirty && !known.is_stale)
+    open.outlives_its_connection() && open.file_state.is_none_or(|known| known.loss().is_none())
 }
