@@ -225,7 +225,7 @@ impl AttachPoint {
     }
 
     /// Ends an incarnation that the cluster has declared down.
-    pub fn fence(&self, owner: Owner) {
+    pub fn self_fence(&self, owner: Owner) {
         let slot = self.slot.lock();
         let attached = slot.as_ref().and_then(|occupant| occupant.attached.as_ref());
         if let Some(attached) = attached.filter(|attached| attached.owner == owner) {

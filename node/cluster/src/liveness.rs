@@ -656,7 +656,7 @@ impl Shared {
         // Copy the owner out of the channel first. `fence` writes to that channel, and would deadlock while
         // it is borrowed.
         let owner = *self.lease.renewed().owner().borrow();
-        owner.into_iter().for_each(|owner| self.lease.renewed().fence(owner));
+        owner.into_iter().for_each(|owner| self.lease.renewed().self_fence(owner));
     }
 
     fn note_stalls(&self, stalls: Stalls, now: LeaseInstant) {
@@ -751,7 +751,7 @@ impl Shared {
             }
             LeaseResponse::Fenced => {
                 *self.responded_at.lock() = Some(LeaseInstant::now());
-                self.lease.renewed().fence(owner);
+                self.lease.renewed().self_fence(owner);
             }
             LeaseResponse::RetryLater | LeaseResponse::NotLeader => {}
         }

@@ -396,7 +396,7 @@ impl ServiceLease {
     }
 
     /// Ends an incarnation that the cluster has declared down. Its processes end at once.
-    pub fn fence(&self, owner: Owner) {
+    pub fn self_fence(&self, owner: Owner) {
         let is_current = *self.owner.borrow() == Some(owner);
         self.end_as(owner, true);
         if is_current {
@@ -553,7 +553,7 @@ mod tests {
     #[test]
     fn a_self_fence_reports_the_incarnation() {
         let lease = leased();
-        lease.fence(OWNER);
+        lease.self_fence(OWNER);
         assert_eq!(*lease.fenced.borrow(), Some(OWNER));
     }
 

@@ -504,7 +504,7 @@ async fn serve_smb(
         info!("no [samba] section: this node votes, and accepts an SMB server over gRPC");
         lease.serves_again();
         let point = point.clone();
-        let fence = async move { lease.run_self_fence(|owner| point.fence(owner)).await };
+        let fence = async move { lease.run_self_fence(|owner| point.self_fence(owner)).await };
         spawn_until(stop, "fence", fence);
         return std::future::pending().await;
     };

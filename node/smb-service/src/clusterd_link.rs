@@ -140,7 +140,7 @@ impl Clusterd {
                     Some(owner) if self.replica.read(|state| state.is_drained(owner.node)) => {
                         _ = lease.end(owner)
                     }
-                    Some(owner) => lease.fence(owner),
+                    Some(owner) => lease.self_fence(owner),
                     None => {}
                 }
                 sleep(INTERVAL).await;

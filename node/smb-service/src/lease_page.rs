@@ -104,7 +104,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let (page, lease) = shown_in_a_page(dir.path());
         assert!(page.lease().current().is_some());
-        lease.fence(OWNER);
+        lease.self_fence(OWNER);
         assert_eq!(page.lease().current(), None);
     }
 }

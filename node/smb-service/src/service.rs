@@ -444,7 +444,7 @@ pub(crate) async fn protect(
     let pid = connection.pid();
     let incarnation = match registrar.join(&hello, pid).await {
         Ok(Some(incarnation)) => incarnation,
-        Ok(None) => return connection.reply(&Reply::Fence).await,
+        Ok(None) => return connection.reply(&Reply::SelfFence).await,
         Err(refusal) => {
             registrar.context.problems.report(refusal);
             return connection.reply(&Reply::Refuse { tdb_error: TdbError::Io }).await;

@@ -104,7 +104,7 @@ pub fn replies() -> Vec<Reply> {
         Reply::Refuse { tdb_error: TdbError::Lock },
         Reply::Skip,
         Reply::Need { keys: vec![wanted(Database::Locking), wanted(Database::Brlock)] },
-        Reply::Fence,
+        Reply::SelfFence,
         Reply::Retry,
         Reply::Unavailable { is_served_elsewhere: true },
         Reply::NotDurable,

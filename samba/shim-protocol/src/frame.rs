@@ -410,7 +410,7 @@ pub enum Reply {
     /// Perform the operation. The cluster has committed everything that the operation requires.
     Proceed,
     /// Do not call libtdb. The operation fails, and `tdb_error()` returns this error. If Samba may have
-    /// changed something for its request already, the process exits instead, as after [`Reply::Fence`].
+    /// changed something for its request already, the process exits instead, as after [`Reply::SelfFence`].
     Refuse {
         /// The error that `smbd` gets.
         tdb_error: TdbError,
@@ -430,7 +430,7 @@ pub enum Reply {
     /// The process must exit at once, without another store or response. Either a newer instance of `smbd`
     /// has replaced its own, or there is no correct response that it could give its client. The client
     /// reconnects.
-    Fence,
+    SelfFence,
     /// The process should repeat its request, which may succeed now. For example, the storage of a share may
     /// have been mounted in the meantime.
     Retry,
@@ -638,7 +638,7 @@ messages!(Reply {
     0x82 => Proceed,
     0x83 => Refuse { tdb_error },
     0x84 => Need { keys },
-    0x85 => Fence,
+    0x85 => SelfFence,
     0x86 => Skip,
     0x87 => Retry,
     0xB0 => Unavailable { is_served_elsewhere },

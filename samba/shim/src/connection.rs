@@ -300,7 +300,7 @@ impl Connection {
                         return Ok(Reply::Refuse { tdb_error });
                     }
                 }
-                Reply::Welcome | Reply::Fence => return Err(Failure::Lost),
+                Reply::Welcome | Reply::SelfFence => return Err(Failure::Lost),
                 reply => return Ok(reply),
             }
         }
@@ -418,7 +418,7 @@ impl Connection {
         }
         if !self.welcomed {
             match self.hello_response() {
-                Some(Reply::Fence) if !self_fence::is_passive() => self_fence::end_process(),
+                Some(Reply::SelfFence) if !self_fence::is_passive() => self_fence::end_process(),
                 Some(reply) if self.end_hello(&reply).is_err() => return true,
                 _ => {}
             }
@@ -475,7 +475,7 @@ impl Connection {
         usize::try_from(sent).ok()
     }
 
-    /// The next reply to this request. Replies to earlier requests are ignored, except for `Fence`, which
+    /// The next reply to this request. Replies to earlier requests are ignored, except for `SelfFence`, which
     /// always takes effect.
     fn receive(&mut self, request_id: u32, wait: &Wait) -> Result<Reply, Failure> {
         let mut chunk = [0_u8; 4096];
@@ -483,7 +483,7 @@ impl Connection {
             wait.check()?;
             if let Some(frame) = self.received.take_frame().map_err(|_| Failure::Lost)? {
                 match Reply::decode(&frame).map_err(|_| Failure::Lost)? {
-                    (_, Reply::Fence) if !self_fence::is_passive() => self_fence::end_process(),
+                    (_, Reply::SelfFence) if !self_fence::is_passive() => self_fence::end_process(),
                     (answered, reply) if answered == request_id => return Ok(reply),
                     _ => continue,
                 }

@@ -96,7 +96,7 @@ pub(super) async fn run(
     let node = raft.id();
     let point = AttachPoint::new(Arc::clone(&raft), Arc::clone(&lease), true, CancellationToken::new());
     let fence = point.clone();
-    tokio::spawn(async move { lease.run_self_fence(|owner| fence.fence(owner)).await });
+    tokio::spawn(async move { lease.run_self_fence(|owner| fence.self_fence(owner)).await });
     loop {
         // The start time and the node id make a unique instance id, because a node never starts two servers
         // at the same moment.

@@ -129,7 +129,7 @@ impl Refused {
                 return Ok(None);
             }
             Self::Connection(error) => return Err(error),
-            Self::Request(RequestError::Ended) => return Ok(Some(Reply::Fence)),
+            Self::Request(RequestError::Ended) => return Ok(Some(Reply::SelfFence)),
             Self::Unprotected(_) => return Ok(Some(Reply::Proceed)),
             _ => {}
         }

@@ -87,7 +87,7 @@ impl Sidecar {
         tokio::spawn(leader_tasks::DownDeclarations::new(&raft).run());
         tokio::spawn(leader_tasks::DueWork::new(&raft).run());
         let fenced = point.clone();
-        tokio::spawn(async move { lease.run_self_fence(|owner| fenced.fence(owner)).await });
+        tokio::spawn(async move { lease.run_self_fence(|owner| fenced.self_fence(owner)).await });
         for role in [Role::SmbServer, Role::Operator] {
             let server = listen::server()
                 .add_service(HandleService::server(Arc::clone(&raft), point.clone()))

@@ -97,7 +97,7 @@ impl Topology for SambaCluster {
 
     /// Resets the client, so that it retries. After a refusal, the client would give up its handle.
     fn reply_to_timed_out_lookup(&self) -> Reply {
-        Reply::Fence
+        Reply::SelfFence
     }
 
     fn placer(&self, state: &State, _: &ShareName, here: Owner) -> Placer {
