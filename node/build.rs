@@ -1,5 +1,5 @@
-//! Collects the fixed parts of Holdfast's messages. They are the allow-list of `holdfast report`, which thus
-//! needs no care when a message is added.
+//! Collects the literal text of Holdfast's messages from the source code. `holdfast report` uses these
+//! phrases as its allow-list, so nobody has to update that list by hand when adding a message.
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -10,7 +10,7 @@ use proc_macro2::{TokenStream, TokenTree};
 use syn::Lit;
 use walkdir::{DirEntry, WalkDir};
 
-/// The code whose messages can be in a log or in the status.
+/// The source files and directories whose messages can appear in a log or in the status output.
 const SOURCES: [&str; 7] = [
     "../node",
     "../proto/src",
@@ -28,13 +28,14 @@ fn main() -> Result<(), Box<dyn Error>> {
         if path.extension().is_none_or(|extension| extension != "rs") {
             continue;
         }
-        // A new file is noticed too, because another file must declare its module.
+        // Watching only the existing files is enough, because adding a source file also changes the file that
+        // declares its module.
         println!("cargo::rerun-if-changed={}", path.display());
-        // A panic names its file.
+        // Panic messages include the path of the source file, so add the path to the allowed phrases.
         phrases.insert(path.strip_prefix("..")?.display().to_string());
         let text = fs::read_to_string(&path)?;
         let code = text.split("\nmod tests {").next().unwrap_or_default();
-        // The compiler explains a syntax error better.
+        // If the file does not parse, skip it and leave it to the compiler to report the syntax error.
         collect(code.parse().unwrap_or_default(), &mut phrases);
     }
     fs::write(Path::new(&env::var("OUT_DIR")?).join("phrases.txt"), Vec::from_iter(phrases).join("\n"))?;
@@ -61,7 +62,8 @@ fn collect(code: TokenStream, phrases: &mut BTreeSet<String>) {
     }
 }
 
-/// The parts of a format string that have several words. A single word could also be somebody's name.
+/// Returns the pieces of literal text between the placeholders of a format string. Single words are omitted,
+/// because allowing them in a report could reveal a name that happens to be the same word.
 fn fixed_parts(format: &str) -> impl Iterator<Item = String> {
     let parts = format.split('{').map(|part| part.rsplit('}').next().unwrap_or(part)).flat_map(str::lines);
     let parts = parts.map(|part| part.trim_matches(|character: char| !character.is_alphanumeric()));

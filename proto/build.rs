@@ -18,10 +18,11 @@ const PROTO_FILES: [&str; 9] = [
     "proto/join.proto",
 ];
 
-/// The encoded descriptions of all files, for gRPC reflection.
+/// The name of the generated file that holds the encoded descriptors of all `.proto` files, for gRPC
+/// reflection.
 const DESCRIPTORS: &str = "holdfast.bin";
 
-/// Encodes descriptions without their comments, which are most of their size.
+/// Encodes the protobuf descriptors without their source comments, which make up most of their size.
 fn bare(descriptors: &FileDescriptorSet) -> Vec<u8> {
     let mut bare = descriptors.clone();
     bare.file.iter_mut().for_each(|file| file.source_code_info = None);

@@ -35,8 +35,8 @@ const ABOUT_0_1_0: &str = "only release 0.1.0 can read the state of a gRPC serve
 /// If the bytes cannot be decoded as this message, or if they contain fields that this release does not know.
 pub fn decode_stored<M: Message + Default>(message: &'static str, bytes: &[u8]) -> Result<M, WireError> {
     let decoded = M::decode(bytes).map_err(|error| WireError::undecodable(message, &error))?;
-    // Decoding silently skips unknown fields, so detect them by the length. A replica that ignored such
-    // fields would diverge from the other replicas.
+    // Protobuf decoding silently skips unknown fields, and a replica that ignored them would diverge from the
+    // other replicas. Detect such fields by checking that the message would encode to its original length.
     if decoded.encoded_len() != bytes.len() {
         let newer = "has fields that this release does not know; was it written by a newer one?";
         return Err(WireError::invalid(message, "*", format!("{newer} If not: {ABOUT_0_1_0}")));

@@ -88,7 +88,7 @@ pub struct Request {
 /// log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Applicant {
-    /// Its name.
+    /// The machine's name.
     pub name: String,
     /// The machine's address, as `host:port`.
     pub address: String,
@@ -139,8 +139,8 @@ pub enum Refusal {
     Temporary(String),
 }
 
-/// A validated [`pb::JoinResponse`]. If it contains a welcome, the node list includes the new node, and the
-/// NetBIOS name is safe to write into `smb.conf`.
+/// A validated [`pb::JoinResponse`]. If it contains a `Welcome` message, validation has ensured that the node
+/// list includes the new node, and that the NetBIOS name is safe to write into `smb.conf`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Response(pub Result<pb::Grant, Refusal>);
 

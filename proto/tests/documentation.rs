@@ -4,7 +4,8 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-/// The field numbers of descriptor.proto, by which locations in a `.proto` file are named.
+/// Field numbers from protobuf's `descriptor.proto`. The compiler identifies each item in a `.proto` file by
+/// a path that is made of these numbers and of indexes.
 mod place {
     pub(super) const MESSAGE: i32 = 4;
     pub(super) const ENUM: i32 = 5;

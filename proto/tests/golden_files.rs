@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 
 use protox::prost_reflect::{DescriptorPool, DynamicMessage, Kind, MessageDescriptor, Value};
 
-/// The messages in golden files, by directory. Every stored message is one of these or part of one.
+/// Each directory of golden files, with the message type that its files contain. Every stored message either
+/// has one of these types or is nested in one.
 const STORED: [(&str, &str); 6] = [
     ("appliedmeta", "holdfast.storage.v1.AppliedMeta"),
     ("command", "holdfast.storage.v1.Command"),

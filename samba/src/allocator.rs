@@ -10,16 +10,17 @@ use crate::records::{OpenGlobal, SecurityId, ServerId};
 /// How many bytes longer a SID with 15 sub-authorities (the maximum) is than a SID with 5.
 const LONGEST_SID_ADDS: u32 = 4 * 10;
 
-/// The length from which an `open_global` value must belong to a durable open. It is one byte more than the
-/// longest possible value of a non-durable open. Every durable open reaches this length, even with a short
-/// SID, because its cookie adds at least 270 bytes.
+/// Returns the length threshold by which the shim recognises a durable open's `open_global` record. It is one
+/// byte more than the longest possible record of a non-durable open. Every durable open reaches this length,
+/// even with a short SID, because its cookie adds at least 270 bytes.
 #[must_use]
 pub fn open_global_durable_min_len(layout: Layout) -> u32 {
     u32::from(layout.open_len) + LONGEST_SID_ADDS + 1
 }
 
-/// An `open_global` value that makes smbd consider the id in use, but that no client can reclaim. The open is
-/// disconnected, so smbd looks for no process, and it is not durable, so smbd refuses a reconnect.
+/// Builds a fake `open_global` record that makes smbd consider a persistent id to be in use. The record
+/// describes a disconnected open, so that smbd does not check whether its process is alive. The open is not
+/// durable, so no client can reclaim it.
 #[must_use]
 pub fn in_use_record(layout: Layout) -> Vec<u8> {
     let no_user = SecurityId { revision: 1, authority: [0; 6], sub_authorities: vec![0] };

@@ -80,7 +80,8 @@ const HOST_MSDFS: &str = "host msdfs";
 /// With this option, smbd does not listen on addresses that are added after its start.
 const BIND_INTERFACES_ONLY: &str = "bind interfaces only";
 
-/// With this option, smbd still grants durable handles, but loses those with byte-range locks.
+/// If this option is enabled, smbd still grants durable handles, but a handle that holds byte-range locks
+/// does not survive a disconnect.
 const POSIX_LOCKING: &str = "posix locking";
 
 /// The option that decides whether changes made through durable opens are synced before they are
@@ -92,8 +93,8 @@ const RELAXED: &str = "relaxed";
 /// non-clustered databases, so Holdfast accepts it only if the databases of opens are clustered.
 const PERSISTENT_HANDLES: &str = "persistent handles";
 
-/// The databases of opens and sessions. With `ctdb:NAME = no` for each, the nodes of a Samba cluster share
-/// only their users and secrets.
+/// The databases in which Samba keeps opens and sessions. If `smb.conf` sets `ctdb:NAME = no` for all of
+/// them, they stay local to each node, and the nodes of a Samba cluster share only their users and secrets.
 pub const DATABASES_OF_OPENS: [&str; 7] = [
     "locking.tdb",
     "brlock.tdb",
@@ -125,8 +126,8 @@ pub struct SambaConfig {
     pub clustering: Option<Clustering>,
     /// The option, if any, that keeps clients from connecting to an address added after smbd's start.
     pub address_problem: Option<Problem>,
-    /// The file shares with a section of their own, in the order of the file. They include `[homes]` and the
-    /// shares of the registry.
+    /// The file shares that have their own section in `smb.conf`, in the order in which they appear. This
+    /// includes `[homes]` and the shares that are defined in Samba's registry.
     pub shares: Vec<ShareSection>,
     /// The configuration of usershares, or `None` if users may not create shares.
     usershares: Option<Usershares>,
@@ -152,7 +153,7 @@ pub struct Domain {
 /// The shares that users create with `net usershare`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Usershares {
-    /// Contains one file for each share, with the name of the share.
+    /// The directory that defines the usershares. It contains one file per share, named after the share.
     directory: PathBuf,
     /// The options that all usershares have.
     template: ShareSection,
@@ -174,7 +175,7 @@ pub struct Clustering {
 /// a file system without the kernel.
 const FILE_ID_MODULES: [&str; 5] = ["fileid", "ceph", "ceph_new", "glusterfs", "glusterfs_fuse"];
 
-/// A file share, or the template of several shares.
+/// The configuration of a file share, or of a template such as `[homes]` from which smbd creates shares.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShareSection {
     /// The name of its section.
@@ -197,12 +198,13 @@ pub struct ShareSection {
     /// The share's options that can cause a client to be refused, one per line. It lists only options that a
     /// takeover rehearsal does not exercise.
     pub refusals: String,
-    /// Its `vfs objects`.
+    /// The VFS modules that the share's `vfs objects` option lists.
     modules: Vec<String>,
     /// The volume for the module `glusterfs`, as `SERVERS:VOLUME`. If no servers are given, the module
     /// connects to `localhost`.
     pub gluster_volume: String,
-    /// Whether `ceph_new` may share a session through libcephfsd.
+    /// Whether the VFS module `ceph_new` may use the proxy daemon libcephfsd, through which several processes
+    /// share one CephFS session.
     pub has_ceph_proxy: bool,
     /// The reasons why clients may lose handles on this share.
     pub problems: Vec<Problem>,
@@ -259,7 +261,7 @@ pub struct Overlap<'a> {
 }
 
 impl Overlap<'_> {
-    /// What the administrator can do about it.
+    /// The advice that tells the administrator how to resolve an overlap.
     pub const ADVICE: &'static str = "protect both shares, or give them separate directories";
 }
 
@@ -379,8 +381,8 @@ impl SambaConfig {
         section(share.as_str()).or_else(usershare).or_else(|| section(HOMES))
     }
 
-    /// The pairs of an `unprotected` share and a protected share whose paths are equal or nested. Links and
-    /// mounts are not considered.
+    /// Finds each `unprotected` share whose path equals, contains or lies inside the path of a protected
+    /// share. Symbolic links and mounts are not considered.
     pub fn unprotected_overlaps<'a>(
         &'a self,
         unprotected: &'a BTreeSet<ShareName>,
@@ -397,7 +399,8 @@ impl SambaConfig {
         })
     }
 
-    /// The template of the usershares, if users have created any. Reads their directory.
+    /// Returns the options that all usershares have in common, or `None` if no usershare exists. This reads
+    /// the usershare directory to find out.
     #[must_use]
     pub fn template_of_existing_usershares(&self) -> Option<&ShareSection> {
         let usershares = self.usershares.as_ref()?;
@@ -527,7 +530,7 @@ impl TestparmOutput {
         }
     }
 
-    /// The value of [`ShareSection::refusals`].
+    /// Lists the share's options that can cause a client to be refused, for [`ShareSection::refusals`].
     fn refusals(&self, section: &str) -> String {
         let closes_on_failure = |script: &&str| self.is_set(section, &format!("{script} close"));
         let has_value = |option: &&str| !self.parameter(section, option).is_empty();
@@ -567,8 +570,8 @@ impl TestparmOutput {
         (!is_known).then(|| Problem::UnknownDurability { share: section.to_owned(), found })
     }
 
-    /// The configuration of usershares. testparm omits a template share that has `-valid = no`; the defaults
-    /// are then used for the template.
+    /// Returns the configuration of usershares, or `None` if they are disabled. If the template share has
+    /// `-valid = no`, testparm does not print it, so the defaults from `[global]` are used instead.
     fn usershares(&self) -> Option<Usershares> {
         let template = match self.parameter(GLOBAL, "usershare template share") {
             "" => GLOBAL,
@@ -599,8 +602,8 @@ impl TestparmOutput {
         self.parameter(section, parameter) == yes_or_no(true)
     }
 
-    /// Whether a share is for Apple's Time Machine. Then the module `fruit` sets the options that durable
-    /// handles need when a client connects.
+    /// Whether a share is configured for Apple's Time Machine. On such a share, the module `fruit` itself
+    /// sets the options for durable handles at each tree connect, so their configured values do not matter.
     fn is_for_time_machine(&self, section: &str) -> bool {
         let mut modules = self.parameter(section, "vfs objects").split([' ', '\t', ',']);
         // testparm does not normalise the options of modules, so accept every spelling of "yes".
@@ -645,7 +648,7 @@ pub enum ConfigError {
     /// Only some of the [`DATABASES_OF_OPENS`] are clustered.
     #[error("{} has \"ctdb:{local} = no\": remove it, or add \"ctdb:{shared} = no\"", smb_conf.display())]
     PartlyClustered {
-        /// The file.
+        /// The path of `smb.conf`.
         smb_conf: PathBuf,
         /// A database that is clustered.
         shared: &'static str,
@@ -660,7 +663,7 @@ pub enum ConfigError {
     Wrong {
         /// The configuration file.
         smb_conf: PathBuf,
-        /// The option.
+        /// The offending option and its value.
         problem: Problem,
     },
 }
@@ -673,7 +676,7 @@ pub enum Problem {
     WrongOption {
         /// The share's section.
         share: String,
-        /// The option.
+        /// The name of the option.
         option: &'static str,
         /// The configured or default value.
         found: String,
@@ -685,9 +688,9 @@ pub enum Problem {
     NoOplocks {
         /// The share's section.
         share: String,
-        /// The option.
+        /// The name of the option.
         option: &'static str,
-        /// Its value.
+        /// The option's current value.
         found: String,
     },
     /// `holdfast:durability` has an unknown value, which counts as `strict`.
@@ -695,7 +698,7 @@ pub enum Problem {
     UnknownDurability {
         /// The share's section.
         share: String,
-        /// The value.
+        /// The unrecognised value.
         found: String,
     },
 }

@@ -70,7 +70,7 @@ pub struct NonDurableOpen {
     pub user: String,
     /// The file on this machine.
     pub path: PathBuf,
-    /// The process that has the open, and the time of its CREATE. The pair identifies the open.
+    /// The process that holds the open, and the time of the CREATE request. Together they identify the open.
     pub made_by: (ServerId, UnixMicros),
 }
 
@@ -97,11 +97,11 @@ pub struct LocalDatabases {
     may_exist: MayExist,
 }
 
-/// Whether the cluster knows an open.
+/// A predicate that tells whether the open with the given id is in the cluster's replicated state.
 type IsKnown = Arc<dyn Fn(DurableFileId) -> bool + Send + Sync>;
 
-/// Whether an open that the cluster does not know may still exist. The arguments are the open's id and the
-/// path of its share.
+/// A predicate that tells whether an open may still exist although it is not in the cluster's replicated
+/// state. Its arguments are the open's id and the path of the open's share.
 type MayExist = Arc<dyn Fn(DurableFileId, &str) -> bool + Send + Sync>;
 
 impl LocalDatabases {
@@ -143,9 +143,10 @@ impl LocalDatabases {
         }
     }
 
-    /// Sets how stale entries are recognised (see [`placing::LiveHolders`]). A disconnected open is stale
-    /// unless the cluster knows it (`is_known`) or it may exist anyway (`may_exist`, given its id and the
-    /// path of its share). Without this call, no disconnected open is stale.
+    /// Sets the two predicates that decide whether the records of a disconnected open are stale (see
+    /// [`placing::LiveHolders`]). `is_known` tells whether the open is in the cluster's replicated state.
+    /// `may_exist` receives the open's id and share path, and tells whether the open may exist regardless.
+    /// The open is stale if both return false. By default, no disconnected open is stale.
     #[must_use]
     pub fn with_known_opens(
         self,
@@ -161,7 +162,8 @@ impl LocalDatabases {
         self.layout
     }
 
-    /// Reads the open's own record, from this node or from another CTDB node.
+    /// Reads an open's record from `smbXsrv_open_global.tdb`, fetching it from another CTDB node if
+    /// necessary.
     ///
     /// # Errors
     ///
@@ -209,7 +211,8 @@ impl LocalDatabases {
     ///
     /// [`PlaceError::Store`] if a database cannot be read, [`PlaceError::Record`] if a record is damaged.
     pub fn non_durable_opens(&mut self) -> Result<Vec<NonDurableOpen>, PlaceError> {
-        /// FILE_READ_DATA, FILE_WRITE_DATA, FILE_APPEND_DATA and FILE_EXECUTE.
+        /// The access rights to a file's contents: `FILE_READ_DATA`, `FILE_WRITE_DATA`, `FILE_APPEND_DATA`
+        /// and `FILE_EXECUTE`.
         const CONTENT: u32 = 0x27;
 
         let opens = self.opens()?.into_iter().filter(|open| !open.durable);
@@ -238,7 +241,8 @@ impl LocalDatabases {
         Ok(found)
     }
 
-    /// Retries `attempt` while other processes change the records of the file.
+    /// Calls `attempt`, and retries if it fails because another process has locked or changed a file's
+    /// records. Gives up after `lock_timeout`.
     fn retry_while_changed<R>(
         &mut self,
         attempt: impl Fn(&mut Self) -> Result<R, PlaceError>,
@@ -455,7 +459,8 @@ impl LocalDatabases {
         })
     }
 
-    /// Changes a record under the lock of its chain.
+    /// Locks a record's hash chain, passes the record's value to `decide`, and applies the edit that `decide`
+    /// returns.
     ///
     /// If `decide` asks about a process whose liveness is not cached, the lock is released and the process is
     /// checked. Then the record is locked and read again, and `decide` is called again.
@@ -490,7 +495,9 @@ impl LocalDatabases {
         }
     }
 
-    /// Calls `decide` repeatedly, until every process that it asks about has been checked for liveness.
+    /// Calls `decide` with a predicate that looks up in the cache whether a process is alive. On a cache
+    /// miss, checks that process and calls `decide` again. Returns the first result that was computed without
+    /// a cache miss.
     fn decide<R>(&mut self, decide: impl Fn(IsAlive<'_>) -> R) -> Result<R, PlaceError> {
         loop {
             let unknown = Cell::new(None);
@@ -509,19 +516,19 @@ impl LocalDatabases {
     }
 }
 
-/// The disconnected opens of a file.
+/// Returns the ids of the disconnected opens in a file's share-mode record.
 fn disconnected_in_entries(record: &LockingRecord) -> Vec<DurableFileId> {
     let disconnected = record.entries().iter().filter(|entry| entry.server_id == ServerId::DISCONNECTED);
     disconnected.map(|entry| DurableFileId(entry.share_file_id)).collect()
 }
 
-/// The disconnected opens among the owners of these locks.
+/// Returns the ids of the disconnected opens that hold any of `locks`.
 fn disconnected_in_locks(locks: &[BrlockEntry]) -> Vec<DurableFileId> {
     let disconnected = locks.iter().filter(|lock| lock.server_id == ServerId::DISCONNECTED);
     disconnected.map(|lock| DurableFileId(lock.smblctx)).collect()
 }
 
-/// Whether a process runs.
+/// A predicate that tells whether the given process is still running.
 type IsAlive<'a> = &'a dyn Fn(ServerId) -> bool;
 
 /// Looks up in the cache whether a process is alive. A process that is not cached counts as alive, and is
@@ -559,8 +566,8 @@ pub enum PlaceError {
         /// The open.
         id: DurableFileId,
     },
-    /// The local Samba version does not preserve such an open when its connection is lost. The open has to be
-    /// closed.
+    /// The open has byte-range locks but no write caching. The local Samba version does not preserve such an
+    /// open after a lost connection, so the open has to be closed.
     #[error(
         "open {id} has byte-range locks and no write caching; this version of Samba closes such an open when its connection ends"
     )]
@@ -568,7 +575,7 @@ pub enum PlaceError {
         /// The open.
         id: DurableFileId,
     },
-    /// The open was purged or has expired in the meantime.
+    /// The open was purged or expired before its records could be written.
     #[error("open {id} was purged or expired before its records were placed")]
     Ended {
         /// The open.

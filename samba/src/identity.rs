@@ -179,8 +179,9 @@ pub fn look_up(database: &str, id: u32) -> Result<(), CommandError> {
     process::output(Command::new("getent").arg(database).arg(id.to_string()), TIMEOUT).map(drop)
 }
 
-/// Identifies a machine password, so that the nodes can compare theirs. Nothing in it is derived from the
-/// password itself.
+/// Records when and by which machine the password of the domain's machine account was set. Nodes compare
+/// these values to find out whether they have the same password. No field is derived from the password
+/// itself.
 #[derive(Debug)]
 pub struct PasswordOrigin {
     /// When the password was set, in seconds since 1970.
@@ -216,7 +217,8 @@ pub(crate) fn users_in(printed: &str) -> BTreeMap<String, String> {
     field_in(printed, "User SID")
 }
 
-/// One field of each user in the output of `pdbedit`: a block of lines that begins with `Unix username:`.
+/// Parses the output of `pdbedit`, and maps each user's name to the value of the field `wanted`. The output
+/// has one block of lines per user, beginning with `Unix username:`.
 fn field_in(printed: &str, wanted: &str) -> BTreeMap<String, String> {
     let mut users = BTreeMap::new();
     let mut name = None;

@@ -57,7 +57,7 @@ const FORMAT_VERSION: u16 = 3;
 /// version.
 const FORMAT_WITHOUT_GROUPS: u16 = 2;
 
-/// One durable open, self-contained.
+/// A self-contained copy of everything that Samba's databases record about one durable open.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OpenImage {
     layout: Layout,
@@ -76,12 +76,13 @@ pub struct OpenImage {
 pub enum CaptureResult {
     /// The image is complete.
     Complete(Box<OpenImage>),
-    /// These records are needed. Fetch them, add them to `records` and capture again. The second call may ask
-    /// for the lease's record; the third call completes the image.
+    /// The image cannot be built without these records. The caller must fetch them, add them to the `records`
+    /// argument, and call `OpenImage::capture` again. At most three calls are needed: the first asks for the
+    /// share modes, and the second for the lease.
     Need(Vec<RecordKey>),
 }
 
-/// The effect of a stored record on an image.
+/// The result of updating an open's image with a record that smbd has written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ImageChange {
     /// Nothing has changed that needs to be replicated.
@@ -140,7 +141,7 @@ impl OpenImage {
         Ok(CaptureResult::Complete(Box::new(image.checked()?)))
     }
 
-    /// Checks the invariants.
+    /// Returns the image if its records are consistent with each other, and an error otherwise.
     fn checked(self) -> Result<Self, ImageError> {
         let id = self.open_global.open_persistent_id;
         let file = durable_cookie(&self.open_global)?.file;
@@ -162,7 +163,7 @@ impl OpenImage {
         }
     }
 
-    /// Updates the image with a new value of the open's own record.
+    /// Updates the image with a new value of the open's record in `smbXsrv_open_global.tdb`.
     ///
     /// # Errors
     ///
@@ -179,7 +180,8 @@ impl OpenImage {
             *cookie =
                 DurableCookie { position, initial_allocation_size, write_time_forced, ..cookie.clone() };
         }
-        // Every store increments the sequence number, so ignore it in the comparison.
+        // smbd increments the sequence number each time it writes the record, so ignore that number when
+        // checking whether the open has changed.
         let seqnum_aside = OpenGlobal { seqnum: self.open_global.seqnum, ..open_global.clone() };
         if seqnum_aside == self.open_global {
             return Ok(ImageChange::Same);
@@ -222,8 +224,8 @@ impl OpenImage {
             return Ok(ImageChange::Same);
         }
         let entry = entry.clone();
-        // Drop the lease if the entry no longer has one. smbd stores the entry that way at the start of a
-        // CLOSE.
+        // smbd removes the lease from the share-mode entry at the start of a CLOSE. If that has happened,
+        // remove the lease from the image too.
         let lease = if entry.lease().is_some() { self.lease.clone() } else { None };
         self.replace(Self { entry, data: data.clone(), lease, ..self.clone() })
     }
@@ -231,11 +233,10 @@ impl OpenImage {
     /// Restores the open's previous file name, `known_as`, if the name in the share-mode record belongs to
     /// another open. `name_hash` computes smbd's name hash from a share's root and a relative path.
     ///
-    /// The share modes can have a foreign name in three cases. A file with two hard links has one record,
-    /// with the name under which it was first opened. A new file can briefly have the record of a deleted
-    /// file with the same inode, because smbd unlinks a file before it removes the open from the share modes;
-    /// the old name, marks and times are then still in the record. Finally, a CTDB recovery can bring back a
-    /// record with a former name.
+    /// The record can have the wrong name in three cases. First, a file with two hard links has only one
+    /// record, with the name under which it was first opened. Second, smbd unlinks a file before it cleans up
+    /// the record. A new file that reuses the inode can therefore inherit the old name, delete-on-close marks
+    /// and times. Third, a CTDB recovery can bring back a record from before a rename.
     ///
     /// The sticky write time is not reset, because the client of this open may have set it. Keeping it is
     /// harmless: smbd writes it to the file only for an open that has set a sticky write time.
@@ -255,14 +256,15 @@ impl OpenImage {
         };
     }
 
-    /// Whether the file is deleted after its last CLOSE. Any open may have set the mark.
+    /// Whether delete-on-close is set for the name under which this open accesses the file. Any open of the
+    /// file may have set it.
     #[must_use]
     pub fn is_marked_for_deletion(&self) -> bool {
         self.data.delete_tokens.marks.iter().any(|mark| mark.name_hash == self.entry.name_hash)
     }
 
-    /// Whether the only change since `before` is the loss of the open's oplock or lease, and the file has no
-    /// other open. `share_modes` is the value with which this image was last updated.
+    /// Returns true if this is the file's only open, and the image differs from `before` only in that the
+    /// open has lost its oplock or lease. `share_modes` is the value with which this image was last updated.
     #[must_use]
     pub fn has_only_lost_caching_since(&self, before: &Self, share_modes: Option<&ShareModes>) -> bool {
         let is_as_before = self.entry
@@ -351,8 +353,8 @@ impl OpenImage {
         self.groups = Some(groups.into());
     }
 
-    /// The groups of the session that made the open, as in [`shim_protocol::Request::StoreOpen`]. They do not
-    /// depend on the layout. Returns `None` if they are unknown.
+    /// The groups of the user who opened the file, encoded as in [`shim_protocol::Request::StoreOpen`]. The
+    /// encoding is the same for all Samba versions. Returns `None` if the groups are unknown.
     #[must_use]
     pub fn groups(&self) -> Option<&[u8]> {
         self.groups.as_deref()
@@ -399,7 +401,8 @@ impl OpenImage {
         Ok(Self::decode(&image.encode())?.with_byte_range_locks(image.byte_range_locks))
     }
 
-    /// The image of an open that the cluster knows, [in the layout](Self::in_layout) of the local smbd.
+    /// Decodes the image of a replicated open, and [converts](Self::in_layout) it to `layout`, the record
+    /// format of the local smbd.
     ///
     /// # Errors
     ///
@@ -408,13 +411,13 @@ impl OpenImage {
         Ok(Self::decode(&open.image)?.in_layout(layout)?.with_byte_range_locks(open.byte_range_locks.clone()))
     }
 
-    /// The layout of its records.
+    /// The format of the records in this image, which depends on the Samba version.
     #[must_use]
     pub fn layout(&self) -> Layout {
         self.layout
     }
 
-    /// The open's own record.
+    /// The open's record in `smbXsrv_open_global.tdb`.
     #[must_use]
     pub fn open_global(&self) -> &OpenGlobal {
         &self.open_global
@@ -432,13 +435,13 @@ impl OpenImage {
         &self.data
     }
 
-    /// Its lease.
+    /// The record of the open's lease, if it has a lease.
     #[must_use]
     pub fn lease(&self) -> Option<&LeaseRecord> {
         self.lease.as_ref()
     }
 
-    /// Its byte-range locks, in no particular order.
+    /// The open's byte-range locks, in no particular order.
     #[must_use]
     pub fn byte_range_locks(&self) -> &[ByteRangeLock] {
         &self.byte_range_locks
@@ -450,13 +453,13 @@ impl OpenImage {
         self.open_global.backend_cookie.as_ref().expect("checked when the image was made")
     }
 
-    /// The persistent half of its FileId.
+    /// The persistent half of the open's SMB2 `FileId`.
     #[must_use]
     pub fn durable_file_id(&self) -> DurableFileId {
         self.open_global.open_persistent_id
     }
 
-    /// Its file.
+    /// The file that the open refers to.
     #[must_use]
     pub fn file(&self) -> FileKey {
         self.data.file
@@ -468,21 +471,21 @@ impl OpenImage {
         self.open_global.holder()
     }
 
-    /// The key of its lease's record.
+    /// The key of the open's lease in `leases.tdb`, or `None` if the open has no lease.
     #[must_use]
     pub fn lease_record_key(&self) -> Option<[u8; 32]> {
         self.entry.lease().map(|(client_guid, lease_key)| lease_record_key(client_guid, lease_key))
     }
 
-    /// The file's path below the share's root. It reflects a rename even before smbd stores the open's own
-    /// record again.
+    /// The file's path relative to the share's root. The path is taken from the share-mode data if possible,
+    /// because after a rename the cookie keeps the old name until smbd rewrites it.
     #[must_use]
     pub fn path(&self) -> &str {
         self.data.base_name.as_deref().unwrap_or(&self.cookie().base_name)
     }
 
-    /// The description of the open that the cluster replicates. `share` is the name of the share at the
-    /// cookie's service path; no record contains that name.
+    /// Builds the description of the open that the cluster replicates. The caller must supply the share's
+    /// name, because Samba's records of an open contain only the share's path.
     #[must_use]
     pub fn describe(&self, share: ShareName) -> OpenDescription {
         let open = &self.open_global;
@@ -522,7 +525,7 @@ impl OpenImage {
             delete_on_close: self.is_marked_for_deletion(),
             position: self.cookie().position,
             allocation_size: self.cookie().initial_allocation_size,
-            // No record of the open contains the client's address.
+            // Left empty, because Samba's records of an open do not contain the client's address.
             client_address: "".into(),
             file_state: None,
             image: Arc::from(self.encode()),
@@ -579,7 +582,8 @@ impl OpenImage {
         bytes
     }
 
-    /// Whether `bytes` begin like an image of this crate. Other SMB servers store images of their own.
+    /// Whether `bytes` begin with a format version that this crate can decode. SMB servers other than Samba
+    /// use their own image formats.
     #[must_use]
     pub fn has_known_format(mut bytes: &[u8]) -> bool {
         matches!(take_u16(&mut bytes, "format version"), Ok(FORMAT_WITHOUT_GROUPS | FORMAT_VERSION))
@@ -635,10 +639,11 @@ fn durable_cookie(open_global: &OpenGlobal) -> Result<&DurableCookie, ImageError
     }
 }
 
-/// The entry of an open among the share modes of its file.
+/// Finds the entry in `share_modes` that belongs to the open `open_global`.
 ///
-/// While the open is connected, its own record does not point to the entry. So the entry is matched by its
-/// process and its open time, which both records store to the microsecond.
+/// The entry of a disconnected open is found by its persistent id. The entry of a connected open need not
+/// contain that id, so it is matched by its process and by the time at which the file was opened. Both
+/// records store that time to the microsecond.
 fn own_entry<'a>(
     share_modes: &'a ShareModes,
     open_global: &OpenGlobal,

@@ -67,7 +67,8 @@ impl<T> Edit<T> {
 }
 
 impl<T> Edit<Vec<T>> {
-    /// Applies this edit to the list `before`, for which it was computed.
+    /// Returns the list that results from applying this edit to `before`, the list from which the edit was
+    /// computed.
     pub(crate) fn applied_to(self, before: Vec<T>) -> Vec<T> {
         match self {
             Self::Keep => before,
@@ -76,7 +77,8 @@ impl<T> Edit<Vec<T>> {
         }
     }
 
-    /// The edit that reduces the list `before` to the elements in `left`.
+    /// Returns the edit for a record whose list `before` has been filtered down to `left`. The record is kept
+    /// if nothing was removed, and deleted if nothing is left.
     fn of_removal(before: &[T], left: Vec<T>) -> Self {
         if left.len() == before.len() {
             Self::Keep
@@ -99,23 +101,26 @@ pub struct Traces {
 }
 
 impl Traces {
-    /// The traces of an open. `local` is the open's own record on this node, if there is one. The caller must
-    /// ensure that no live process holds the open.
+    /// Returns the values by which an open's share-mode entries and locks can be recognised. `local` is the
+    /// open's record in this node's `smbXsrv_open_global.tdb`, if any. The caller must ensure that no live
+    /// process holds the open.
     #[must_use]
     pub fn of_record(id: DurableFileId, local: Option<&OpenGlobal>) -> Self {
         Self { id, made_at: local.map(|open| open.open_time.to_unix_micros()) }
     }
 
-    /// The traces of an orphan. `local` is its own record on this node, which may be missing: when a client
-    /// tries to reclaim an open of a dead process, smbd deletes that record and leaves the shared records.
+    /// Returns the values by which an orphan's share-mode entries and locks can be recognised. `local` is the
+    /// orphan's record in this node's `smbXsrv_open_global.tdb`. Entries and locks may exist even if that
+    /// record is missing, because smbd deletes only that record when a client tries to reclaim an open of a
+    /// dead process.
     #[must_use]
     pub fn of_orphan(
         image: &OpenImage,
         local: Option<&OpenGlobal>,
         is_alive: impl Fn(ServerId) -> bool,
     ) -> Self {
-        // A disconnected open's record does not name the process that wrote the shared records, so fall back
-        // on the image in that case.
+        // We need to know whether the process that held the open is dead. If the local record is missing or
+        // marked as disconnected, it cannot name that process, so use the record in the image instead.
         let local = local.filter(|open| open.holder() != Holder::Disconnected);
         let known = local.or(Some(image.open_global())).filter(|open| !is_alive(open.server_id));
         Self::of_record(image.durable_file_id(), known)
@@ -139,7 +144,8 @@ pub fn keeps_open_with_locks(image: &OpenImage) -> bool {
     caches_writes || image.byte_range_locks().is_empty() || image.layout().keeps_locks_without_write_caching
 }
 
-/// The edit that places an orphan's own record. `local` is the current record under its key.
+/// Returns the edit that writes an orphan to `smbXsrv_open_global.tdb` as a disconnected open. `local` is the
+/// record that is currently stored under the orphan's key.
 ///
 /// # Errors
 ///
@@ -162,8 +168,8 @@ pub fn place_open_global(
     // which every store increments.
     let is_older =
         |local: &OpenGlobal| (1..=u32::MAX / 2).contains(&orphan.seqnum.wrapping_sub(local.seqnum));
-    // After a refused claim, smbd stores the open as disconnected, but with a cookie that forbids a
-    // reconnect. Such a record must be replaced too.
+    // After a refused reclaim, smbd stores the open as disconnected, but with a cookie that forbids
+    // reconnecting. Such a record must be replaced, or the client could never get the open back.
     let can_come_back =
         |local: &OpenGlobal| local.backend_cookie.as_ref().is_some_and(|cookie| cookie.allow_reconnect);
     if let Some(local) = local {
@@ -180,9 +186,10 @@ pub fn place_open_global(
 
 fn disconnected(image: &OpenImage, disconnected_at: NtTime) -> OpenGlobal {
     let cookie = image.cookie();
-    // smbd updates the file's metadata in the cookie only at a disconnect. If the open was still connected,
-    // the metadata are outdated, because the client may have written since. `MODE_TO_BE_READ` leaves the
-    // comparison of the file to the shim.
+    // smbd updates the file's metadata in the cookie only at a disconnect, when it also sets
+    // `allow_reconnect`. Without that flag the metadata may be outdated, because the client may have written
+    // since. In that case, store the marker `MODE_TO_BE_READ`, which tells the shim to check the file itself
+    // during the reclaim.
     let stat = if cookie.allow_reconnect {
         cookie.stat.clone()
     } else {
@@ -212,9 +219,10 @@ pub fn place_entry(record: &mut LockingRecord, image: &OpenImage, traces: Traces
     let id = image.durable_file_id();
     let placed =
         ShareModeEntry { server_id: ServerId::DISCONNECTED, share_file_id: id.0, ..image.entry().clone() };
-    // Prefer the image's sticky write time. After a CTDB recovery, the record may be an older copy, whose
-    // sticky write time is outdated or belongs to a deleted file with the same inode. An older copy cannot be
-    // recognised by its entries, because they may all belong to live processes.
+    // If the image has a write time that a client set explicitly, always prefer it to the time in the record.
+    // A CTDB recovery may have restored an older copy of the record, whose time is outdated or belongs to a
+    // deleted file with the same inode. We cannot reliably detect such a copy, because all its entries may
+    // belong to live processes.
     let write_time = |data: &ShareModeData| match image.data().changed_write_time {
         NtTime(0) => data.changed_write_time,
         of_image => of_image,
@@ -232,7 +240,7 @@ pub fn place_entry(record: &mut LockingRecord, image: &OpenImage, traces: Traces
     let share_modes = lock.share_modes.get_or_insert_default();
     share_modes.entries.retain(|entry| !traces.has_entry(entry));
     let before = share_modes.data.take();
-    // Increment the epoch, because other processes cache this structure by epoch.
+    // Increment the epoch of the share-mode data, so that smbd processes discard their cached copies.
     let epoch = |data: &ShareModeData| data.unique_content_epoch.wrapping_add(1);
     share_modes.data = Some(match before {
         Some(data) if !share_modes.entries.is_empty() => ShareModeData {
@@ -256,14 +264,15 @@ pub fn place_entry(record: &mut LockingRecord, image: &OpenImage, traces: Traces
     Ok(true)
 }
 
-/// Every change increments both epochs, so that other processes notice it.
+/// Increments the lock epoch and the data epoch of a share-mode record, so that other processes notice that
+/// the record has changed.
 fn increment_epochs(lock: &mut ShareModeLock) {
     lock.lock_epoch = lock.lock_epoch.wrapping_add(1);
     lock.data_epoch = lock.data_epoch.wrapping_add(1);
 }
 
-/// Creates the lock structure for a new record. Its epochs start at the image's content epoch, which serves
-/// as a random number.
+/// Creates the unlocked lock structure for a new share-mode record. Its epochs need a random starting value,
+/// for which `unique_content_epoch` is reused.
 fn new_lock(data: &ShareModeData) -> ShareModeLock {
     ShareModeLock {
         exclusive: ServerId::NONE,
@@ -281,7 +290,8 @@ fn refuse_locked(record: &LockingRecord, file: FileKey) -> Result<(), EditError>
     }
 }
 
-/// The flags that mean "every open allows others to …". They are combined by AND, all other flags by OR.
+/// The flags that say what access all opens of a file allow to others. When the flags of several opens are
+/// merged, these bits are combined with AND, and all other bits with OR.
 const SHARE_BITS: u16 = ShareModeData::SHARE_READ | ShareModeData::SHARE_WRITE | ShareModeData::SHARE_DELETE;
 
 /// The combined flags of two sets of opens.
@@ -289,7 +299,7 @@ fn combined_flags(one: u16, other: u16) -> u16 {
     (one & other & SHARE_BITS) | ((one | other) & !SHARE_BITS)
 }
 
-/// The summary flags of a file if this open is its only open.
+/// Computes the value that `ShareModeData::flags` would have if `image` were the file's only open.
 fn flags_of(image: &OpenImage) -> u16 {
     let entry = image.entry();
     let summed_up = match image.layout().summarises_all_caching {
@@ -312,9 +322,10 @@ fn flags_of(image: &OpenImage) -> u16 {
     set.fold(0, |flags, (_, _, flag)| flags | flag)
 }
 
-/// The edit that places an orphan's lease. If the lease already has a record, the orphan's files are added to
-/// it. If that record is older than the orphan's lease, it also takes the orphan's lease state. This happens
-/// if the record was placed for another open, and the lease was broken or upgraded afterwards.
+/// Returns the edit that writes an orphan's lease to `leases.tdb`. If the lease already has a record
+/// (`local`), any missing files are added to it. The lease state in `local` is overwritten only if the
+/// orphan's state is newer. That happens if `local` was written for another open, and the lease was broken or
+/// upgraded afterwards.
 #[must_use]
 pub fn place_lease(local: Option<LeaseRecord>, orphan: &LeaseRecord) -> Edit<LeaseRecord> {
     let Some(mut lease) = local else {
@@ -354,7 +365,7 @@ pub fn place_byte_range_locks(
     if own == wanted { Edit::Keep } else { Edit::Store(locks) }
 }
 
-/// The result of a removal.
+/// The result of trying to remove an orphan from Samba's databases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Removed {
     /// The open was disconnected, and is removed.
@@ -365,7 +376,8 @@ pub enum Removed {
     Claimed,
 }
 
-/// The edit that removes an open's own record, unless a live process holds the open.
+/// Returns the edit that deletes an open's record from `smbXsrv_open_global.tdb`. The record is kept if a
+/// live process holds the open.
 #[must_use]
 pub fn remove_open_global(
     local: Option<&OpenGlobal>,
@@ -383,7 +395,7 @@ pub fn remove_open_global(
 pub struct EntryRemoval {
     /// The edit of the record.
     pub edit: Edit<LockingRecord>,
-    /// The leases of the removed opens that no remaining open of the file uses.
+    /// The leases that were used by the removed opens, and by no remaining open of the file.
     pub unused_leases: BTreeSet<(ClientGuid, LeaseKey)>,
 }
 
@@ -465,7 +477,7 @@ pub enum EditError {
     Conflict {
         /// The persistent id.
         id: DurableFileId,
-        /// The holder of that open.
+        /// The holder that is named in the existing record.
         holder: Holder,
     },
     /// A process is changing the share modes. Retry.

@@ -57,7 +57,8 @@ impl Preload {
         if is_script(smbd).unwrap_or(false) {
             return Ok(Self::Script);
         }
-        // The loader lists the libraries and exits, as for `ldd`.
+        // `LD_TRACE_LOADED_OBJECTS` makes the dynamic loader list the libraries and exit without running
+        // smbd. This is how `ldd` works.
         let mut loader = Command::new(smbd);
         loader.env("LD_TRACE_LOADED_OBJECTS", "1").env("LD_PRELOAD", shim);
         let printed = process::printed(&mut loader, TIMEOUT)?;
@@ -80,15 +81,18 @@ impl Preload {
     }
 }
 
-/// The functions of [`REPLACED`] that the loader does not look up for any library of `smbd`.
+/// Returns the functions in [`REPLACED`] that `smbd` and its libraries never resolve through the dynamic
+/// loader. The shim cannot intercept calls to these functions.
 fn called_directly(smbd: &Path) -> Result<Vec<&'static str>, CommandError> {
     // These variables make the loader resolve all functions at once, print a line for each, and exit.
     let flags = ["LD_TRACE_LOADED_OBJECTS", "LD_WARN", "LD_BIND_NOW"].map(|name| (name, "1"));
     let printed = process::printed(Command::new(smbd).envs(flags).env("LD_DEBUG", "bindings"), TIMEOUT)?;
-    // "binding file … to …: normal symbol `messaging_send' [SAMBA_4.17.12]"
+    // Extract the symbol names from lines such as "binding file … to …: normal symbol `messaging_send'
+    // [SAMBA_4.17.12]".
     let looked_up = printed.stderr.lines().filter_map(|line| line.split(['`', '\'']).nth(1));
     let looked_up: HashSet<_> = looked_up.collect();
-    // Only glibc's loader prints these lines. If there are none, report no function as bypassed.
+    // Only glibc's loader prints the symbols that it resolves. If none were printed, we cannot tell how the
+    // functions are called, so return an empty list.
     let is_known = !looked_up.is_empty();
     Ok(REPLACED.into_iter().filter(|name| is_known && !looked_up.contains(name)).collect())
 }
@@ -106,7 +110,8 @@ mod tests {
 
     use super::*;
 
-    /// Links a library with a caller for each replaced function, and a program that uses the library.
+    /// Builds a shared library that defines and calls each function in `REPLACED`, using the linker option
+    /// `flag`. Then builds a program that uses the library, and returns the program's path.
     fn program(directory: &Path, flag: &str) -> std::path::PathBuf {
         let mut source = String::new();
         for name in REPLACED {

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 use thiserror::Error;
 
-/// The limit on a program's output, in bytes. The longest known is 9 MB: the loader's bindings for smbd.
+/// The maximum number of bytes to read from a program's output. The longest output seen so far is 9 MB, from
+/// the dynamic loader listing smbd's symbol bindings.
 const OUTPUT_MAX: u64 = 64 << 20;
 
 /// How often to check whether the process has ended.
@@ -95,7 +96,8 @@ pub(crate) fn printed(program: &mut Command, timeout: Duration) -> Result<Printe
     }
 }
 
-/// Reads a pipe in a thread of its own, so that neither of two pipes fills up while the other is read.
+/// Reads a pipe to its end on a separate thread. A child's stdout and stderr must be read concurrently, or
+/// the child could block on one full pipe while we wait on the other.
 fn read_to_end(pipe: impl Read + Send + 'static) -> mpsc::Receiver<io::Result<Vec<u8>>> {
     let (sender, receiver) = mpsc::channel();
     thread::spawn(move || {

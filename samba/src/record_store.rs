@@ -83,10 +83,10 @@ pub trait RecordStore: Send {
         self.records(table)
     }
 
-    /// Whether a process that a record names is alive.
+    /// Whether the Samba process with this server id is still running.
     fn is_alive(&mut self, process: ServerId) -> Result<bool, StoreError>;
 
-    /// Whether a record can revert to an older value.
+    /// Whether records in this store can revert to older values, as they can in a CTDB recovery.
     fn can_revert(&self) -> bool;
 }
 
@@ -118,7 +118,8 @@ impl PlainStore {
             Ok(found) if found.f_bavail.saturating_mul(found.f_frsize) < RESERVED_FOR_SMBD => {
                 Err(StoreError::Full { lock_directory: lock_directory.to_owned() })
             }
-            // If the free space is unknown, attempt the store anyway.
+            // Either there is enough free space, or `statvfs` has failed. In both cases, let the write go
+            // ahead.
             _ => Ok(()),
         }
     }

@@ -12,7 +12,8 @@ use shim_protocol::proc_stat::{ProcStat, is_gone};
 /// The file name of the shim.
 const SHIM: &str = "libholdfast_tdb.so";
 
-/// The process id in `smbd.pid` in this `pid directory`. The process may have exited since it wrote the file.
+/// Reads the process id from the file `smbd.pid` in Samba's `pid directory`. The process may have exited
+/// since it wrote the file.
 #[must_use]
 pub fn pid_in(pid_directory: &Path) -> Option<u32> {
     fs::read_to_string(pid_directory.join("smbd.pid")).ok()?.trim().parse().ok()
@@ -32,7 +33,7 @@ pub struct RunningSmbd {
     pub has_shim: bool,
     /// Whether its `LD_PRELOAD` names the shim.
     pub preloads_shim: bool,
-    /// The run directory with which it was started, if any.
+    /// The Holdfast run directory that is set in the process's environment, if any.
     pub run_dir: Option<PathBuf>,
 }
 
@@ -57,7 +58,7 @@ impl RunningSmbd {
     fn look(pid: u32) -> io::Result<Option<Self>> {
         let Some(stat) = ProcStat::of(pid.into())?.filter(|stat| !stat.has_ended) else { return Ok(None) };
         let file = |name: &str| PathBuf::from(format!("/proc/{pid}/{name}"));
-        // The process id file may be old, and another program may have the process id now.
+        // Check that the process really is smbd: the PID file may be stale, and the id may have been reused.
         if !is_file(fs::read_link(file("exe"))?.as_os_str().as_bytes(), "smbd") {
             return Ok(None);
         }
@@ -140,7 +141,8 @@ mod tests {
         let found = plain.find().unwrap();
         assert_eq!((found.pid, found.run_dir, found.preloads_shim), (plain.child.id(), None, false));
 
-        // A library that the loader cannot find is ignored.
+        // The loader ignores libraries that do not exist, so this process names the shim in `LD_PRELOAD`
+        // without having loaded it.
         let preload = ("LD_PRELOAD", "/nowhere/other.so:/nowhere/libholdfast_tdb.so");
         let ignored = Sleeping::start("smbd", &[preload, (shim_protocol::RUN_DIR_ENV, "/run/somewhere")]);
         let found = ignored.find().unwrap();

@@ -19,16 +19,16 @@ use crate::running::maps_of;
 /// Samba's file server library. `smbstatus`, `net` and the RPC daemons load it, too.
 const SERVER_LIBRARY: &[u8] = b"/libsmbd-base";
 
-/// The databases by which a running `smbd` is recognised. No other program keeps the first one open. `smbd`
-/// opens the second one at the end of its startup; until then it serves no client, and the shim may not have
-/// started its thread. CTDB appends a number to both names.
+/// A process counts as a running `smbd` only if it has both of these databases open. No other program keeps
+/// the first one open. The second one shows that `smbd` has finished starting; before that, it serves no
+/// clients, and the shim may not have started its thread. Under CTDB, both file names have a numeric suffix.
 const SERVER_DATABASES: [&str; 2] = ["smbXsrv_client_global.tdb", "smbXsrv_open_global.tdb"];
 
 /// How many of a process's file descriptors are searched for the databases. `smbd` opens them at startup, so
 /// they are among the first.
 const DESCRIPTORS_MAX: usize = 256;
 
-/// Device and inode.
+/// Identifies a file by its device and inode numbers.
 type FileId = (u64, u64);
 
 /// An `smbd` that no sidecar controls.
@@ -89,8 +89,9 @@ impl Search {
         let mut families = BTreeMap::<u32, Vec<u32>>::new();
         for (pid, parent) in &parents {
             let has_obeying_parent = self.obeying.contains(parent);
-            // Check for the databases both before and after looking for the shim's thread. A process that is
-            // starting or exiting may lack that thread, and must not be reported.
+            // A process without the shim's thread is reported as uncontrolled, but an smbd that is starting
+            // or exiting may lack that thread too. To rule those out, check that the process has smbd's
+            // databases open both before and after looking for the thread.
             let serves = !has_obeying_parent && is_trusted(*pid) && has_server_databases(*pid);
             if has_obeying_parent || has_shim_thread(*pid) {
                 self.obeying.insert(*pid);
@@ -150,7 +151,8 @@ fn is_trusted(pid: u32) -> bool {
     saved.is_some_and(|saved| saved == 0 || saved == rustix::process::geteuid().as_raw())
 }
 
-/// The value of `-s` or `--configfile` in arguments that are separated by zero bytes.
+/// Returns the value of `-s` or `--configfile` from a command line whose arguments are separated by NUL
+/// bytes.
 fn smb_conf_in(arguments: &[u8]) -> Option<&Path> {
     let mut arguments = arguments.split(|byte| *byte == 0).skip(1);
     let path = loop {
@@ -174,7 +176,8 @@ fn smb_conf_in(arguments: &[u8]) -> Option<&Path> {
 pub struct Lineage(Vec<FileId>);
 
 impl Lineage {
-    /// The lineage of `directory`; `None` if it does not exist. Blocks while its storage hangs.
+    /// Identifies `directory` and each of its ancestors. Returns `None` if the directory does not exist. This
+    /// call blocks if the file system hangs.
     #[must_use]
     pub fn of(directory: &Path) -> Option<Self> {
         let mut path = directory.to_owned();
@@ -189,7 +192,7 @@ impl Lineage {
         (!ids.is_empty()).then_some(Self(ids))
     }
 
-    /// The working directory of a process.
+    /// Identifies the working directory of a process, and each ancestor of that directory.
     #[must_use]
     pub fn of_process(pid: u32) -> Option<Self> {
         Self::of(&of_process(pid, "cwd"))

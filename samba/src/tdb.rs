@@ -60,7 +60,7 @@ const TDB_REPLACE: c_int = 1;
 /// A process that has opened a database with `TDB_CLEAR_IF_FIRST` keeps this byte locked for reading.
 const ACTIVE_LOCK_OFFSET: libc::off_t = 4;
 
-/// `TDB_DATA`.
+/// A pointer to the bytes of a key or value, and their length (libtdb's `TDB_DATA`).
 #[repr(C)]
 #[derive(Clone, Copy)]
 struct TdbData {
@@ -69,13 +69,14 @@ struct TdbData {
 }
 
 impl TdbData {
-    /// Borrows bytes that libtdb only reads.
+    /// Wraps `bytes` without copying them. Pass the result only to libtdb functions that do not modify the
+    /// bytes.
     fn of(bytes: &[u8]) -> Self {
         Self { dptr: bytes.as_ptr().cast_mut(), dsize: bytes.len() }
     }
 }
 
-/// `struct tdb_context`.
+/// A pointer to an open database (libtdb's opaque `struct tdb_context`).
 type Context = *mut c_void;
 
 type TraverseFn = unsafe extern "C" fn(Context, TdbData, TdbData, *mut c_void) -> c_int;
@@ -100,7 +101,8 @@ struct Libtdb {
     jenkins_hash: unsafe extern "C" fn(*mut TdbData) -> c_uint,
     /// Whether databases are locked with robust mutexes on this machine.
     has_robust_mutexes: bool,
-    /// Held while a database is opened or closed.
+    /// Protects libtdb's list of open databases, which is not thread-safe. Held while a database is opened or
+    /// closed.
     list: Mutex<()>,
     /// Keeps the library loaded, so that the function pointers stay valid.
     _library: Library,
@@ -212,7 +214,8 @@ impl OpenFlags {
         Self(Self::UNSYNCED.0 | TDB_CLEAR_IF_FIRST | TDB_INCOMPATIBLE_HASH | mutexes)
     }
 
-    /// The flags that ctdbd reports for a database. Returns `None` if they are not those of a volatile one.
+    /// Derives the flags for opening a database from the `flags` that ctdbd reports for it. Returns `None` if
+    /// the database is not volatile.
     pub(crate) fn of_ctdbd(flags: c_int) -> Option<Self> {
         const REQUIRED: c_int = TDB_CLEAR_IF_FIRST | TDB_INCOMPATIBLE_HASH;
         // Copy only these flags from ctdbd. Its other flags concern only ctdbd itself, or the byte order of
@@ -221,7 +224,8 @@ impl OpenFlags {
         (flags & REQUIRED == REQUIRED).then_some(Self(flags & ALIKE))
     }
 
-    /// The flags that smbd uses without CTDB, except for the mutexes.
+    /// The flags with which smbd opens `database` when it runs without CTDB. The caller adds
+    /// `TDB_MUTEX_LOCKING` if needed.
     fn of_smbd(database: Database) -> Self {
         let sequence_number = match database {
             // smbd's processes cache these records until the sequence number of the database changes, so
@@ -275,7 +279,8 @@ impl TdbFile {
         }
     }
 
-    /// Opens a database that was first opened with these flags.
+    /// Opens a database that another process already has open. `flags` must match those that the other
+    /// process used.
     pub(crate) fn open_with(libtdb: &Tdb, path: &Path, flags: OpenFlags) -> Result<Self, LibtdbError> {
         let failed = |source| LibtdbError::Open { path: path.to_owned(), source: Arc::new(source) };
         if !is_open_elsewhere(path).map_err(failed)? {
@@ -323,8 +328,9 @@ impl TdbFile {
         file.records()
     }
 
-    /// Stores records in one transaction, and deletes those with an empty value. With `replaces_all`, all
-    /// other records are deleted. Waits for readers, and for the disk.
+    /// Writes `records` in one transaction. A record with an empty value is deleted instead. If
+    /// `replaces_all` is set, the database is emptied first. The call blocks until readers have released
+    /// their locks and the disk I/O is done.
     ///
     /// # Errors
     ///
@@ -398,7 +404,7 @@ impl TdbFile {
         };
         // SAFETY: libtdb has returned `dsize` bytes at `dptr`.
         let value = unsafe { std::slice::from_raw_parts(dptr.as_ptr(), data.dsize) }.to_vec();
-        // SAFETY: libtdb has allocated them with malloc, and the caller has to free them.
+        // SAFETY: libtdb allocated the buffer with malloc, and expects the caller to free it.
         unsafe { libc::free(dptr.as_ptr().cast()) };
         Ok(Some(value))
     }
@@ -415,7 +421,8 @@ impl TdbFile {
             value: TdbData,
             records: *mut c_void,
         ) -> c_int {
-            // SAFETY: libtdb passes on the given pointer, and keys and values that are valid during the call.
+            // SAFETY: `records` is the pointer to the vector that we passed to `traverse_read`, and libtdb
+            // keeps `key` and `value` valid during this callback.
             unsafe {
                 let records = &mut *records.cast::<Vec<RawRecord>>();
                 let bytes = |data: TdbData| match NonNull::new(data.dptr) {

@@ -26,8 +26,8 @@ const READ_INTERVAL: Duration = Duration::from_millis(2);
 /// concurrently.
 const READS: usize = 5;
 
-/// The minimum number of reads in which a record must appear. A record that appears less often was a torn
-/// read, or existed only briefly.
+/// The database is read several times without locks, and a record counts only if at least this many reads
+/// return it. A record that appears less often was read in the middle of a write, or existed only briefly.
 const SEEN_MIN: usize = 2;
 
 /// The records of this node's tree connects, including those left by dead processes. A record that changes
@@ -56,7 +56,7 @@ pub fn read(libtdb: &Tdb, location: &Location, layout: Layout) -> Result<Vec<Tco
     Ok(records.filter(|record| node.is_none_or(|node| record.server_id.vnn == node)).collect())
 }
 
-/// The values that are in [`SEEN_MIN`] reads or more.
+/// Returns the record values that appear in at least [`SEEN_MIN`] of the `reads`.
 fn lasting(reads: &[Values]) -> impl Iterator<Item = &Vec<u8>> {
     let mut seen: BTreeMap<_, usize> = BTreeMap::new();
     for value in reads.iter().flatten() {
@@ -65,7 +65,7 @@ fn lasting(reads: &[Values]) -> impl Iterator<Item = &Vec<u8>> {
     seen.into_iter().filter(|(_, times)| *times >= SEEN_MIN).map(|(value, _)| value)
 }
 
-/// The values of one read, without CTDB's header.
+/// The record values that one pass over the database has returned, without their CTDB headers.
 type Values = BTreeSet<Vec<u8>>;
 
 /// Reads the database once. Returns this node's CTDB number (`None` outside a cluster) and the stored values.

@@ -39,7 +39,8 @@ pub struct UserNames {
 }
 
 impl UserNames {
-    /// Uses the programs in the directory `tools`, and `smb_conf` if it is not at its usual place.
+    /// Creates a resolver that runs `wbinfo` and `pdbedit` from the directory `tools`. If `smb_conf` is
+    /// `None`, Samba's default configuration file is used.
     #[must_use]
     pub fn new(tools: &Path, smb_conf: Option<&Path>) -> Self {
         Self {
@@ -72,7 +73,7 @@ impl UserNames {
         }
     }
 
-    /// The name of a user, or the SID if it has none.
+    /// Returns the cached user name for `sid`, or `sid` itself if no name is known.
     #[must_use]
     pub fn of<'a>(&'a self, sid: &'a str) -> &'a str {
         self.names.get(sid).map(String::as_str).filter(|name| !name.is_empty()).unwrap_or(sid)
@@ -95,7 +96,8 @@ impl UserNames {
     }
 
     fn ask_winbind(&mut self, sids: &[String]) {
-        // The SIDs come from a node. Validate them, so that no option can be injected into `wbinfo`.
+        // The SIDs were received from a cluster node and end up on the command line of `wbinfo`. Drop
+        // malformed ones, so that no option can be injected.
         let is_sid = |sid: &&String| {
             sid.starts_with("S-") && sid.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
         };
@@ -119,8 +121,8 @@ impl UserNames {
         }
     }
 
-    /// Returns the name of a user's domain, and caches it. `rest` is the separator followed by the user's
-    /// name.
+    /// Returns the name of the domain to which the user `sid` belongs, and caches it. `rest` is the user's
+    /// qualified name without the domain, such as `\alice`; its first character is winbindd's separator.
     fn domain_of(&mut self, sid: &str, rest: &str) -> Option<String> {
         let (domain, _rid) = sid.rsplit_once('-')?;
         if !self.domains.contains_key(domain) {

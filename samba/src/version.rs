@@ -90,15 +90,16 @@ pub fn installed(smbd: &Path, shim: Option<&Path>) -> Result<(&'static Release, 
     }
 }
 
-/// The fields of the structures that `smbd` stores. Returns `None` if the shim cannot be loaded.
+/// Runs `smbd` with the shim preloaded, and has the shim print the fields of Samba's record structures.
+/// Returns that output, or `None` if the shim cannot be loaded.
 fn fields_of(smbd: &Path, shim: &Path) -> Result<Option<String>, CommandError> {
     let environment = [("LD_PRELOAD", shim.as_os_str()), (PRINT_FIELDS_ENV, OsStr::new("1"))];
     let printed = process::output(Command::new(smbd).arg("-V").envs(environment), VERSION_TIMEOUT)?;
     Ok(Some(printed).filter(|printed| printed.contains(": ")))
 }
 
-/// Finds a running `smbd` in the table of known versions, from the version and the differences that its shim
-/// has reported.
+/// Looks up a running `smbd` in the table of supported Samba versions. Both arguments are reported by its
+/// shim. `differences` describes how Samba's structures deviate from the table, and is empty if they match.
 ///
 /// # Errors
 ///
@@ -130,7 +131,7 @@ pub enum VersionError {
         /// The output.
         printed: String,
     },
-    /// The version is not in the table, or a vendor's patch has changed its structures or symbols.
+    /// This Samba version is not supported, or a vendor's patch has changed its structures or symbols.
     #[error("{0}")]
     Unknown(String),
 }

@@ -25,19 +25,20 @@ fn words(words: &[u32]) -> Vec<u8> {
     words.iter().flat_map(|word| word.to_ne_bytes()).collect()
 }
 
-/// A packet with a correct length.
+/// Builds a CTDB packet from `body` and a valid header.
 fn packet(operation: u32, request: u32, body: &[u8]) -> Vec<u8> {
     let length = u32::try_from(32 + body.len()).expect("a small packet");
     [&words(&[length, MAGIC, 1, 0, operation, 0, 0, request])[..], body].concat()
 }
 
-/// The reply to a control.
+/// Builds ctdbd's reply to the control request with the id `request`.
 fn reply(request: u32, status: u32, data: &[u8]) -> Vec<u8> {
     let length = u32::try_from(data.len()).expect("a small packet");
     packet(REPLY_CONTROL, request, &[&words(&[status, length, 0])[..], data].concat())
 }
 
-/// Connects to a server that runs `server` on the connection, and returns the result of `question`.
+/// Runs `server` as a fake ctdbd for one connection, and calls the client code `question` with the path of
+/// its socket. Asserts that the client finishes in time, and returns the client's result.
 fn ask<R>(
     server: impl FnOnce(UnixStream) + Send + 'static,
     question: impl FnOnce(&Path) -> Result<R, CtdbError>,
@@ -74,7 +75,7 @@ fn correct_reply_is_accepted() {
     assert_eq!(first_response(reply(1, 7, b"")).unwrap(), 7);
     // Trailing bytes are accepted, because ctdbd rounds up the length of a packet.
     assert_eq!(first_response(packet(REPLY_CONTROL, 1, &words(&[7, 0, 0, 0]))).unwrap(), 7);
-    // Messages and late replies are ignored.
+    // The client skips unsolicited messages, and replies to other requests.
     let bytes = [packet(REQ_MESSAGE, 0, b"hello"), reply(9, 8, b""), reply(1, 7, b"")].concat();
     assert_eq!(first_response(bytes).unwrap(), 7);
 }
@@ -204,7 +205,8 @@ fn a_socket_without_a_server_is_an_error() {
     let answer = Connection::open(&socket, TIMEOUT);
     assert!(matches!(answer, Err(CtdbError::Connect { .. })), "{answer:?}");
 
-    // A server that accepts no connections, as when it is stopped: its backlog fills up.
+    // Simulate a stopped ctdbd, which listens but never accepts a connection. Every client must give up in
+    // time.
     let hung = directory.path().join("hung");
     let _listener = UnixListener::bind(&hung).expect("it is new");
     let asked = Instant::now();

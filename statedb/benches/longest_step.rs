@@ -1,8 +1,9 @@
-//! Measures the longest time for which a single step blocks all others. The cluster has a million opens, and
-//! a node with a fifth of them dies.
+//! Measures the worst-case duration of each operation on the replicated state. The cluster has a million
+//! opens, and a node that holds a fifth of them dies.
 //!
-//! `cargo bench -p statedb --bench longest_step`. A node does all of this while it holds the lock of
-//! the state, or on the thread that answers all requests. So the longest step matters, not the mean.
+//! Run it with `cargo bench -p statedb --bench longest_step`. A node performs these operations while it holds
+//! the state's lock, or on the thread that answers all requests. Everything else has to wait, so the maximum
+//! matters rather than the mean.
 
 #![expect(clippy::print_stdout, reason = "a benchmark prints its results")]
 
@@ -23,7 +24,7 @@ const DEAD: usize = 200_000;
 /// The typical size of an open's image, in bytes.
 const IMAGE_LEN: usize = 1200;
 
-/// The number of opens in one message of a listing.
+/// How many opens a node sends per message when it is asked to list them.
 const LISTED: usize = 256;
 
 /// The durations of the steps of one kind.
@@ -54,7 +55,7 @@ impl Steps {
     }
 }
 
-/// Adds this many opens.
+/// Adds `number` opens to the state, and records in `steps` how long each one took.
 fn open(population: &mut Population, number: usize, steps: &mut Steps) {
     for _ in 0..number {
         let command = population.request_open();
@@ -109,7 +110,7 @@ fn main() {
     steps.print("some of them expire");
 }
 
-/// Copies opens from the state, as a listing does.
+/// Clones the opens with these `ids`, as a node does when it is asked to list opens. Returns their number.
 fn listed(state: &State, ids: &[DurableFileId]) -> usize {
     let opens: Vec<_> = ids.iter().filter_map(|id| state.open(*id)).cloned().collect();
     opens.len()

@@ -1,5 +1,5 @@
-//! The memory that an open takes without its image, and the time to apply its grant and its close:
-//! `cargo run --release -p statedb --example memory [OPENS]`.
+//! Measures how much memory an open needs, excluding its image, and how long it takes to grant and close an
+//! open. Run it with `cargo run --release -p statedb --example memory [OPENS]`.
 
 #![expect(unsafe_code, reason = "an allocator is unsafe to implement")]
 #![expect(clippy::print_stdout, reason = "it prints its measurement")]
@@ -46,13 +46,15 @@ struct Counting {
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         self.live.fetch_add(layout.size(), Ordering::Relaxed);
-        // SAFETY: the caller has fulfilled the same requirements.
+        // SAFETY: the caller upholds the contract of `GlobalAlloc::alloc`, which is all that `System`
+        // requires.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
         self.live.fetch_sub(layout.size(), Ordering::Relaxed);
-        // SAFETY: the caller has fulfilled the same requirements.
+        // SAFETY: the caller guarantees that `pointer` came from `alloc` with this layout, and thus from
+        // `System`.
         unsafe { System.dealloc(pointer, layout) }
     }
 }

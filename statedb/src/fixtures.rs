@@ -7,15 +7,15 @@ use crate::{
     Owner, Request, ShareAccess, ShareName, Sid, State, Timestamp, Timing,
 };
 
-/// The file of [`disconnected`].
+/// The file of the sample open that [`disconnected`] returns.
 pub const FILE: FileKey = FileKey { device: 1, inode: 2, extid: 0 };
-/// The CreateGuid of v2 opens.
+/// The `CreateGuid` of the sample opens that are durable v2 or persistent handles.
 pub const CREATE_GUID: CreateGuid = CreateGuid([7; 16]);
-/// The id of [`disconnected`].
+/// The id of the sample open that [`disconnected`] returns.
 pub const ID: DurableFileId = DurableFileId(7);
-/// The deadline of [`disconnected`].
+/// The time at which the sample open from [`disconnected`] expires.
 pub const DEADLINE: Timestamp = Timestamp(60_000);
-/// The owner of [`connected`].
+/// The owner of the sample open that [`connected`] returns.
 pub const OWNER: Owner = Owner { node: NodeId(1), incarnation: Incarnation(1) };
 
 /// A lease state with read, write and handle caching.
@@ -42,7 +42,8 @@ pub fn lease(key: u8, state: u32) -> Oplock {
     })
 }
 
-/// An open of client 1: durable v2, a batch oplock, a timeout of one minute, and its own file.
+/// Describes a sample durable v2 open with a batch oplock and a timeout of one minute. All such opens belong
+/// to the same client, but each `id` gets a different file.
 #[must_use]
 pub fn description(id: u64) -> OpenDescription {
     OpenDescription {
@@ -115,7 +116,7 @@ impl State {
 pub struct OneServer {
     /// The state after the last command.
     pub state: State,
-    /// When the next commands are proposed.
+    /// The timestamp with which the following commands are applied.
     pub now: Timestamp,
     /// The server that sends the next requests.
     pub owner: Owner,

@@ -94,11 +94,12 @@ pub use transition::{Loss, Transition, TransitionKind};
 
 use open_table::OpenTable;
 
-/// How many Raft terms a node skips if it may have lost acknowledged entries and finds no leader.
+/// How far a node advances its Raft term if it may have lost log entries that it had acknowledged, and cannot
+/// find a leader.
 ///
-/// A leader that lacks a committed entry can be elected only with the vote of such a node. Wherever the log
-/// may have lost entries, the term therefore jumps by at least this number. A node that has lost only votes
-/// skips far fewer terms.
+/// This makes a possible loss of committed entries visible in the log. A leader that lacks a committed entry
+/// can be elected only with the vote of such a node, so the term then jumps by at least this number. A node
+/// that has only forgotten its votes skips far fewer terms.
 pub const TERMS_SKIPPED_AFTER_LOSS: u64 = 100_000;
 
 /// What has changed since the last [`State::take_changes`], for the tasks that follow the state.
@@ -108,7 +109,7 @@ pub struct Changes {
     pub opens: BTreeSet<DurableFileId>,
     /// Shares that got or lost a serving node.
     pub shares: BTreeSet<ShareName>,
-    /// Files whose deletion was decided, became due or was done.
+    /// Files whose pending deletion was recorded, became due, or was completed.
     pub deletes: BTreeSet<FileKey>,
     /// Whether the settings were changed.
     pub settings: bool,
@@ -132,7 +133,7 @@ pub struct State {
     directories: BTreeMap<ShareName, BTreeSet<Directory>>,
     opens: OpenTable,
     deletes: BTreeMap<FileKey, DeletePending>,
-    /// The bytes that `deletes` count against the budget.
+    /// How many bytes the pending deletions in `deletes` use of the state's memory budget.
     bytes_of_deletes: open_table::Usage,
     public_addresses: BTreeMap<PublicAddress, Owner>,
     address_list: Option<AddressList>,
@@ -213,8 +214,9 @@ impl State {
         assert_eq!(log_id.index, next, "entry applied out of order");
         self.applied = Some(log_id);
 
-        // A new leader continues from the newest applied time with its own monotonic clock. Cluster time
-        // never goes back, so an expired deadline stays expired on every replica.
+        // Never let cluster time go back, so that an expired deadline stays expired on every replica.
+        // `proposed_at` comes from the leader's monotonic clock; a new leader continues counting from the
+        // latest applied time.
         self.now = self.now.max(proposed_at);
 
         let decided = match command {
@@ -261,9 +263,9 @@ impl State {
         decided.unwrap_or_else(Outcome::Rejected)
     }
 
-    /// Records an entry without a command (a blank or a membership entry), so that `applied` has no holes.
-    /// Each term begins with a blank entry, which shows whether [terms were
-    /// skipped](TERMS_SKIPPED_AFTER_LOSS).
+    /// Advances `applied` past a log entry that has no command, that is, a blank or a membership entry. Each
+    /// Raft term begins with a blank entry, so this is also where we detect a [jump in the
+    /// term](TERMS_SKIPPED_AFTER_LOSS), which means that committed entries may have been lost.
     ///
     /// # Panics
     ///
@@ -349,7 +351,7 @@ impl State {
         self.limits
     }
 
-    /// A node, if it ever registered.
+    /// Returns the state of `node`, or `None` if it has never registered.
     #[must_use]
     pub fn node(&self, node: NodeId) -> Option<&Node> {
         self.nodes.get(&node)
@@ -371,7 +373,7 @@ impl State {
         self.shares.iter().map(|(name, serving)| (name, *serving))
     }
 
-    /// An open.
+    /// Looks up an open by its id.
     #[must_use]
     pub fn open(&self, id: DurableFileId) -> Option<&Open> {
         self.opens.get(id)
@@ -391,7 +393,7 @@ impl State {
         held < self.opens_len()
     }
 
-    /// The deletion of a file, if it is pending or due.
+    /// Returns the outstanding deletion of `file`, if there is one.
     #[must_use]
     pub fn delete_pending(&self, file: FileKey) -> Option<&DeletePending> {
         self.deletes.get(&file)
@@ -423,8 +425,9 @@ impl State {
         let caching = open.description.caching_after_reclaim();
         let has_lease = open.description.oplock.lease().is_some();
         let Some(Open { description: before, .. }) = self.opens.insert(open) else { return };
-        // A break lowers a lease but never removes it. So if the lease is gone, Samba has begun a CLOSE,
-        // which does not count as a revocation.
+        // Record any caching that the open has lost, unless its lease has disappeared altogether. A lease
+        // break never removes the lease, so a missing lease means that the client is closing the file, not
+        // that its caching was revoked.
         if has_lease || before.oplock.lease().is_none() {
             self.note_caching(before.file, before.caching_after_reclaim(), caching);
         }

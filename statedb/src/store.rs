@@ -32,9 +32,10 @@ pub mod tail;
 
 pub use error::StoreError;
 
-/// The number of retries for a locked directory, and their interval: 2 s in all. Retries are needed because a
-/// lock can briefly outlive its owner. It lasts until the last copy of its file descriptor is closed: the
-/// kernel may still be cleaning up the process, or a forked child may not have called exec yet.
+/// How many times to try opening a locked directory, and how long to wait between attempts: 2 s in all.
+/// Retries are needed because a lock lasts until the last copy of its file descriptor is closed, and so can
+/// briefly outlive its owner. The kernel may still be cleaning up the process, or a forked child may not have
+/// called exec yet.
 const LOCKED_TRIES: u32 = 100;
 const LOCKED_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 

@@ -51,7 +51,7 @@ fn proptest_config() -> Config {
     Config { cases, failure_persistence: None, ..Config::default() }
 }
 
-/// The name of the variant of an outcome or of its rejection.
+/// Returns the name of the outcome's variant. For a rejection, returns the name of the `Rejection` variant.
 fn kind(outcome: &Outcome) -> String {
     let debug = match outcome {
         Outcome::Rejected(rejection) => format!("{rejection:?}"),
@@ -60,7 +60,7 @@ fn kind(outcome: &Outcome) -> String {
     debug.chars().take_while(|letter| letter.is_alphanumeric()).collect()
 }
 
-/// A refused command does not change the serving nodes, incarnations and opens.
+/// Asserts that a refused command has left the serving nodes, the incarnations and the opens unchanged.
 fn assert_refusal_changes_nothing(before: &State, after: &State) {
     assert!(before.shares().eq(after.shares()), "a refused command changed a share");
     let nodes = |state: &State| {
@@ -70,13 +70,14 @@ fn assert_refusal_changes_nothing(before: &State, after: &State) {
     let ids =
         |state: &State| state.opens().map(|open| open.description.durable_file_id).collect::<BTreeSet<_>>();
     assert!(ids(after).is_subset(&ids(before)), "a refused command made an open");
-    // Even a refused request turns a dead node's opens of its file into orphans, so compare the opens only if
-    // there are no such opens.
+    // Any request for a file, even a refused one, turns that file's opens into orphans if their node is dead.
+    // We can therefore compare the opens only if no dead node still holds any.
     let has_dead = before.dead_incarnations().next().is_some();
     assert!(has_dead || before.opens().eq(after.opens()), "a refused command changed an open");
 }
 
-/// The tasks of a node look only at the rows that `changes` names, so all other rows must be as before.
+/// Asserts that `changes` lists every share, open and deletion that differs between the two states. A node's
+/// background tasks look only at the listed rows, so they would miss any other change.
 fn assert_changes_are_reported(before: &State, after: &State, changes: &Changes) {
     let is_unreported = |record: &Record| match record {
         Record::Share(share, _) | Record::Directories(share, _) => !changes.shares.contains(share),
@@ -155,7 +156,8 @@ proptest! {
     }
 }
 
-/// Checks the generator: some logs must have entries between a node's death and its last orphan.
+/// Checks the log generator: the random logs must contain entries that are applied after a node has died, but
+/// before all of its opens have become orphans.
 #[test]
 fn random_logs_have_entries_before_all_opens_of_a_dead_node_are_handled() {
     let mut runner = TestRunner::deterministic();

@@ -29,8 +29,8 @@ enum BrokenRule {
     Nothing,
     /// New timeouts replace the old ones at once.
     SettlesAtOnce,
-    /// A leader starts its wait before settling when it applies the change, even if it was not yet the leader
-    /// then.
+    /// The wait before a change of the timeouts may be settled is counted from when the node applied the
+    /// change, even if the node became the leader only later.
     WaitsForOthersToo,
     /// A new leader relies on the current `leader_lease`, instead of the shortest one that the cluster ever
     /// had.
@@ -45,15 +45,16 @@ enum Step {
     Heartbeat { leader: usize, reaches: BTreeSet<usize> },
     /// The service of a node asks a leader to extend its lease.
     ExtendServiceLease { leader: usize, service: usize },
-    /// A node stands for election, and reaches these others.
+    /// A node stands for election. Its vote requests arrive only at the nodes in `reaches`.
     Election { candidate: usize, reaches: BTreeSet<usize> },
     /// A node applies some of its entries.
     Apply { node: usize, entries: usize },
-    /// The leader commits a change.
+    /// The leader commits a change of the timeouts.
     Set { leader: usize, timing: Timing },
-    /// The leader settles the newest change if it may.
+    /// If it has waited long enough, the leader settles the newest change, so that only the new timeouts
+    /// apply.
     Settle { leader: usize },
-    /// The leader declares nodes down that are overdue.
+    /// The leader declares down every node that has been silent for too long.
     DeclareDown { leader: usize },
 }
 
@@ -99,7 +100,7 @@ struct Leadership {
     inherited: usize,
     /// For each follower, when the newest accepted heartbeat was sent.
     followed: [Option<u64>; NODES],
-    /// When this leader last answered each service.
+    /// For each node, when this leader last extended that node's service lease.
     answered: [Option<u64>; NODES],
     /// Since when the node has been leading with its current settings.
     settings_since: u64,
@@ -108,14 +109,14 @@ struct Leadership {
 #[derive(Clone, Debug)]
 struct Node {
     state: State,
-    /// The newest term in which it has voted.
+    /// The newest term that this node has seen in an election or a heartbeat.
     term: u64,
     /// The time until which the node has promised its leader not to vote for another candidate.
     promised_until: u64,
     leads: Option<Leadership>,
-    /// When it applied the newest change.
+    /// When this node last applied a change of the settings.
     changed_at: u64,
-    /// The end of its service lease.
+    /// When this node's service lease expires.
     lease_until: u64,
 }
 
@@ -157,13 +158,14 @@ impl Cluster {
         self.nodes[node].state.applied().map_or(0, |applied| applied.index as usize + 1)
     }
 
-    /// The leadership of a node, if it may act as the leader.
+    /// Returns the node's leader state if the node considers itself the leader and has applied all entries
+    /// from earlier terms.
     fn acts(&self, node: usize) -> Option<&Leadership> {
         let leads = self.nodes[node].leads.as_ref()?;
         (self.applied(node) >= leads.inherited).then_some(leads)
     }
 
-    /// Whether a majority would accept entries of this node.
+    /// Whether this node can commit entries, which requires that a majority has not moved on to a later term.
     fn can_commit(&self, leader: usize) -> bool {
         let Some(leads) = self.acts(leader) else { return false };
         self.nodes.iter().filter(|node| node.term <= leads.term).count() >= MAJORITY
@@ -202,7 +204,8 @@ impl Cluster {
         }
     }
 
-    /// When the newest heartbeats accepted by a majority were sent.
+    /// Returns the latest time at which a majority is known to have followed this leader, judging by the
+    /// heartbeats that the followers have accepted.
     fn followed_at(&self, leader: usize) -> Option<u64> {
         let leads = self.acts(leader)?;
         let mut followed: Vec<u64> = leads.followed.iter().copied().flatten().collect();
@@ -272,7 +275,8 @@ impl Cluster {
         }
     }
 
-    /// Declares overdue nodes down. Their service leases must have ended.
+    /// Finds the nodes that the leader would now declare down, and fails if any still has a valid service
+    /// lease.
     fn declare_down(&mut self, leader: usize) -> Result<(), TestCaseError> {
         if !self.can_commit(leader) {
             return Ok(());
@@ -367,8 +371,8 @@ fn every_rule_is_needed() {
                 DeclareDown { leader: 0 },
             ],
         ),
-        // The new leader applied the short timeouts long ago. The old leader had not applied them, and
-        // extended a lease.
+        // Node 0 applies the short timeouts long before it becomes the leader. Meanwhile the old leader, node
+        // 2, has not applied them, and extends a service lease under the long timeouts.
         (
             BrokenRule::WaitsForOthersToo,
             long,
@@ -387,7 +391,8 @@ fn every_rule_is_needed() {
                 DeclareDown { leader: 0 },
             ],
         ),
-        // The old leader's followers promised a shorter leader lease than the newest settings specify.
+        // The new leader assumes that its voters have waited for the new, long leader lease to expire. In
+        // fact they were bound only by the old, shorter lease.
         (
             BrokenRule::ReliesOnNewestPromise,
             long,

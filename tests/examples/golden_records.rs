@@ -35,7 +35,7 @@ use tokio::time;
 
 type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
-/// An artificial machine SID for the records.
+/// A made-up machine SID, which keeps the SID of the real machine out of the golden records.
 const MACHINE_SID: &str = "S-1-5-21-1-2-3";
 
 /// Time limit for the break of a lease.
@@ -61,7 +61,8 @@ async fn main() -> Result<()> {
     Scene::open(&version, directory)?.play().await
 }
 
-/// One smbd with the shim, and a sidecar that records its requests.
+/// The setup that produces the golden records: an `smbd` with the shim, and a fake sidecar that records the
+/// shim's requests.
 struct Scene {
     smbd: Smbd,
     site: SambaSite,
@@ -181,7 +182,7 @@ impl Scene {
         self.lease_break().await
     }
 
-    /// Another client opens a leased file and waits for the break.
+    /// Writes the golden records of a lease break, during which a second client waits to open the file.
     async fn lease_break(&self) -> Result<()> {
         let lease = rwh_lease(b"lease-key-wanted", LeaseVersion::V2 { epoch: 0 });
         let wanted = durable_v2("wanted.txt", 9, 60).with_lease(lease);
@@ -287,7 +288,7 @@ impl Scene {
         Ok(())
     }
 
-    /// Writes the present records of all databases.
+    /// Writes the current contents of all databases to the golden file `name`.
     fn dump(&self, name: &str, about: &str) -> Result<()> {
         let mut records = Vec::new();
         for database in Database::ALL {
@@ -390,7 +391,7 @@ fn serve(mut stream: UnixStream, Recorder { page, stores }: &Recorder) {
             stores.lock().expect("no thread panicked").extend(stored);
             let reply = match request {
                 Request::Hello { instance, .. } => {
-                    // The service lease lasts until this program ends.
+                    // Grant a service lease that never expires, so that `smbd` does not self-fence.
                     let service = BoundService {
                         instance,
                         incarnation: 1,
@@ -400,8 +401,8 @@ fn serve(mut stream: UnixStream, Recorder { page, stores }: &Recorder) {
                     page.lock().expect("no thread panicked").lease().bind(&service, u64::MAX);
                     Reply::Welcome
                 }
-                // Reply that a change has been announced without a time limit, so that the shim accepts the
-                // file even if it has changed.
+                // Make every reclaim pass the shim's check that the file is unchanged, by replying that
+                // changes to the file have been announced for an unlimited time.
                 Request::StoreOpen { intent: shim_protocol::Intent::Claim, .. } => Reply::Claimed {
                     known: Some(FileState { changing_until_ns: i64::MAX, ..FileState::default() }),
                 },

@@ -37,7 +37,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
 }
 
 async fn play(Arguments { first, second }: Arguments) -> Result<(), Box<dyn Error>> {
-    // The instance is a random value that stays the same until the server ends.
+    // Each server identifies its current run by a random `Instance`, which it keeps until it exits.
     let alpha = SmbServer::attach(&first, Instance(rand::random())).await?;
     let beta = SmbServer::attach(&second, Instance(rand::random())).await?;
     println!("attached as {} and {} (node.incarnation)", alpha.owner(), beta.owner());

@@ -5,7 +5,8 @@
 //! The harness counts nodes from 0; their ids in the cluster start at 1. Each sidecar is a process of its
 //! own, so that it can be killed, paused and restarted alone. All processes end with the harness.
 
-/// [`wait::try_until`] for a cluster. It also fails when a sidecar has ended, and shows the logs.
+/// Like [`wait::try_until`], but fails early if a sidecar has exited, and adds the sidecars' logs to the
+/// error.
 macro_rules! until {
     ($cluster:ident, $condition:expr, $($what:tt)+) => {
         wait::try_until!({
@@ -184,7 +185,8 @@ pub struct ClusterOptions {
     pub clusterd: bool,
     /// Tunables of CTDB that differ from its defaults.
     pub ctdb_tunables: Vec<(&'static str, u32)>,
-    /// Whether the nodes have Holdfast: a sidecar, and the shim in `smbd`. The control has neither.
+    /// Whether the nodes run Holdfast, which means a sidecar and the shim in `smbd`. If not, they run plain
+    /// Samba.
     pub protected: bool,
     /// Whether the nodes have certificates and use TLS. Otherwise they use plain text.
     pub tls: bool,
@@ -269,7 +271,8 @@ impl ClusterOptions {
         Self { clustering: Clustering::Ctdb, ..Self::with_samba(program, samba) }
     }
 
-    /// Three nodes that form one Samba cluster with `clusterd`. Its [control](Self::unprotected) has ctdbd.
+    /// Three nodes that form one Samba cluster with `clusterd`. If [`Self::unprotected`] is applied to these
+    /// options, the nodes run `ctdbd` instead.
     pub fn all_active(program: impl Into<PathBuf>, samba: SambaTools) -> Self {
         Self { clusterd: true, ..Self::with_ctdb(program, samba) }
     }
@@ -329,8 +332,8 @@ impl ClusterOptions {
         Self { machines: machines.to_vec(), ..self }.with_tls()
     }
 
-    /// Sets a timeout of 0.6 s. Use this only to test short timeouts, because a busy machine can make a node
-    /// self-fence.
+    /// Selects the profile that declares a node down after 0.6 s. Use this only to test short timeouts,
+    /// because a busy machine can then make a node self-fence.
     #[must_use]
     pub fn fast(self) -> Self {
         self.with_profile(Profile::Fast)
@@ -363,7 +366,8 @@ pub struct Cluster {
     volumes: Vec<(String, Volume)>,
     _above_volumes: Option<Mounted>,
     site: Option<Arc<SambaSite>>,
-    /// Makes the certificates. `None` without TLS.
+    /// The certificate authority that issues the nodes' certificates, or `None` if the cluster does not use
+    /// TLS.
     authority: Option<Authority>,
     /// The data, run directories and logs of the sidecars.
     _dir: TempDir,
@@ -534,7 +538,7 @@ impl Cluster {
         self.nodes.len()
     }
 
-    /// Always false.
+    /// Whether the cluster has no nodes, which is never the case.
     pub fn is_empty(&self) -> bool {
         self.nodes.is_empty()
     }
@@ -553,7 +557,7 @@ impl Cluster {
         Arc::clone(self.site.as_ref().expect(WITHOUT_SAMBA))
     }
 
-    /// A user with access to every node.
+    /// The credentials of an SMB user who can log in on every node.
     pub fn credentials(&self) -> Credentials {
         self.site().credentials()
     }
@@ -596,8 +600,8 @@ impl Cluster {
         }
     }
 
-    /// Sends a signal to a node's client of the cluster file system, and disconnects the node's machine.
-    /// SIGCONT reconnects the machine instead.
+    /// Sends a signal to the process through which a node accesses the cluster file system. For SIGCONT, also
+    /// reconnects the node's machine to the network; for any other signal, disconnects it.
     fn signal_machine(&self, node: usize, signal: Signal) {
         if let Some(fs) = &self.fs {
             fs.cut_off(node, signal != Signal::SIGCONT);
@@ -861,7 +865,8 @@ impl Cluster {
         // up.
         let wanted = if smbd.is_running() { newest } else { newest + 1 };
         match smbd.start().await {
-            // The node's `clusterd` was expelled while `smbd` was starting.
+            // With `clusterd`, the start can fail because the node was expelled from the Samba cluster in the
+            // meantime. Let the caller try again.
             Err(_) if clusterd.is_some() => return Ok(false),
             started => started?,
         }
@@ -895,8 +900,8 @@ impl Cluster {
                 && !*is_paused
                 && clusterd.as_ref().is_none_or(Clusterd::serves)
                 && sidecar.as_mut().is_some_and(ProcessGroup::is_running)
-                // Do not wait for the old `smbd`'s children: they may hang in the storage until the caller
-                // ends the fault.
+                // On a cluster file system, skip the restart if the old `smbd`'s children cannot be killed at
+                // once. They may be stuck in I/O until the caller ends the storage fault.
                 && (self.fs.is_none() || smbd.try_kill())
             {
                 // An error means that `smbd` self-fenced again during its start. The next call retries.
@@ -1067,13 +1072,14 @@ impl Cluster {
         self.drop_packets(other, one, true);
     }
 
-    /// Reverts [`Cluster::cut_link`], and panics under the same condition.
+    /// Reverts [`Cluster::cut_link`]. Like that method, it panics if the cluster's links cannot be cut.
     pub fn mend_link(&self, one: usize, other: usize) {
         self.drop_packets(one, other, false);
         self.drop_packets(other, one, false);
     }
 
-    /// Cuts or mends a link in one direction, and panics as [`Cluster::cut_link`] does.
+    /// Starts or stops dropping the packets from node `from` to node `to`. Like [`Cluster::cut_link`], it
+    /// panics if the cluster's links cannot be cut.
     pub fn drop_packets(&self, from: usize, to: usize, drops: bool) {
         match &self.fs {
             Some(fs) => fs.machines[from].drop_packets_to(&fs.machines[to], drops),
@@ -1081,8 +1087,8 @@ impl Cluster {
         }
     }
 
-    /// Lets the links between a node and the others drop large packets, as with a wrong MTU, or carry them
-    /// again. Heartbeats still arrive.
+    /// Starts or stops dropping large packets between a node and its peers, as a wrong MTU would. Heartbeats
+    /// are small, and still arrive.
     ///
     /// # Panics
     /// In a cluster without [wires](ClusterOptions::wires).
@@ -1207,7 +1213,7 @@ impl Cluster {
         listing.await.with_context(|| no_answer(node))
     }
 
-    /// The leader, once a majority of all nodes agree on it.
+    /// Waits until a majority of the members agree on a leader, and returns that leader.
     pub async fn leader(&mut self) -> Result<usize> {
         until!(self, self.agreed_leader().await, "a leader")
     }
@@ -1333,8 +1339,9 @@ impl Node {
         set_mode(&dir, 0o755)?;
         set_mode(&run_dir, 0o755)?;
         let ctdbd = site.zip(addresses.ctdbds.as_ref()).map(|(site, addresses)| {
-            // With relays, CTDB gets no cluster lock, because a cut would not affect the lock file. A leader
-            // that is cut off would keep the lock, and the other nodes could not recover.
+            // Run CTDB without a cluster lock if the nodes are connected through relays. Cutting a relay does
+            // not affect the lock file, so an isolated leader would keep the lock, and the other nodes could
+            // not recover.
             let lock = (!options.wires).then(|| site.dir().join("ctdb-lock"));
             let base = dir.join("ctdb");
             let tunables = &options.ctdb_tunables;
@@ -1471,12 +1478,12 @@ fn protecting(run_dir: &Path, release: &Release) -> Result<[(String, String); 2]
     Ok([variable("LD_PRELOAD", &shim), variable("HOLDFAST_RUN_DIR", run_dir)])
 }
 
-/// The id of a node in the cluster.
+/// Converts the harness's node index, which starts at 0, to the cluster's node id, which starts at 1.
 pub fn node_id(node: usize) -> u64 {
     node as u64 + 1
 }
 
-/// The node with this id.
+/// Converts the cluster's node id, which starts at 1, to the harness's node index, which starts at 0.
 pub(crate) fn node_index(id: u64) -> Option<usize> {
     usize::try_from(id.checked_sub(1)?).ok()
 }

@@ -1,6 +1,7 @@
-//! A real CephFS or GlusterFS from the machine's packages. The storage daemons run on one [`Machine`]. Each
-//! file server runs on another machine, with its own storage client. The harness is a further client.
-//! Everything is set up with the commands of the guides. Needs [`crate::machines::enter_network`].
+//! Runs a real CephFS or GlusterFS from the installed packages. The storage daemons run on one simulated
+//! [`Machine`]. Each file server has its own machine and storage client, and the harness mounts the storage
+//! too. The mount options and several setup commands are read from the guides in `docs/operating`. Call
+//! [`crate::machines::enter_network`] before using this module.
 
 use std::{
     fs, io,
@@ -52,13 +53,13 @@ impl FsKind {
 /// The parameters of a [`ClusterFs`].
 #[derive(Clone, Copy, Debug)]
 pub struct FsOptions {
-    /// The storage.
+    /// Which cluster file system to run, and how Samba accesses it.
     pub kind: FsKind,
     /// The type of the GlusterFS volume, which has three bricks. An empty string selects a distributed
     /// volume.
     pub volume_type: &'static str,
-    /// Whether the bricks are on the file servers. When a node dies, its brick is only disconnected, not
-    /// killed.
+    /// Whether the GlusterFS bricks run on the file servers instead of a separate storage machine. When a
+    /// test kills a node, the node's brick is disconnected but keeps running.
     pub has_local_bricks: bool,
     /// Whether GlusterFS uses the options from `docs/operating/glusterfs.md` instead of its defaults.
     pub is_tuned: bool,
@@ -99,7 +100,8 @@ impl Drop for Unsealed {
 }
 
 impl ClusterFs {
-    /// Starts the storage, and moves the shares of a site there.
+    /// Starts the cluster file system, and replaces the share directories of `site` with symbolic links into
+    /// it.
     pub async fn start(options: FsOptions, site: &SambaSite, nodes: usize) -> io::Result<Self> {
         let [point, etc, fstab] = ["storage", "etc-ceph", "fstab"].map(|name| site.dir().join(name));
         [&point, &etc].into_iter().try_for_each(fs::create_dir)?;
@@ -202,7 +204,8 @@ impl ClusterFs {
         Ok(this)
     }
 
-    /// The lines of `smb.conf` for a share in this directory of the storage.
+    /// Returns the `smb.conf` section for a share that serves `directory`, a path relative to the root of the
+    /// cluster file system.
     pub(crate) fn share_section(&self, share: &str, directory: &Path) -> String {
         let path = if self.options.kind.is_mounted() { &self.point } else { Path::new("/") }.join(directory);
         let module = match self.options.kind {
@@ -234,9 +237,9 @@ impl ClusterFs {
         self.machines[node].cut_from(&self.server, is_cut);
     }
 
-    /// Drops all packets between a node and the other machines, or delivers them again. The node's TCP resets
-    /// still reach its SMB clients. In production, the node that takes over the address would send these
-    /// resets.
+    /// Drops all packets between a node and the other servers if `is_cut` is true, and restores the links
+    /// otherwise. The link to the SMB clients stays up, so that they receive the node's TCP resets. In
+    /// production, they would get these resets from the node that takes over the public address.
     pub fn cut_off(&self, node: usize, is_cut: bool) {
         self.cut_storage_link(node, is_cut);
         for (_, other) in self.machines.iter().enumerate().filter(|(other, _)| *other != node) {
@@ -267,7 +270,8 @@ impl ClusterFs {
         ));
     }
 
-    /// Stops the OSD or the bricks for a time, and returns at once.
+    /// Pauses the storage daemons (Ceph's OSD or the GlusterFS bricks) for `time`. Returns without waiting
+    /// for them to resume.
     pub fn stall(&self, time: Duration) {
         let daemons = self.server.processes(|name| ["ceph-osd", "glusterfsd"].contains(&name));
         let pids: String = daemons.iter().map(|pid| format!(" {pid}")).collect();
@@ -279,7 +283,8 @@ impl ClusterFs {
         self.server.sh("ceph mds fail 0");
     }
 
-    /// Connects a node's machine, and mounts the storage anew.
+    /// Simulates the boot of a node's machine: restores its network links, and remounts the storage if the
+    /// node uses a mount.
     pub(crate) fn boot(&self, node: usize) {
         self.cut_off(node, false);
         if self.options.kind.is_mounted() {

@@ -34,10 +34,11 @@ use crate::{
 /// explicitly.
 const HELPER_DIR: &str = "/usr/libexec/ctdb";
 
-/// The distribution's `ctdb.conf`. Each node appends to a copy.
+/// The `ctdb.conf` that the distribution ships. Each node gets a copy with its own settings appended.
 const SHIPPED_CONFIG: &str = "/etc/ctdb/ctdb.conf";
 
-/// A directory of each node that comes first in its sidecar's PATH, so that tests can replace `ctdb`.
+/// The name of a per-node directory that comes first in the sidecar's PATH. Tests put a script there to
+/// replace the `ctdb` command.
 const PROGRAM_DIR: &str = "programs";
 
 /// The port of every `ctdbd`. It is not configurable.
@@ -90,7 +91,8 @@ impl CtdbAddresses {
         Ok(Self { own, seen, machines: Vec::new() })
     }
 
-    /// The list of nodes for one `ctdbd`: its own address, and those at which it reaches the others.
+    /// Returns the contents of the `nodes` file for the `ctdbd` with node number `pnn`. That daemon is listed
+    /// under the address at which it listens, and its peers under the addresses at which it can reach them.
     fn list_of(&self, pnn: usize) -> String {
         let mut addresses = self.seen.clone();
         addresses[pnn] = self.own[pnn];
@@ -103,9 +105,11 @@ impl CtdbAddresses {
 pub struct CtdbStatus {
     /// For each node, whether it is connected and healthy. A disabled node can still be healthy.
     pub healthy: Vec<bool>,
-    /// For each node, whether an operator has disabled it: it takes part, but gets no addresses.
+    /// For each node, whether an operator has disabled it. A disabled node stays in the cluster, but gets no
+    /// public addresses.
     pub disabled: Vec<bool>,
-    /// The number of the newest recovery; `None` before the first.
+    /// The generation id that CTDB assigned in its latest recovery, or `None` if there has been no recovery
+    /// yet.
     pub generation: Option<u32>,
     /// Whether no recovery is in progress or pending. A recovery is pending if the healthy nodes differ from
     /// the nodes that took part in the last recovery. After a node dies, `ctdbd` can take seconds to start
@@ -127,9 +131,9 @@ pub struct Ctdbd {
 }
 
 impl Ctdbd {
-    /// Configures a node's `ctdbd` below `base`, without starting it. The cluster lock is a file that `ctdbd`
-    /// creates. It has to be the same for all nodes of a cluster, or `None` for all. `tunables` are the lines
-    /// of `ctdb.tunables`.
+    /// Configures a node's `ctdbd` in the directory `base`, without starting it. `cluster_lock` is the path
+    /// of the lock file, which `ctdbd` creates. All nodes of a cluster must be given the same value for it.
+    /// `tunables` are written to `ctdb.tunables`.
     pub fn prepare(
         tools: &SambaTools,
         base: &Path,
@@ -176,7 +180,8 @@ impl Ctdbd {
         })
     }
 
-    /// Lets `ctdbd` manage a public address with CTDB's own event script, from its next start on.
+    /// Configures `ctdbd` to manage a public address with CTDB's own event script. This takes effect when
+    /// `ctdbd` is next started.
     pub(crate) fn add_public_address(&self, address: std::net::IpAddr, interface: &str) -> io::Result<()> {
         fs::write(self.base.join("rc.local"), include_str!("ctdb-rc.local"))?;
         let script = format!(
@@ -314,7 +319,7 @@ fn healthy(status: &CtdbStatus) -> Vec<usize> {
     nodes.filter(|&(_, &healthy)| healthy).map(|(node, _)| node).collect()
 }
 
-/// Parses the output of `ctdb status`. `None` if it is something else.
+/// Parses the output of `ctdb status`. Returns `None` if `text` is not a status, such as an error message.
 fn parse_status(text: &str) -> Option<CtdbStatus> {
     let after = |prefix: &str| text.lines().find_map(|line| line.strip_prefix(prefix)).map(str::trim);
     let state_of = |line| str::split_whitespace(str::strip_prefix(line, "pnn:")?).nth(2);

@@ -51,8 +51,8 @@ pub fn sidecar_main_if_asked() -> Option<ExitCode> {
     release.newest_version().map(node::cli::main)
 }
 
-/// Adds two supervised tasks to a sidecar, so that tests can exercise the supervisor. One panics on SIGUSR1,
-/// and the other returns on SIGUSR2.
+/// Adds two dummy tasks to a sidecar, so that tests can check how it reacts when a supervised task ends. The
+/// first task panics on SIGUSR1, and the second returns on SIGUSR2.
 #[tokio::main(flavor = "current_thread")]
 async fn plant_tasks() {
     let on = |kind| signal(kind).expect("a process can handle signals");

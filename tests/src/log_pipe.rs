@@ -15,12 +15,13 @@ use std::{
 /// How often a blocked reader checks whether it may continue.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Copies lines to a file until it is dropped and all writers have ended.
+/// A pipe whose lines a background thread copies to a log file. The thread ends once this value has been
+/// dropped and all writers have closed the pipe.
 #[derive(Debug)]
 pub(crate) struct LogPipe {
     writer: PipeWriter,
     is_blocked: Arc<AtomicBool>,
-    /// Whether the reader has noticed `is_blocked`.
+    /// Whether the reading thread has noticed `is_blocked` and paused.
     has_stopped: Arc<AtomicBool>,
 }
 
@@ -50,11 +51,12 @@ impl LogPipe {
         self.writer.try_clone()
     }
 
-    /// Stops or resumes reading. A blocked pipe is filled with empty lines, so that the next write waits.
+    /// Pauses or resumes the thread that reads from the pipe. When pausing it, also fills the pipe with empty
+    /// lines, so that the program's next write blocks.
     pub(crate) fn block(&self, is_blocked: bool) -> io::Result<()> {
         self.is_blocked.store(is_blocked, Ordering::Relaxed);
-        // Reopen the pipe rather than duplicating the descriptor. On a duplicate, O_NONBLOCK would also
-        // affect the program.
+        // Filling the pipe needs a non-blocking descriptor, so reopen the pipe through `/proc`. A duplicated
+        // descriptor would share `O_NONBLOCK` with the program that logs to the pipe.
         let path = format!("/proc/self/fd/{}", self.writer.as_raw_fd());
         let mut filler = File::options().write(true).custom_flags(libc::O_NONBLOCK).open(path)?;
         let mut fill = || while filler.write(&[b'\n'; 4096]).is_ok() {};

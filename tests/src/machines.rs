@@ -28,8 +28,9 @@ use nix::{
     unistd::Pid,
 };
 
-/// The host part of the bridge's addresses, from which the harness and its clients connect. The networks are
-/// 192.0.2.0/24 and 2001:db8::/64, which are reserved for examples (RFC 5737, RFC 3849).
+/// The host number in the IP addresses of the bridge, which the harness and its clients use as their source
+/// addresses. The networks are 192.0.2.0/24 and 2001:db8::/64, which are reserved for examples (RFC 5737, RFC
+/// 3849).
 const HARNESS: u8 = 1;
 
 /// A simulated machine with its own network namespace.
@@ -50,7 +51,8 @@ struct Separate {
     guard: Child,
 }
 
-/// The script of [`Separate::guard`]. `$0` is the inode of the network namespace.
+/// The script that [`Separate::guard`] runs. Once its standard input closes, it kills every process in the
+/// network namespace whose inode number is `$0`.
 const GUARD: &str = r#"read -r _
     for round in 1 2 3; do kill -9 $(find /proc/[0-9]*/ns/net -lname "net:?$0?" | cut -d/ -f3); done"#;
 
@@ -111,8 +113,9 @@ impl Machine {
             let network = network?;
             let mut guard = Command::new("sh");
             guard.args(["-c", GUARD, &network.metadata()?.ino().to_string()]).process_group(0);
-            // The guard keeps the namespace open, so that its inode number is not reused for another
-            // namespace.
+            // The guard shell finds the processes to kill by the inode number of their network namespace.
+            // Pass it the namespace as standard output, so that the namespace stays open and the number
+            // cannot be reused.
             let guard = guard.stdin(Stdio::piped()).stdout(network).stderr(Stdio::null()).spawn()?;
             nix::sys::prctl::set_child_subreaper(true)?;
             unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWUTS)?;
@@ -144,7 +147,8 @@ impl Machine {
         wanted.filter_map(|process| process.file_name().to_str()?.parse().ok()).collect()
     }
 
-    /// Drops the packets between two machines without any error, or delivers them again.
+    /// Silently drops all packets between this machine and `other` if `is_cut` is true, and restores the link
+    /// otherwise.
     pub(crate) fn cut_from(&self, other: &Self, is_cut: bool) {
         self.drop_packets_to(other, is_cut);
         other.drop_packets_to(self, is_cut);
@@ -188,7 +192,8 @@ impl Machine {
         SocketAddr::new(self.address(), port)
     }
 
-    /// Another address of this network, which no machine has yet.
+    /// Returns an IPv4 address in the test network that is not the fixed address of any machine. Every call
+    /// returns the same address.
     pub fn free_address() -> IpAddr {
         Self::address_of(100)
     }
@@ -198,8 +203,8 @@ impl Machine {
         Self::ipv6_address_of(100)
     }
 
-    /// Adds an address to this machine. Also flushes the address from the harness's neighbour cache, which
-    /// has the same effect as a cluster manager's announcement.
+    /// Adds an IP address to this machine. Also flushes the address from the harness's neighbour cache, in
+    /// place of the gratuitous ARP that a cluster manager would send.
     ///
     /// # Panics
     /// If the `ip` command fails.
@@ -262,14 +267,14 @@ impl Machine {
         self.set_port("up");
     }
 
-    /// Lets the switch drop this machine's packets, or forward them again. Its link stays up, as when a
-    /// switch reconverges.
+    /// Makes the simulated switch drop this machine's packets if `drops` is true, and forward them otherwise.
+    /// The machine still sees its link as up, as it would while a real switch reconverges.
     ///
     /// # Panics
     /// If the `ip` command fails.
     pub fn drop_packets(&self, drops: bool) {
-        // Detach the port from the bridge. If it were only disabled, the kernel would enable it again at the
-        // next link event.
+        // To drop the packets, detach the machine's port from the bridge. Disabling the port is not enough,
+        // because the kernel would enable it again at the next link event.
         let master: &[&str] = if drops { &["nomaster"] } else { &["master", "bridge"] };
         run(Command::new("ip").args(["link", "set", &format!("port{}", self.number)]).args(master));
     }

@@ -31,10 +31,10 @@ use crate::{
     smb_server::{SmbServer, SmbServerError},
 };
 
-/// Requests of one server that are in flight at a time.
+/// The maximum number of requests that one simulated SMB server has in flight.
 const PIPELINED: usize = 512;
 
-/// Time limit for any answer. A longer wait counts as no answer.
+/// How long to wait for a sidecar to answer a request before the test fails.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// How long to wait after a step before checking that the servers still have their service leases.
@@ -46,14 +46,14 @@ const GROWTH_IGNORED: u64 = 1 << 20;
 /// A cluster, its servers and their opens.
 #[derive(Debug)]
 pub struct ManyOpens {
-    // This field is dropped first, so that no server outlives its sidecar.
+    // This field is declared before `cluster`, so that the SMB servers are dropped before their sidecars.
     servers: Vec<SmbServer>,
     cluster: Cluster,
-    /// What happens to each node.
+    /// Which node is killed, which has its sidecar restarted, and which takes over.
     roles: Roles,
-    /// The client of each node. It uses a share of its own.
+    /// One simulated client per node. Each client uses a different share.
     clients: Vec<SimulatedClient>,
-    /// Number of all opens.
+    /// The total number of opens in the cluster.
     opens: usize,
 }
 
@@ -71,15 +71,15 @@ struct Roles {
 /// The result of one step.
 #[derive(Clone, Debug)]
 pub struct Step {
-    /// The step.
+    /// A description of the step, for the report.
     pub what: &'static str,
     /// How long the step took.
     pub elapsed: Duration,
     /// When each part of the step finished, counted from the start of the step.
     pub times: Vec<Duration>,
-    /// Nodes whose servers lost their leases.
+    /// The nodes whose SMB servers have lost their service leases.
     pub leases_lost: Vec<usize>,
-    /// Opens that were not reclaimed.
+    /// The number of opens that could not be reclaimed.
     pub opens_lost: usize,
     /// The highest peak memory use among the running sidecars, in bytes.
     pub peak_memory: u64,
@@ -121,8 +121,9 @@ impl fmt::Display for Step {
 impl ManyOpens {
     /// Starts a cluster and its servers. Two of the servers open a total of `opens` files.
     pub async fn make(mut options: ClusterOptions, opens: usize) -> Result<(Self, Step)> {
-        // All opens belong to one user. Each is charged at most 3 KiB, and new opens may fill only three
-        // quarters of a budget. So 4 KiB for each open is enough.
+        // Raise the size limits of the replicated state so that all opens fit. This includes the per-user
+        // limit, because all opens belong to one user. An open counts as at most 3 KiB, and new opens may
+        // fill only three quarters of a limit, so 4 KiB per open is enough.
         let budget = (opens + PIPELINED) as u64 * 4096;
         options.limits.extend([("state_bytes_max", budget), ("user_bytes_max", budget)]);
         let mut cluster = Cluster::start(options).await?;
@@ -145,7 +146,8 @@ impl ManyOpens {
         Ok((many, step))
     }
 
-    /// Lists all opens once for each operator, at the same time. The operators are spread over the nodes.
+    /// Simulates `operators` administrators who all list every open at the same time. Their requests are
+    /// spread over the nodes.
     pub async fn list(&self, operators: usize) -> Result<Step> {
         let begun = Instant::now();
         let listings = (0..operators).map(|operator| async move {
@@ -161,13 +163,15 @@ impl ManyOpens {
         Ok(self.cluster.status(self.roles.taking).await?.term)
     }
 
-    /// Kills and restarts the sidecar of a server that holds half of the opens. The server continues.
+    /// Kills and restarts the sidecar of an SMB server that holds half of the opens. The server itself keeps
+    /// running.
     pub async fn restart_sidecar(&mut self) -> Result<Step> {
         let node = self.roles.restarting;
         let begun = Instant::now();
         self.cluster.kill_sidecar(node)?;
         self.cluster.start_sidecar(node)?;
-        // Once the sidecar grants an open, it has loaded the whole state.
+        // Open a file to measure how long the restart takes. The sidecar grants the open only after it has
+        // loaded the whole state.
         let server = &self.servers[node];
         let open = self.clients[node].description("after the restart");
         let mut times = Vec::new();
@@ -230,7 +234,8 @@ impl ManyOpens {
         Ok(())
     }
 
-    /// Ends a step, and finds the servers that have lost their leases.
+    /// Builds the result of a finished test step, after checking which SMB servers have lost their service
+    /// leases.
     async fn step(
         &self,
         what: &'static str,
@@ -270,7 +275,8 @@ impl ManyOpens {
     }
 }
 
-/// Makes a request. `None` if it is refused, or if the server has lost its lease and thus all its opens.
+/// Sends a request, and retries if the answer is lost. Returns `None` if the cluster rejects the request, or
+/// if the SMB server has lost its service lease.
 async fn unless_stopped<T, F: Future<Output = Result<T, SmbServerError>>>(
     what: &'static str,
     request: impl Fn() -> F,

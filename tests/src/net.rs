@@ -25,7 +25,8 @@ const PORT_MAX: u16 = 32_000;
 
 static NEXT_PORT: AtomicU16 = AtomicU16::new(PORT_MIN);
 
-/// The address of this process: 127.64.0.0 plus the process id, which has at most 22 bits.
+/// Returns the loopback address reserved for this process: 127.64.0.0 plus the process id, which has at most
+/// 22 bits.
 pub fn loopback_address() -> Ipv4Addr {
     const NETWORK: u32 = u32::from_be_bytes([127, 64, 0, 0]);
     const PID_BITS: u32 = (1 << 22) - 1;
@@ -73,9 +74,9 @@ pub async fn http(address: SocketAddr, method: &str, path: &str, host: &str) -> 
     Ok((status.ok_or(io::ErrorKind::InvalidData)?, body.to_owned()))
 }
 
-/// The inode of the socket whose own address is `local` and whose peer is `remote`, in the network of process
-/// `pid`. The process that owns the socket
-/// has a file descriptor that links to `socket:[INODE]`. `None` if there is no such connection.
+/// Returns the inode of the TCP socket that connects `local` to `remote` in the network namespace of process
+/// `pid`, or `None` if there is no such connection. The inode identifies the socket's owner, which has a file
+/// descriptor that links to `socket:[INODE]`.
 pub fn socket_of_connection(pid: u32, local: SocketAddr, remote: SocketAddr) -> io::Result<Option<u64>> {
     let sockets = TcpTable::of(pid)?;
     let connection = sockets.iter().find(|socket| (socket.local, socket.remote) == (local, remote));

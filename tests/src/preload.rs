@@ -24,7 +24,7 @@ impl Preload {
         Ok(Self(dir))
     }
 
-    /// A library that puts the time of day this many seconds forward.
+    /// Compiles a library that makes the wall clock appear `ahead_s` seconds ahead.
     pub fn clock(ahead_s: i32) -> io::Result<Self> {
         Self::compile(&format!("#define AHEAD {ahead_s}\n{}", include_str!("preload/clock.c")))
     }

@@ -32,15 +32,15 @@ use shim_protocol::proc_stat::ProcStat;
 /// Pause between two polls of a process that should end.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The guard's script. It waits until the harness closes the pipe or exits, and then kills process group
-/// `$1`.
+/// The script of the guard, a shell that cleans up after the harness. It waits until the harness exits or
+/// closes the shell's standard input, and then kills process group `$1`.
 const GUARD_SCRIPT: &str = r#"read -r _; kill -9 "-$1""#;
 
 /// A running program and all its descendants. Dropping it kills them.
 #[derive(Debug)]
 pub struct ProcessGroup {
     program: String,
-    /// The id of the first process and of the group.
+    /// The id of the process that was spawned, which is also the id of the process group.
     leader: Pid,
     guard: Child,
     /// The exit status of the first process, once it was reaped.
@@ -68,7 +68,8 @@ impl ProcessGroup {
             .process_group(0)
             .spawn()
             .inspect_err(|_| {
-                // Kill the group, because without a guard it could outlive the harness.
+                // The guard shell, which would kill the process group when the harness exits, could not be
+                // started. Kill the group now, so that it cannot outlive the harness.
                 let _ = killpg(leader, Signal::SIGKILL);
             })
             .context("cannot start /bin/sh")?;
@@ -80,12 +81,12 @@ impl ProcessGroup {
         self.leader.as_raw()
     }
 
-    /// Whether the first process is still running.
+    /// Whether the leader of the process group is still running.
     pub fn is_running(&mut self) -> bool {
         self.try_exit_status().is_none()
     }
 
-    /// The exit status of the first process, or `None` while it is running.
+    /// The exit status of the process group's leader, or `None` while it is running.
     pub fn try_exit_status(&mut self) -> Option<ExitStatus> {
         if self.exit_status.is_none() {
             self.reap(self.leader);
@@ -93,7 +94,8 @@ impl ProcessGroup {
         self.exit_status
     }
 
-    /// Waits until the first process ends by itself; `None` if it has not ended within `timeout`.
+    /// Waits for the process group's leader to exit, and returns its status. Returns `None` if it is still
+    /// running after `timeout`.
     pub async fn wait(&mut self, timeout: Duration) -> Option<ExitStatus> {
         let deadline = Instant::now() + timeout;
         loop {
@@ -107,11 +109,12 @@ impl ProcessGroup {
         }
     }
 
-    /// Sends SIGTERM to the first process, and returns when the whole group has ended. If the group is still
-    /// running after `timeout`, it is killed, and the result is an error.
+    /// Sends SIGTERM to the process group's leader, and waits until the whole group has exited. If that takes
+    /// longer than `timeout`, kills the group and returns an error.
     pub async fn terminate(&mut self, timeout: Duration) -> Result<()> {
         if self.is_running() {
-            // The process has not been reaped yet, so its id cannot have been reused.
+            // It is safe to signal this process id: the process has not been reaped yet, so the id cannot
+            // have been reused.
             let _ = kill(self.leader, Signal::SIGTERM);
         }
         let deadline = Instant::now() + timeout;
@@ -126,7 +129,8 @@ impl ProcessGroup {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        // The group has ended, but the guard still has to be killed and reaped.
+        // All processes of the group have exited. `kill` is still needed to end and reap the guard shell that
+        // watches over the group.
         self.kill()
     }
 
@@ -176,12 +180,13 @@ impl ProcessGroup {
             return Ok(());
         }
         self.send_kill();
-        // The guard is killed next, so that it cannot kill a later group with the same id.
+        // Kill the guard shell before reaping the process group. Once the group is reaped, its id may be
+        // reused, and the guard could kill unrelated processes.
         let _ = self.guard.kill();
         let _ = self.guard.wait();
 
-        // The harness inherits the children of the first process before it can reap that process. It is
-        // therefore enough to wait until the harness has no child left in the group.
+        // The harness is a subreaper, so it inherits the children of a dying process before it can reap that
+        // process. Once the harness has no child left in the group, all descendants are therefore gone.
         wait::try_blocking_until!(!self.reap(self.whole_group()), "its end")
             .map_err(|_| self.unkillable())?;
         self.gone = true;
@@ -278,7 +283,7 @@ pub(crate) fn stdout_of(command: &mut Command) -> io::Result<String> {
 
 impl Drop for ProcessGroup {
     fn drop(&mut self) {
-        // Callers that need the error call `kill` themselves.
+        // `drop` cannot report an error. Callers that need to see it call `kill` themselves.
         let _ = self.kill();
     }
 }
@@ -296,7 +301,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let pids = dir.path().join("pids");
         let mut command = Command::new("/bin/sh");
-        // A child, and a grandchild whose parent has ended before the kill.
+        // The script starts two `sleep` processes: an orphaned grandchild, whose parent exits at once, and a
+        // direct child.
         command.args([
             "-c",
             "(sleep 60 & echo $! >> $0); sleep 60 & echo $! >> $0; wait",

@@ -24,7 +24,8 @@ where
         return code;
     }
     let arguments = A::parse();
-    // Enter the new network namespace before the runtime starts its threads, so that they all inherit it.
+    // `--storage` and `--programs` need a private network namespace. Enter it before the runtime starts its
+    // threads, so that they all inherit it.
     let matches = A::command().get_matches();
     let is_given = |option: &&str| matches.try_contains_id(option).is_ok_and(|is_given| is_given);
     if let Some(option) = ["storage", "programs"].into_iter().find(is_given)

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-/// Median, 99th percentile and maximum by nearest rank, in ms. `None` without values.
+/// Returns the median, the 99th percentile and the maximum of `times` in ms, using the nearest-rank method.
+/// Returns `None` if `times` is empty.
 pub fn quantiles(times: &[Duration]) -> Option<[f64; 3]> {
     let mut times = times.to_vec();
     times.sort_unstable();

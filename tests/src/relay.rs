@@ -1,12 +1,12 @@
 //! TCP relays between the nodes of a cluster, with which tests can partition the network. Clients and
 //! operators bypass the relays.
 //!
-//! A cut is silent: connections stay open, no data arrives, and sent data waits. A real network behaves in
-//! this way until one end gives up. There is one difference: the relay accepts new connections during a cut,
-//! and they wait too.
+//! A cut link causes no errors: connections stay open, and their data is held back until the link is
+//! restored. A real network behaves in this way until one end times out. Unlike a real network, a relay
+//! accepts new connections during a cut, but it holds back their data too.
 //!
-//! A node connects from several sockets. A relay recognises the node by its process or by its source address.
-//! Connections that are not from a node are never cut.
+//! To apply a cut, a relay has to know which node opened a connection. It identifies the node by the process
+//! that owns the socket, or by the source address. Connections that are not from a node are never cut.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -39,30 +39,32 @@ use crate::{net, process};
 /// Maximum number of bytes forwarded at once.
 const BUFFER_LEN: usize = 64 << 10;
 
-/// The maximum number of buffers that a delayed connection holds. They add up to 4 MiB, which is more than
-/// loopback carries in a millisecond.
+/// The maximum number of buffers that a relay queues for a connection while it simulates latency. They add up
+/// to 4 MiB, which is more than the loopback interface carries in a millisecond.
 const IN_FLIGHT_MAX: usize = 64;
 
-/// The largest chunk, in bytes, that passes a link which drops large packets.
+/// When a link is set to drop large packets, only chunks of at most this many bytes are forwarded.
 const SMALL_LEN_MAX: usize = 1400;
 
 /// How long a relay pauses after a failed accept, which means that the process has run out of file
 /// descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// How old a connection must be before the relay looks up which process opened it. A cut triggers the lookup
-/// at once.
+/// How old a connection must be before the relay looks up which process opened it. If a link is cut earlier,
+/// the lookup happens as soon as the connection has data to forward.
 const LOOK_UP_AFTER: Duration = Duration::from_millis(200);
 
-/// The relays run at the same priority as the sidecars. With a lower priority, the busy sidecars of other
-/// tests would delay the relays for seconds, and no TLS handshake would end in time.
+/// The nice value of the relays' threads, which gives them the same priority as the sidecars. With a lower
+/// priority, the busy sidecars of other tests would delay the relays for seconds, and TLS handshakes would
+/// time out.
 const NICENESS: i32 = -10;
 
 /// All relays of a cluster. Dropping it closes all connections through them.
 #[derive(Debug, Default)]
 pub struct RelayNetwork {
     cuts: watch::Sender<Cuts>,
-    /// The node of each process id, for relays with [`Callers::Processes`].
+    /// Maps each process id to the node that the process belongs to. Relays with [`Callers::Processes`] use
+    /// it to tell which node opened a connection.
     processes: Arc<Mutex<BTreeMap<i32, usize>>>,
     /// The runtime of the relays. It is started when the first relay is created.
     runtime: Option<Runtime>,
@@ -76,7 +78,7 @@ struct Cuts {
     nodes: BTreeSet<usize>,
     /// The cut links, as pairs of sender and receiver.
     links: BTreeSet<(usize, usize)>,
-    /// Nodes that are cut off only for large packets.
+    /// The nodes whose links drop large packets but still carry small packets.
     small_only: BTreeSet<usize>,
 }
 
@@ -117,7 +119,7 @@ pub struct Caller {
 }
 
 impl RelayNetwork {
-    /// Relays that hold all data for this long, in each direction.
+    /// Creates a network whose relays simulate latency by delaying all data by `delay` in each direction.
     pub fn with_delay(delay: Duration) -> Self {
         Self { cuts: <_>::default(), processes: <_>::default(), runtime: None, delay }
     }
@@ -143,8 +145,8 @@ impl RelayNetwork {
             delay: self.delay,
             lookups: Handle::current(),
         };
-        // Raising the priority needs a privilege. A failure is harmless, because the sidecars then run at
-        // normal priority too.
+        // Try to give the relays' threads the same raised priority as the sidecars. This fails without
+        // privileges, which is harmless, because the sidecars then run at normal priority too.
         let raise_priority = || _ = rustix::process::setpriority_process(None, NICENESS);
         let start = || {
             Builder::new_multi_thread().worker_threads(1).on_thread_start(raise_priority).enable_all().build()
@@ -162,14 +164,15 @@ impl RelayNetwork {
         processes.insert(pid, node);
     }
 
-    /// Cuts the connections between a node and all others, or restores them. Other cuts stay.
+    /// Isolates `node` from all other nodes if `is_cut` is true, and ends the isolation otherwise. Other
+    /// network faults remain in effect.
     pub fn cut_off(&self, node: usize, is_cut: bool) {
         self.cuts.send_modify(|cuts| {
             _ = if is_cut { cuts.nodes.insert(node) } else { cuts.nodes.remove(&node) };
         });
     }
 
-    /// Lets the links of a node drop large packets, or carry them again. A connection stalls at its first
+    /// Sets whether the links of `node` drop large packets. While they do, a connection stalls at its first
     /// large packet.
     pub fn drop_large_packets(&self, node: usize, drops: bool) {
         self.cuts.send_modify(|cuts| {
@@ -200,7 +203,8 @@ struct Relay {
     processes: Arc<Mutex<BTreeMap<i32, usize>>>,
     cuts: watch::Receiver<Cuts>,
     delay: Duration,
-    /// The runtime on which processes are looked up. Unlike the relays' runtime, it has normal priority.
+    /// The runtime on which the relay looks up which process opened a connection. Unlike the runtime that
+    /// forwards the data, it has normal priority.
     lookups: Handle,
 }
 
@@ -244,7 +248,8 @@ impl Relay {
         };
         wire.mended(0).await;
         let Ok(target) = self.call(shown_as).await else {
-            // Reset the connection, so that the port appears to be closed.
+            // The target node is unreachable, so reset the caller's connection to make the port appear
+            // closed.
             let _ = caller.set_zero_linger();
             return;
         };
@@ -253,9 +258,10 @@ impl Relay {
         let _ = target.set_nodelay(true);
         let (from_caller, to_caller) = caller.into_split();
         let (from_target, to_target) = target.into_split();
-        // Look up the calling process before any cut. On a busy machine, looking up all connections at the
-        // moment of a cut takes a second or more, and would also stall the links that are not cut. The delay
-        // skips short-lived connections, of which there are hundreds per second while a node is down.
+        // Find out in advance which node opened this connection. If we waited until a link is cut, all
+        // connections would be looked up at once, which takes a second or more on a busy machine and also
+        // stalls the healthy links. Sleeping first avoids the lookup for short-lived connections, of which
+        // there are hundreds per second while a node is down.
         let from = wire.from.clone();
         let look_up = async {
             tokio::time::sleep(LOOK_UP_AFTER).await;
@@ -280,9 +286,9 @@ impl Relay {
         socket.connect(self.target).await
     }
 
-    /// The process at the other end of a connection to this relay.
+    /// Finds out which node, if any, has connected to this relay from the source address `end`.
     fn process_with_end(&self, end: SocketAddr) -> Origin {
-        /// The inode of a socket that no process owns any more.
+        /// The inode number that the kernel reports for a socket that no process owns any more.
         const NO_INODE: u64 = 0;
         let socket = net::socket_of_connection(std::process::id(), end, self.address).ok().flatten();
         let Some(socket) = socket.filter(|&socket| socket != NO_INODE) else { return Origin::Gone };
@@ -349,7 +355,8 @@ impl Wire {
         let mut buffer = vec![0; BUFFER_LEN];
         loop {
             let read = from.read(&mut buffer).await;
-            // Wait even if nothing was read, because a cut must also hold back the close of a connection.
+            // Wait while the link is cut. Do so even at the end of the stream, because the receiver must not
+            // see the connection close during a cut.
             self.mended(*read.as_ref().unwrap_or(&0)).await;
             match read {
                 Ok(len) if len > 0 && to.write_all(&buffer[..len]).await.is_ok() => {}
@@ -451,7 +458,8 @@ mod tests {
         let both_ways = |drops| (0..2).for_each(|from| wires.drop_packets(from, 1 - from, drops));
         assert_silent_until_mended(both_ways, &mut near, &mut far).await;
         wires.drop_packets(1, 0, true);
-        // The other direction, and cuts between other nodes, have no effect here.
+        // Data from node 0 must still reach node 1, although the opposite direction and the links to nodes 2
+        // and 3 are cut.
         wires.cut_off(2, true);
         wires.drop_packets(0, 3, true);
         near.write_u8(3).await.unwrap();

@@ -10,10 +10,11 @@ use statedb::{
 
 use crate::smb_server::{SmbServer, SmbServerError};
 
-/// A range that a client may lock.
+/// The byte-range lock that simulated clients take in tests.
 pub const RANGE: ByteRangeLock = ByteRangeLock { offset: 0, length: 100, exclusive: true };
 
-/// The durable timeout of these clients by default: longer than any failover on a busy machine.
+/// The default timeout of a simulated client's durable handles. It is longer than any failover takes, even on
+/// a busy machine.
 const TIMEOUT: Millis = Millis(120_000);
 
 /// A client machine that uses one share.
@@ -25,7 +26,7 @@ pub struct SimulatedClient {
 }
 
 impl SimulatedClient {
-    /// A new machine.
+    /// Creates a client of `share` with a random `ClientGuid`.
     #[must_use]
     pub fn new(share: &str) -> Self {
         Self { guid: ClientGuid(rand::random()), share: ShareName::new(share) }

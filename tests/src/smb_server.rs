@@ -50,7 +50,8 @@ use tonic::{Status, Streaming};
 /// The maximum number of unanswered requests. At this limit, the sidecar stops reading from the server.
 const REQUESTS_MAX: usize = 4096;
 
-/// Pause between two attempts to reach a sidecar that is restarting, or to get a share.
+/// How long to pause before retrying when the sidecar is unreachable, or when another server still serves a
+/// requested share.
 const RETRY_AFTER: Duration = Duration::from_millis(20);
 
 /// Why a request failed.
@@ -90,14 +91,14 @@ impl From<Rejection> for SmbServerError {
 /// What the cluster knows of a share. The server rebuilds its own records from this.
 #[derive(Debug, Default)]
 pub struct ShareContents {
-    /// The orphans, and the opens of this server.
+    /// The share's opens that either belong to this server or are orphans, which belong to no server.
     pub opens: BTreeMap<DurableFileId, Open>,
-    /// The files that a dead server should have deleted.
+    /// The file deletions that were still pending when a server died.
     pub deletions: Vec<pb::Deletion>,
 }
 
-/// A server that is attached to its sidecar. All clones are the same server. When the last one is dropped,
-/// the cluster declares the server down as soon as its service lease has ended.
+/// An SMB server that is attached to its sidecar. All clones refer to the same server. After the last clone
+/// is dropped, the service lease expires and the cluster declares the server down.
 #[derive(Clone, Debug)]
 pub struct SmbServer {
     owner: Owner,
@@ -116,9 +117,9 @@ struct Asked {
 }
 
 impl SmbServer {
-    /// Attaches a server to the sidecar of this machine, at `http://host:port` or `unix:/path`. Returns when
-    /// the server may serve, which needs a quorum. `instance` is a random value that stays the same until the
-    /// server ends.
+    /// Attaches an SMB server to the local sidecar, whose address is `http://host:port` or `unix:/path`.
+    /// Returns once the server is allowed to serve clients, which requires a quorum. `instance` is a random
+    /// id that the server chooses at startup and keeps until it stops.
     pub async fn attach(sidecar: &str, instance: Instance) -> Result<Self, SmbServerError> {
         let page =
             sidecar.strip_prefix("unix:").and_then(|socket| CString::new(format!("{socket}.lease")).ok());
@@ -244,7 +245,7 @@ impl SmbServer {
         }
     }
 
-    /// Waits for an answer until the lease ends.
+    /// Waits for `answer`, but fails with `Stopped` as soon as the server's service lease ends.
     async fn while_serving<T>(
         &self,
         answer: impl Future<Output = Result<T, SmbServerError>>,
@@ -257,7 +258,8 @@ impl SmbServer {
     }
 }
 
-/// Attaches, and waits until the server may serve.
+/// Sends an `Attach` request to the sidecar, and waits until the SMB server is allowed to serve clients.
+/// Returns the confirmation and the stream of later events.
 async fn attach(
     sidecar: &Channel,
     instance: Instance,
@@ -284,8 +286,9 @@ fn end_of_lease(until_monotonic_ns: u64) -> Instant {
 #[derive(Clone, Debug)]
 struct Lease {
     instance: Instance,
-    /// The path of the sidecar's shared page, if the server uses the unix socket. The lease in this page is
-    /// extended even while the sidecar is busy or restarting.
+    /// The path of the shared page, a memory-mapped file in which the end of the service lease is published.
+    /// The lease there is extended even while the sidecar is busy or restarting. `None` unless the server is
+    /// attached through the Unix socket.
     page: Option<CString>,
     /// The end of the lease according to the sidecar's messages.
     told: watch::Receiver<Instant>,
@@ -297,9 +300,10 @@ impl Lease {
         let mut end = *self.told.borrow_and_update();
         loop {
             tokio::select! {
-                // Check for expiry first. An expired lease must never be extended, so `keep_attached` stops
-                // reading extensions when this function returns. However, a task that was not polled for a
-                // while may have missed extensions that arrived in time, so look for those before giving up.
+                // Poll the expiry timer first, because an expired service lease must never be extended:
+                // `keep_attached` stops reading extensions as soon as this function returns. If this task was
+                // delayed, however, it may have missed an extension that arrived in time. So when the timer
+                // fires, check the sidecar's last message and the shared page before giving up.
                 biased;
                 () = sleep_until(end) => match self.told_beyond(end).or_else(|| self.in_page()) {
                     Some(later) => end = later,
@@ -324,8 +328,8 @@ impl Lease {
     }
 }
 
-/// Receives extensions of the lease, and attaches again after a restart of the sidecar, until the lease has
-/// ended.
+/// Publishes each extension of the service lease to `until`, and reattaches if the sidecar restarts. Returns
+/// when the lease has ended.
 async fn keep_attached(
     sidecar: Channel,
     lease: Lease,
@@ -357,7 +361,8 @@ async fn keep_attached(
     }
 }
 
-/// Exchanges requests and answers with the sidecar, and opens a new stream when one has ended.
+/// Sends the requests from `asked` to the sidecar over a gRPC stream, and passes each answer to its caller.
+/// Reopens the stream whenever it ends.
 async fn converse(sidecar: Channel, mut asked: mpsc::Receiver<Asked>) {
     loop {
         let (requests, outgoing) = mpsc::channel(REQUESTS_MAX);
@@ -375,8 +380,8 @@ async fn converse(sidecar: Channel, mut asked: mpsc::Receiver<Asked>) {
                 next = asked.recv(), if waiting.len() < REQUESTS_MAX => {
                     let Some(Asked { request, reply }) = next else { return };
                     waiting.insert(request.request_id, reply);
-                    // The channel cannot be full: each request in it is also in `waiting`, which has the same
-                    // limit.
+                    // `try_send` fails only if the stream has ended. The channel cannot be full, because each
+                    // request in it is also in `waiting`, which has the same limit.
                     if requests.try_send(request).is_err() {
                         break;
                     }
@@ -384,7 +389,7 @@ async fn converse(sidecar: Channel, mut asked: mpsc::Receiver<Asked>) {
                 response = responses.message() => {
                     let Ok(Some(pb::HandleResponse { request_id, result: Some(result) })) = response else { break };
                     let Some(caller) = waiting.remove(&request_id) else { continue };
-                    // The caller may have stopped waiting.
+                    // Ignore a send error, which only means that the caller has stopped waiting.
                     let _ = caller.send(result);
                 }
             }

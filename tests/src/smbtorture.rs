@@ -46,7 +46,8 @@ pub fn list(tools: &SambaTools, prefix: &str) -> Result<Vec<String>> {
     let program = tools.program("smbtorture")?;
     let output = Command::new(&program).arg("--list").output().map_err(prepare(&program))?;
     let output = String::from_utf8_lossy(&output.stdout).into_owned();
-    // Each line is the name of the test, a dot, and the last part of the name again.
+    // `--list` repeats the last component of each test name, as in `suite.test.test`, so strip the
+    // repetition.
     let tests = output.lines().filter_map(|line| line.rsplit_once('.')).map(|(test, _)| test);
     Ok(tests.filter(|test| test.starts_with(prefix)).map(str::to_owned).collect())
 }

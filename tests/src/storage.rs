@@ -38,7 +38,7 @@ impl Storage {
         Self::mount_image(at, LEN)
     }
 
-    /// Like [`Storage::mount`], but with enough space for a data directory.
+    /// Like [`Storage::mount`], but with enough space for a sidecar's data directory.
     ///
     /// # Errors
     /// As for [`Storage::mount`].
@@ -88,7 +88,8 @@ impl Storage {
             self.devices = vec![first.into(), second.into()];
         }
         run("umount", [OsStr::new("--lazy"), at])?;
-        // Removing the mount point also removes the copies of the mount in other tests' mount namespaces.
+        // Other tests' mount namespaces may hold copies of the mount, which keep the device busy. Remove and
+        // recreate the mount point to detach those copies.
         fs::remove_dir(at).and_then(|()| fs::create_dir(at))?;
         let open = || fs::File::options().read(true).custom_flags(nix::libc::O_EXCL).open(&self.devices[0]);
         wait::try_blocking_until!(open().map(drop), "the release of {at:?}").map_err(io::Error::other)?;
@@ -144,19 +145,20 @@ impl Storage {
 pub struct Mounted(PathBuf);
 
 impl Mounted {
-    /// Takes charge of a directory on which another program will mount a file system.
+    /// Returns a guard that unmounts `at` when it is dropped. The caller is responsible for mounting a file
+    /// system there.
     pub fn over(at: PathBuf) -> Self {
         Self(at)
     }
 
-    /// Makes `dir` a shared mount. Later mounts below it then propagate into mount namespaces that are
-    /// created after this call, such as the namespace of a Samba in a root directory.
+    /// Makes `dir` a shared mount. File systems that are later mounted below `dir` then also appear in any
+    /// mount namespace created after this call, such as that of a Samba in a chroot.
     pub(crate) fn propagating(dir: &Path) -> io::Result<Self> {
         run("mount", [OsStr::new("--bind"), OsStr::new("--make-shared"), dir.as_os_str(), dir.as_os_str()])?;
         Ok(Self(dir.to_owned()))
     }
 
-    /// Mounts a directory in a second place.
+    /// Bind-mounts the directory `from` on `at`.
     ///
     /// # Errors
     /// If this process may not mount.
@@ -181,7 +183,8 @@ pub fn private_mounts() -> io::Result<()> {
 /// fail.
 #[derive(Debug)]
 pub struct HangingFile {
-    // This field is dropped first, because `umount` examines the file and would hang too.
+    // The FUSE descriptor is declared first, so that it is closed before the unmount. Otherwise `umount`
+    // would hang when it examines the file.
     _server: fs::File,
     _mounted: Mounted,
 }
@@ -217,7 +220,8 @@ impl Drop for Storage {
         }
         // A lazy unmount detaches the file system at once, even if a process is still using it.
         let _ = run("umount", [OsStr::new("--lazy"), self.mounted_at.as_os_str()]);
-        // The kernel releases the devices when they are no longer in use.
+        // Detach the loop devices. If a device is still in use, the kernel releases it once its last user is
+        // gone.
         for device in self.devices.iter().rev() {
             let _ = run("losetup", [OsStr::new("--detach"), device.as_os_str()]);
         }

@@ -36,14 +36,15 @@ pub enum FileSystem {
 }
 
 impl FileSystem {
-    /// Whether this process can make and mount this type.
+    /// Whether this process can create and mount a file system of this type.
     pub(crate) fn can_be_mounted(self) -> bool {
         tempfile::tempdir().is_ok_and(|dir| Volume::mount(self, &dir.path().join("volume")).is_ok())
     }
 
     fn mkfs(self) -> (&'static str, &'static [&'static str]) {
         match self {
-            // Allocate an inode for each block, because long runs of `chaos` leave many small files.
+            // `-i 4096` allocates one inode per block, because long runs of the `chaos` test leave many small
+            // files.
             Self::Ext4 => {
                 ("mkfs.ext4", &["-q", "-i", "4096", "-E", "lazy_itable_init=1,lazy_journal_init=1"])
             }
@@ -68,10 +69,10 @@ pub struct Volume {
     file_system: FileSystem,
     mounted_at: PathBuf,
     device: PathBuf,
-    /// The backing file, which has no name.
+    /// The backing file of the loop device. It has already been unlinked.
     image: File,
-    /// Keeps the loop device open between two mounts. The kernel would otherwise release the device with its
-    /// last user.
+    /// Keeps the loop device open while the file system is being remounted. The kernel would otherwise
+    /// release the device at the unmount.
     device_in_use: File,
     _mounted: Mounted,
 }
@@ -110,8 +111,8 @@ impl Volume {
     /// # Errors
     /// If the device fails.
     pub fn sync(&self) -> io::Result<()> {
-        // Freeze instead of syncing, because a freeze also restarts the timer with which XFS writes its log.
-        // No mount option controls that timer.
+        // Sync by freezing and thawing the file system. Unlike a plain sync, this also restarts the timer for
+        // XFS's periodic log writes, which no mount option controls.
         let fsfreeze = |option| run("fsfreeze", [OsStr::new(option), self.mounted_at.as_os_str()]).map(drop);
         fsfreeze("--freeze").and_then(|()| fsfreeze("--unfreeze"))
     }
@@ -130,7 +131,7 @@ impl Volume {
         flushes.ok_or_else(|| io::Error::other(format!("no count of flushes in {stat:?}")))
     }
 
-    /// Lets all further requests to the device fail. Writes to the page cache still succeed, syncs do not.
+    /// Makes all further I/O on the loop device fail. Writes to the page cache still succeed, but syncs fail.
     ///
     /// # Errors
     /// If `losetup` fails.
@@ -139,7 +140,7 @@ impl Volume {
         run("losetup", [OsStr::new("--set-capacity"), self.device.as_os_str()]).map(drop)
     }
 
-    /// Whether a process has its working directory or an open file here.
+    /// Whether process `pid` has its working directory or an open file on this volume.
     pub fn is_used_by(&self, pid: i32) -> bool {
         let Ok(device) = self.device_in_use.metadata().map(|device| device.rdev()) else { return false };
         let process = PathBuf::from(format!("/proc/{pid}"));
@@ -199,7 +200,8 @@ impl Volume {
         Errno::result(unsafe { libc::ioctl(root.as_raw_fd(), FS_IOC_SHUTDOWN, &NOLOGFLUSH) })?;
         drop(root);
         run("umount", [OsStr::new("--lazy"), at.as_os_str()])?;
-        // Removing the mount point also removes the copies of the mount in other tests' mount namespaces.
+        // Other tests' mount namespaces may hold copies of the mount, which keep the device busy. Remove and
+        // recreate the mount point to detach those copies.
         fs::remove_dir(at)?;
         fs::create_dir(at)?;
         // Wait until the old file system instance has released the device. A mount before then would reuse

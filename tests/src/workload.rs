@@ -1,4 +1,4 @@
-//! Client machines that open files, record what they were promised, and reclaim everything later.
+//! Test clients that open files, record what the server has acknowledged, and later reclaim their opens.
 //!
 //! The failover tests check the cluster against what the clients have recorded. An open, a lock or a write is
 //! recorded once the server has acknowledged it. Requests that were in flight when the node died are not
@@ -26,8 +26,9 @@ const UNLOCK: LockElement = LockElement::unlock(10, 5);
 /// The environment variable that sets how many seconds clients stay idle.
 const IDLE: &str = "HOLDFAST_CLIENT_IDLE";
 
-/// How long clients are idle before they lose their server. `HOLDFAST_CLIENT_IDLE` overrides `default`. A
-/// realistic idle time would be too long for routine test runs.
+/// Returns how long a test leaves its clients idle before their server fails. This is `default`, unless
+/// `HOLDFAST_CLIENT_IDLE` is set. The variable allows for realistic idle times, which would be too long for
+/// routine test runs.
 ///
 /// # Panics
 /// If the variable is not a number.
@@ -37,10 +38,10 @@ pub fn idle_time(default: Duration) -> Duration {
     })
 }
 
-/// An open to request, and what to do with it.
+/// A file that a client will open, and whether it will then lock the file or write to it.
 #[derive(Clone, Debug)]
 pub struct PlannedOpen {
-    /// The CREATE. It has to ask for an open that survives the death of a node.
+    /// The CREATE request. It must ask for a durable or persistent handle.
     pub request: CreateRequest,
     /// Whether to take a byte-range lock.
     pub lock: bool,
@@ -49,8 +50,8 @@ pub struct PlannedOpen {
 }
 
 impl PlannedOpen {
-    /// Plans the open with this number, cycling through all kinds of durable opens. Every third open takes a
-    /// lock, and every fifth writes data.
+    /// Plans an open of the file `{prefix}-{number}`. Consecutive numbers cycle through durable v1 and v2
+    /// handles with leases and batch oplocks. Every third open takes a lock, and every fifth writes data.
     pub(crate) fn numbered(prefix: &str, number: usize) -> Self {
         let path = format!("{prefix}-{number}");
         let write = number.is_multiple_of(5).then(|| path.clone().into_bytes());
@@ -80,7 +81,7 @@ impl PlannedOpen {
     }
 }
 
-/// A granted open, and what was promised about it.
+/// An open that the server has granted, with the acknowledged lock and data that must survive a failover.
 #[derive(Debug)]
 pub struct GrantedOpen {
     /// The open.
@@ -155,7 +156,8 @@ pub async fn until_durable(share: &Tree, path: &str) -> Result<Opened, String> {
     .map_err(|wait| wait.to_string())
 }
 
-/// The error of a refused operation.
+/// Returns a function that converts an SMB error from the operation `what` on open `id` into a
+/// `ReclaimError`.
 fn refused(id: u64, what: &'static str) -> impl FnOnce(SmbError) -> ReclaimError {
     move |err| ReclaimError { id, what: format!("{what}: {err}") }
 }
@@ -233,8 +235,8 @@ impl ClientWithOpens {
         Ok(ReclaimedOpens { session, reclaimed, failed })
     }
 
-    /// Tries to reclaim all opens once more while they are connected. Returns the ids of those that were
-    /// granted a second time.
+    /// Tries to reclaim all opens while another session still holds them, which the server must refuse.
+    /// Returns the ids of the opens that it wrongly granted.
     pub async fn reclaim_again(&self, server: SocketAddr, share: &str) -> Result<Vec<u64>, SmbError> {
         // Use `connect` instead of `reconnect`, so that the server does not end the session that holds the
         // opens.
@@ -252,7 +254,7 @@ impl ClientWithOpens {
     }
 }
 
-/// The result of reclaiming everything.
+/// The result of reclaiming all opens of one client.
 #[derive(Debug)]
 pub struct ReclaimedOpens {
     /// The session that holds the opens.

@@ -105,7 +105,8 @@ async fn the_first_machine_is_restored_and_rejoins_instead_of_forming_a_second_c
     }
     node::cluster::net::pki::Authority::at(&pki).revoke(&["node-3".parse().unwrap()]).unwrap();
 
-    // The restored node waits while its peers are down.
+    // Restore the node again while its peers are down. It must wait for them instead of forming a new
+    // cluster.
     cluster.kill_all().unwrap();
     lose(&mut cluster, 0);
     backups.restore(&cluster, 0).await.unwrap();

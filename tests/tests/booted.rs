@@ -20,15 +20,16 @@ pub(crate) const SHARE: &str = "projects";
 /// The files to which the guides add sections.
 const CONFIGURATIONS: [&str; 2] = ["/etc/samba/smb.conf", "/etc/holdfast/holdfast.toml"];
 
-/// A running copy of the host. Dropping this value kills the copy.
+/// A test machine, which is a copy of the host with its own systemd. Dropping this value kills the machine.
 pub(crate) struct Machine {
     pub(crate) name: &'static str,
     pub(crate) address: &'static str,
-    /// The id of the copy's systemd, in the host's PID namespace.
+    /// The PID of the machine's systemd, in the host's PID namespace.
     pid: String,
-    /// The directory that the copy shares with the host.
+    /// The directory that the machine shares with the host.
     shared: PathBuf,
-    /// Whether all copies share one network namespace. `holdfast join` then needs to be told its address.
+    /// Whether the machine shares its network namespace with the other machines. If so, `holdfast join` must
+    /// be told which address to use.
     shares_network: bool,
     pub(crate) copy: ProcessGroup,
 }
@@ -48,7 +49,8 @@ impl Machine {
         machine
     }
 
-    /// Switches a connected machine off. Its peers and clients get no reset.
+    /// Switches off a machine that was started with `boot_connected`. Its network link is removed first, so
+    /// that its peers and clients get no TCP reset.
     pub(crate) fn cut_power(&mut self) {
         shell(&format!("ip link delete dev {}", self.name));
         self.copy.kill().unwrap();
@@ -117,7 +119,7 @@ impl Machine {
         printed
     }
 
-    /// Returns the path by which the host reaches a file of the copy.
+    /// Translates a path inside the machine into the path by which the host reaches the same file.
     pub(crate) fn path(&self, path: &str) -> String {
         format!("/proc/{}/root{path}", self.pid)
     }
@@ -128,13 +130,14 @@ impl Machine {
         self.until_status_is(&[0], &[]);
     }
 
-    /// Waits until `holdfast status` reports a problem, and prints all these texts. Returns its output.
+    /// Waits until `holdfast status` reports a problem and its output contains all of `texts`. Returns that
+    /// output.
     #[track_caller]
     pub(crate) fn until_status_warns(&self, texts: &[&str]) -> String {
         self.until_status_is(&[1, 2], texts)
     }
 
-    /// Waits until `holdfast status` has one of these exit codes, and prints all these texts.
+    /// Waits until `holdfast status` exits with one of `codes` and its output contains all of `texts`.
     #[track_caller]
     pub(crate) fn until_status_is(&self, codes: &[i32], texts: &[&str]) -> String {
         wait::blocking_until!(
@@ -185,7 +188,7 @@ impl Machine {
     }
 }
 
-/// Does a step on the machines that its text names, one after the other. If several sentences name
+/// Carries out a step of a guide on each machine that the step's text names. If several sentences name
 /// machines, only the last of these sentences counts.
 pub(crate) fn follow(step: &Step, machines: &[Machine]) {
     let named_in = |sentence: &str| {
@@ -201,7 +204,8 @@ pub(crate) fn follow(step: &Step, machines: &[Machine]) {
         .for_each(|machine| follow_on(machine, step, machines));
 }
 
-/// Does a step on one of the machines: runs its commands, or adds a section to the file that the text names.
+/// Carries out a step of a guide on `machine`. This either runs the step's commands, or adds its lines to the
+/// configuration file that its text names.
 pub(crate) fn follow_on(machine: &Machine, step: &Step, machines: &[Machine]) {
     if step.text.contains("to the section `[global]`") {
         let file = machine.path(CONFIGURATIONS[0]);
@@ -220,7 +224,8 @@ pub(crate) fn follow_on(machine: &Machine, step: &Step, machines: &[Machine]) {
             ["holdfast", "status"] if shown.contains("only observes") => {
                 until_prints(machine, command, shown, both_file_servers_observe);
             }
-            // The cluster needs a moment to form, and a sidecar needs a moment to write the DFS links.
+            // Retry these commands, because the cluster needs a moment to form and a sidecar needs a moment
+            // to write the DFS links.
             ["holdfast", "status"] | ["holdfast", "dfs" | "settings", "show"] => {
                 until_prints(machine, command, shown, |output| output.status.success());
             }
@@ -261,7 +266,7 @@ fn both_file_servers_observe(status: &Output) -> bool {
 /// Runs a command of a guide with the changes that the test machines need, and returns its standard output.
 fn run_adapted(machine: &Machine, command: &str, machines: &[Machine]) -> String {
     match Vec::from_iter(command.split_whitespace())[..] {
-        // The machines have no SSH.
+        // The machines have no SSH, so we copy the files through the host's file system instead.
         ["scp", .., from, to] => {
             let (address, to) = to.strip_prefix("root@").and_then(|to| to.split_once(':')).unwrap();
             let number = MACHINES.iter().position(|(_, known)| *known == address).unwrap();
@@ -278,7 +283,8 @@ fn run_adapted(machine: &Machine, command: &str, machines: &[Machine]) -> String
                 ))
             }))
         }
-        // There is nobody to answer questions, and no network for recommended packages.
+        // Add options to `apt`, because nobody can answer its prompts and there is no network from which to
+        // fetch recommended packages.
         ["apt", "install", ..] => machine.run(&format!("{command} --yes --no-install-recommends")),
         // The machines share their processors with other tests, so they need long timeouts.
         ["holdfast", "init", ..] => machine.keep_tokens(&format!("{command} --profile vm")),
@@ -309,7 +315,7 @@ pub(crate) fn update_samba(section: &str, machines: &[Machine]) {
     }
 }
 
-/// Makes the package in this directory, from the programs that the tests have built already.
+/// Builds the Debian package in `dir`, from the binaries that were already built for the tests.
 pub(crate) fn package(dir: &Path) {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let source = dir.join("holdfast");
@@ -358,7 +364,7 @@ pub(crate) fn in_own_network(test: impl Future<Output = ()>) {
     runner::block_on(test);
 }
 
-/// Runs commands outside the copies. They must succeed.
+/// Runs shell commands outside the test machines, and asserts that they succeed.
 #[track_caller]
 pub(crate) fn shell(commands: &str) {
     assert!(Command::new("sh").args(["-ec", commands]).status().unwrap().success(), "{commands}");

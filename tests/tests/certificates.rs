@@ -59,7 +59,7 @@ async fn only_valid_certificates_are_accepted_and_they_change_while_the_nodes_ru
 async fn http2_allows_a_viewer_few_streams_and_an_smb_server_many() {
     /// The preface of a client, with an empty SETTINGS frame (RFC 9113, 3.4).
     const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
-    /// RFC 9113, 6.5.2.
+    /// The identifier of the HTTP/2 setting that limits concurrent streams (RFC 9113, 6.5.2).
     const SETTINGS_MAX_CONCURRENT_STREAMS: [u8; 2] = [0, 3];
 
     let cluster = Cluster::start(without_samba().with_tls()).await.unwrap();
@@ -109,7 +109,8 @@ async fn open(cluster: &Cluster, certificate: Option<&Path>) -> TlsStream<TcpStr
 
 /// Connects to node 0 with this certificate, and returns the error with which the connection is refused.
 async fn refusal(cluster: &Cluster, certificate: Option<&Path>) -> String {
-    // The client learns of the refusal only after it has completed its part of the handshake.
+    // Read from the connection to get the error. A TLS client learns that its certificate was refused only
+    // after it has completed its part of the handshake.
     open(cluster, certificate).await.read_u8().await.unwrap_err().to_string()
 }
 

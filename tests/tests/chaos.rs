@@ -10,8 +10,8 @@ use crate::common::separate;
 /// The seed is fixed, so that a failure can be reproduced.
 const SEED: u64 = 4;
 
-/// Injects a hung disk and a blocked log. A round kills a node only if the status stays green, which it does
-/// at least with the blocked log.
+/// Injects a hung disk in one round and a blocked log in another. A round also kills a node if `holdfast
+/// status` still says that a node may fail. At least the round with the blocked log is expected to do so.
 #[test(Samba, Long)]
 async fn whenever_status_says_that_a_node_may_fail_its_death_costs_no_handle() {
     let faults = [Fault::HungDisk, Fault::BlockedLog];

@@ -26,7 +26,7 @@ struct Operator {
 }
 
 impl Operator {
-    /// Runs a command that asks a node.
+    /// Runs a `holdfast` command against the given node, by passing the node's address with `--address`.
     fn ask(&mut self, cluster: &Cluster, node: usize, verb: &str, arguments: &[&str]) -> Output {
         let address = cluster.address(node).to_string();
         self.run(verb, &[arguments, &["--address", &address]].concat())
@@ -106,7 +106,7 @@ fn documented_fields() -> BTreeMap<String, BTreeSet<String>> {
     fields
 }
 
-/// The commands without subcommands, by their full names.
+/// Returns the full name of every command below `command` that has no subcommands of its own.
 fn leaves(command: &clap::Command, prefix: &str) -> BTreeSet<String> {
     let verbs = command.get_subcommands().filter(|verb| verb.get_name() != "help");
     let verbs: Vec<_> = verbs.collect();
@@ -298,12 +298,12 @@ async fn every_command_answers_its_question() {
     assert_says(&printed(&operator.run("samba versions", &[]), 0), &["4.17\n4.19\n"]);
     assert_eq!(operator.json("samba versions", &[])[0]["versions"][0], "4.17");
 
-    // Without a Samba there is nothing to check.
+    // `samba check` must fail here, because the node's configuration has no `[samba]` section.
     let unchecked = operator.run("samba check", &["--config", &config]);
     assert_says(&text(&unchecked.stderr), &["has no [samba]"]);
     cluster.wait_for_protection(0).await.unwrap();
     let doctor = &operator.json("doctor", &["--config", &config])[0];
-    // On a busy machine, the disk may be slow enough for a warning.
+    // Ignore findings about the cluster, because a busy test machine can cause a warning about a slow disk.
     let is_unexpected = |finding: &Value| finding["verdict"] != "ok" && finding["what"] != "cluster";
     assert!(!doctor["findings"].as_array().expect("a list").iter().any(is_unexpected), "{doctor:#}");
 

@@ -1,4 +1,4 @@
-//! Steps that many tests take.
+//! Helper functions that many tests share.
 
 use std::{net::SocketAddr, os::unix::fs::PermissionsExt, sync::Arc};
 
@@ -127,7 +127,7 @@ pub(crate) async fn http_get(cluster: &Cluster, node: usize, path: &str) -> (u16
     net::http(address, "GET", path, &address.to_string()).await.unwrap()
 }
 
-/// Kills the sidecar of a node, and starts the next one without waiting for it.
+/// Kills and restarts the sidecar of a node. Does not wait for the new sidecar to be ready.
 pub(crate) fn restart_sidecar(cluster: &mut Cluster, node: usize) {
     cluster.kill_sidecar(node).unwrap();
     cluster.start_sidecar(node).unwrap();
@@ -243,7 +243,7 @@ impl ConnectedClient {
     }
 }
 
-/// An open without any sharing.
+/// Returns a CREATE request that denies other opens all shared access to the file.
 pub(crate) fn alone(path: &str) -> CreateRequest {
     CreateRequest { share_access: ShareAccess::NONE, ..CreateRequest::new(path) }
 }
@@ -254,7 +254,7 @@ pub(crate) fn stat(path: &str) -> CreateRequest {
     CreateRequest { desired_access: AccessMask::READ_ATTRIBUTES, ..CreateRequest::new(path) }
 }
 
-/// The metric that counts connected opens of the usual kind.
+/// The metric that counts the connected opens with a durable-v2 handle.
 pub(crate) const CONNECTED_OPENS: &str = "holdfast_opens{durability=\"durable-v2\",state=\"connected\"}";
 
 pub(crate) async fn wait_for_metric(cluster: &Cluster, node: usize, series: &str, value: f64) {

@@ -9,9 +9,11 @@ use harness::{
 
 use crate::{PROGRAM, samba};
 
-/// In each of these tests, a client loses its connection and reclaims its open on the next one. They pass on
-/// a single `smbd`. If the node is killed in between, they fail without Holdfast and pass with it.
-/// Samba is linked like Ubuntu's here, which is the harder case. The other tests use it as it is installed.
+/// Runs the `smbtorture` tests in which a client loses its connection, reconnects and reclaims its open. They
+/// pass on a single `smbd`. If the node is killed before the reconnect, they fail without Holdfast and pass
+/// with it.
+///
+/// This test uses a Samba that is linked like Ubuntu's, whose calls are harder for the shim to intercept.
 #[test(Samba, Smbtorture, Long, Alone)]
 async fn every_reclaim_test_of_smbtorture_passes_over_a_kill_and_fails_without_holdfast() {
     let tools = samba().symbolic().unwrap();

@@ -6,8 +6,8 @@ use harness::{net, process::ProcessGroup};
 
 use crate::prelude::*;
 
-/// Runs the demo with these arguments. Returns its output and its JSON document, and checks that its
-/// recording has each printed line.
+/// Runs the demo with these arguments, and returns its output and its JSON report. Also checks that the SVG
+/// recording contains every printed line.
 fn demo(arguments: &[&str]) -> (String, serde_json::Value) {
     let dir = tempfile::tempdir().unwrap();
     let json = dir.path().join("demo.json");
@@ -146,13 +146,15 @@ fn the_benchmark_of_everyday_work_runs_with_delayed_round_trips() {
     assert!(output.status.success(), "{output:?}");
     let figures: serde_json::Value = serde_json::from_reader(json).unwrap();
     let figures = &figures["holdfast"]["everyday"][0];
-    // The relays always add at least a fifth of the requested round trip, whatever their own overhead is.
+    // The benchmark's relays delay each round trip by at least a fifth of the requested 2 ms, regardless of
+    // their own overhead.
     assert!(figures["round_trip_ms"].as_f64() > Some(0.4), "{figures:#}");
-    // A save has seven round trips, and two clients save at the same time.
+    // A save takes seven round trips of at least 0.4 ms. Two clients save in parallel, which halves the time
+    // per save.
     assert!(figures["work"]["save"]["2"]["plain"]["ms"].as_f64() > Some(1.4), "{figures:#}");
 }
 
-/// The benchmark relies on this delay to simulate slow disks.
+/// Checks the library that delays the syncs of `smbd`, which the benchmark uses to simulate slow disks.
 #[test(Samba)]
 async fn a_sync_by_smbd_takes_as_long_as_asked_for() {
     let delay = Duration::from_millis(200);

@@ -53,7 +53,7 @@ const GLOBAL: &str = "[global]
 
 const FOUNDERS: [&str; 3] = ["one", "two", "three"];
 
-/// The share, the host names, and the volumes and logs of all containers.
+/// A temporary directory that holds the share, the hosts file, and the volumes and logs of all containers.
 struct Site(TempDir);
 
 struct Container {
@@ -143,7 +143,7 @@ impl Container {
         assert!(!self.log().contains("no node can take over;"));
     }
 
-    /// The child of `parent` with this first argument.
+    /// Waits for a child process of `parent` whose name or first argument is `argument`, and returns its PID.
     fn child(&self, parent: i32, argument: &str) -> Pid {
         let is_wanted = |pid: &i32| {
             let read = |file| fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();

@@ -84,7 +84,8 @@ async fn if_all_links_drop_large_packets_the_leader_stays_and_no_node_loses_its_
 
     [leader, serving].into_iter().for_each(|node| cluster.drop_large_packets(node, true));
     until_tolerance(&cluster, leader, 0).await;
-    // Wait for longer than a leader or a follower would take to give up if only its own links were faulty.
+    // All links are faulty, so no node should step down or give up its lease. Wait longer than a node would
+    // take to do so if only its own links were faulty.
     wait::let_pass("the patience of leaders and followers", Duration::from_secs(7)).await;
     assert_eq!(cluster.status(other).await.unwrap().term, term);
     [leader, serving].into_iter().for_each(|node| cluster.drop_large_packets(node, false));
@@ -123,7 +124,7 @@ async fn an_idle_cluster_notices_a_hung_disk_and_a_link_that_drops_large_packets
     }
 }
 
-/// A frozen file system blocks writes, and not only syncs.
+/// Unlike a hanging sync, a frozen file system also blocks ordinary writes to the log.
 #[test(Samba, Ext4)]
 async fn a_follower_whose_data_directory_is_frozen_is_no_spare() {
     let mut cluster = start_cluster().await;

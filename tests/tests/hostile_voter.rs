@@ -330,8 +330,9 @@ async fn a_forged_list_of_public_addresses_is_ignored() {
     }
 }
 
-/// The open's file is missing, so every rehearsal fails. The reason for the failure shows whether Samba has
-/// included the planted file.
+/// Forges a client address that would make `include = .../%I.conf` load a configuration file planted by the
+/// test. The forged open refers to a missing file, so its rehearsal always fails. The reason for the failure
+/// shows whether Samba has loaded the planted configuration.
 #[test(Samba, Long)]
 async fn a_forged_client_address_reaches_no_include() {
     const PLANTED: &str = "/path-from-the-included-file";
@@ -391,8 +392,8 @@ async fn forged_rows_and_databases_end_no_clusterd() {
             skipped += 1;
             until_logged(cluster, 1, "its clusterd has skipped", skipped).await;
         }
-        // A transaction completes only when all members have applied it, so its success shows that they still
-        // work.
+        // Change an account to show that every `clusterd` still works. The transaction completes only after
+        // all of them have applied it.
         tool(
             cluster,
             0,
@@ -465,15 +466,17 @@ async fn only_an_unreachable_member_is_fenced(leader: usize) {
     let dir = tempfile::tempdir().unwrap();
     let rebooted = || fs::read_to_string(dir.path().join("rebooted")).unwrap_or_default();
     let Logged(cluster) = &mut start_with_agents(dir.path()).await;
-    // The victim must not release the storage before the forged order is committed.
+    // Install a slow hook, so that the victim node cannot release the storage before the forged fence order
+    // is committed.
     write_hook(cluster, 0, "volume", "test $1 != released || sleep 8");
     let _client = ConnectedClient::connect(cluster, 0).await;
     let attacker = Attacker::with_leader(cluster, leader).await;
     let victim = NodeId(node_id(0));
     let genuine = attacker.state().await.fence_target(victim).unwrap().machine.clone().unwrap();
 
-    // Forge records for nodes that do not exist. One names an outside host. The other names the victim's
-    // host, with an address at which nobody can object.
+    // Forge fence targets for two nodes that do not exist. The first names a host outside the cluster. The
+    // second names the victim's host, but with an unreachable address, so that the victim cannot object to
+    // the fence.
     for (node, host) in [(NodeId(8), "outsider".into()), (NodeId(9), genuine.host.clone())] {
         let machine = Some(FencedMachine { host, address: "127.0.0.1:1".into(), tag: genuine.tag.clone() });
         let instance = Instance(rand::random());
@@ -554,7 +557,8 @@ fn a_forged_success_of_a_fence_costs_no_mount_of_cephfs() {
         let state = async || attacker.state().await.storage(victim).unwrap().state;
         let mount = cluster.fs().clients(0);
 
-        // The victim must not release the storage before the forgery is committed.
+        // Pause the victim's sidecar, so that it cannot release the storage before the forged fence
+        // confirmation is committed.
         cluster.pause_sidecar(0);
         wait::until!(state().await == StorageState::Due, "the timeout of the node");
         attacker.change_storage(victim, StorageChange::ConfirmFence { receipt: "".into() }).await;

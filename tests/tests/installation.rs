@@ -175,7 +175,8 @@ fn an_upgrade_from_an_earlier_package_loses_no_handle_of_a_busy_client() {
             machine.run(&upgrade);
             let undrain = || machine.output(&format!("holdfast nodes undrain {id}")).status.success();
             wait::blocking_until!(!serves || undrain(), "the node is undrained");
-            // The status warns until the file servers have their key.
+            // Accept a warning too (exit code 1), because the upgraded file servers do not have a shared key
+            // yet.
             machine.until_status_is(&[0, 1], &["Every durable handle is protected"]);
             assert_ne!(machine.run("sha256sum /usr/sbin/holdfast"), before);
         }
@@ -218,8 +219,8 @@ async fn keep_writing(client: Client, writes: Arc<AtomicU64>, is_done: Arc<Atomi
     moves
 }
 
-/// Waits until the DFS link on the server `asked` leads a client to the server `expected`. `smbclient` is the
-/// step of the guide that follows the link.
+/// Waits until the DFS link on the server `asked` leads a client to the server `expected`. The argument
+/// `smbclient` is the guide's step with the `smbclient` command that tries the link.
 fn wait_for_link(smbclient: &Step, machines: &[Machine], site: &SambaSite, asked: &str, expected: &str) {
     let Credentials { user, password } = site.credentials();
     let command = smbclient.block.replace("files1", asked).replace("alice", &user);
@@ -285,7 +286,7 @@ fn restart_and_stop(machine: &Machine) {
     }
     machine.run("systemctl is-active rival");
     machine.run("systemctl stop holdfast");
-    // The control: once the sidecar is stopped, the user does get the port.
+    // The control: once the sidecar is stopped, the unprivileged process can bind the port.
     wait::blocking_until!(machine.main_pid("rival") == "0\n", "the user gets a free port");
     wait::blocking_until!(![&*smbd, "0\n"].contains(&&*machine.main_pid("smbd")), "smbd is restarted");
     assert_eq!(machine.main_pid("holdfast"), "0\n");

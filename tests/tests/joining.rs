@@ -350,7 +350,8 @@ fn a_lost_machine_is_replaced_and_the_first_node_forms_no_second_cluster() {
     first.until_all_vote(3);
 }
 
-/// Imitates `holdfast init --from-ctdb` on CTDB's node 2, with the lines of the nodes 1 and 3 deleted.
+/// Imitates `holdfast init --from-ctdb` on CTDB's node 2, in a cluster whose nodes 1 and 3 have been deleted
+/// from CTDB's node list. CTDB's nodes 0, 2 and 4 must get the Holdfast ids 1, 3 and 5.
 #[test(Ci)]
 fn expected_nodes_get_their_ids_in_any_order() {
     let [mut lowest, mut first, mut highest, mut voter] =

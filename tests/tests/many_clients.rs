@@ -7,7 +7,7 @@ use harness::many_clients::{self, Options};
 
 use crate::prelude::*;
 
-/// The timeout is short, so that a late lease renewal makes the test fail.
+/// The test uses a short node timeout, so that a late renewal of a service lease makes it fail.
 #[test(Samba, Long, Alone)]
 async fn a_node_dies_with_all_its_clients_and_no_other_node_loses_its_lease() {
     for cluster in separate().fast().plain_and_protected() {

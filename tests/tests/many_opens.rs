@@ -19,7 +19,7 @@ const OPERATORS: usize = 10;
 /// The memory limit for a sidecar with [`MANY`] opens, in bytes. This is about twice what it needs.
 const MEMORY_MAX: u64 = 512 << 20;
 
-/// The timeout is short, because longer leases would hide a problem.
+/// The test uses a short node timeout, because a longer service lease would hide a stall of the sidecar.
 #[test(Long, Alone)]
 async fn listings_a_restarted_sidecar_and_a_dead_node_cost_no_other_server_its_lease() {
     for opens in [FEW, MANY] {

@@ -70,7 +70,8 @@ async fn a_node_that_was_away_finds_its_new_peers_or_learns_of_its_removal() {
     cluster.remove_node(1).await.unwrap();
     cluster.remove_node(2).await.unwrap();
 
-    // These two nodes form a majority of their outdated membership, and neither knows the leader.
+    // Start the two nodes that missed the membership changes. They are a majority of the old membership and
+    // neither knows the current leader, but they must not form a cluster of their own.
     cluster.start_sidecar(1).unwrap();
     cluster.start_sidecar(0).unwrap();
     let ended = cluster.wait_until("its end", 1, |_| false).await.unwrap_err();

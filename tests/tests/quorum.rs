@@ -74,7 +74,8 @@ async fn the_last_file_server_keeps_its_clients_when_the_others_shut_down() {
     reclaim_at(&cluster, &client, 1, &opens).await;
 }
 
-/// The control of this module. Plain Samba needs no quorum, and nothing prevents a split brain.
+/// The control for the tests in this module. Plain Samba keeps serving without a quorum, but also allows a
+/// split brain.
 #[test(Samba, Long)]
 async fn plain_samba_serves_without_the_others_and_beside_them_when_they_return() {
     let mut cluster = Cluster::start(separate().unprotected()).await.unwrap();
@@ -116,8 +117,8 @@ async fn the_report_of_a_failover_includes_the_time_without_a_quorum() {
     assert!(Duration::from_millis(down - lost) >= OUTAGE, "{failover:?}");
 }
 
-/// The other two nodes form a majority, but they lack the entries that the last node committed while it was
-/// alone.
+/// The two nodes that shut down first are restarted first. Although they are a majority, they must not serve,
+/// because they lack the entries that the last node committed while it was alone.
 #[test(Samba, Long)]
 async fn after_a_shutdown_of_all_nodes_the_others_wait_for_the_last_one() {
     let mut cluster = start_cluster().await;

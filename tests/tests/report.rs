@@ -31,7 +31,8 @@ fn assert_has(archive: &str, present: &[&str], absent: &[&str]) {
 async fn a_report_has_no_secrets_and_has_names_only_on_request() {
     let options = with_share_apart("mergers").with_tls().with_share_option("cloud:password", PASSWORD);
     let mut cluster = Cluster::start(options).await.unwrap();
-    // A refused reclaim puts its file and its user into the events, the failover and the log.
+    // Provoke a refused reclaim, which puts the names of the file and the user into the events, the failover
+    // history and the log.
     let (client, _session, share) = new_client(&cluster, 1).await;
     let open = open_durable(&share, "salaries.ods").await;
     cluster.kill(1).unwrap();

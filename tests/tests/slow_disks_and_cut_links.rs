@@ -107,6 +107,6 @@ async fn work(cluster: &Cluster, node: usize, watched: Duration) -> Duration {
     let sidecar = cluster.sidecar_processes(node)[0];
     let before = processor_time(sidecar);
     wait::let_pass("the time of the measurement", watched).await;
-    // The total can decrease, because it does not include threads that have exited.
+    // The measured processor time can decrease, because it does not include threads that have exited.
     processor_time(sidecar).saturating_sub(before)
 }

@@ -36,7 +36,8 @@ fn files(extensions: &[&str]) -> BTreeMap<String, String> {
         for entry in fs::read_dir(directory).unwrap() {
             let path = entry.unwrap().path();
             let name = path.strip_prefix(root()).unwrap().to_str().expect("UTF-8").to_owned();
-            // `make deb` leaves copies of the documents in directories below `debian`.
+            // Skip generated directories. This includes those below `debian`, where `make deb` leaves copies
+            // of the documents.
             let is_generated =
                 path.ends_with("target") || path.ends_with(".git") || name.starts_with("debian/");
             if path.is_dir() && !is_generated {
@@ -229,7 +230,8 @@ fn every_test_is_part_of_a_test_program() {
     );
 }
 
-/// The crates that are linked along these kinds of dependencies, each with its features.
+/// Returns each linked crate with its enabled features. `kinds` selects the dependencies to follow, as in
+/// `cargo tree --edges`.
 fn linked_crates(kinds: &str) -> BTreeSet<String> {
     let mut cargo = Command::new(env!("CARGO"));
     cargo.args(["tree", "--offline", "--workspace", "--prefix=none", "--format={p} {f}"]).current_dir(root());
@@ -238,7 +240,8 @@ fn linked_crates(kinds: &str) -> BTreeSet<String> {
     String::from_utf8_lossy(&output.stdout).lines().map(|line| line.replace(" (*)", "")).collect()
 }
 
-/// If this fails, enable the additional feature at the end of `[dependencies]` in `tests/Cargo.toml`.
+/// Dev-dependencies must not enable additional features of a crate, or the tests would have to rebuild it. If
+/// this test fails, enable the feature at the end of `[dependencies]` in `tests/Cargo.toml` too.
 #[test]
 fn the_tests_reuse_the_build_of_the_demo() {
     let (of_demo, of_tests) = (linked_crates("normal"), linked_crates("normal,dev"));
@@ -270,7 +273,7 @@ fn lines_have_at_most_110_columns() {
     }
 }
 
-/// Metaphors that were once in names and comments.
+/// Words that are banned from names and comments, where they were once used as metaphors.
 const METAPHORS: [&str; 10] =
     ["bereave", "buried", "doomed", "ghost", "haunt", "knock", "let_go", "lookout", "stand-in", "whoever"];
 
@@ -536,8 +539,9 @@ fn alerts_and_dashboards_fit_the_metrics_and_the_runbook() {
     assert_eq!(unknown.into_iter().collect::<Vec<_>>(), ["holdfast_a_b", "holdfast_b_sum"]);
 }
 
-/// Checks a planted bug, and describes the problem if there is one. The file's first line says what the bug
-/// breaks, the second is the command that must fail, and the rest is the patch.
+/// Checks a patch file that plants a deliberate bug, and describes the problem if the file is outdated. Its
+/// first line says what the bug breaks, the second is the test command that must then fail, and the rest is
+/// the diff.
 fn wrong_patch(patch: &str) -> Option<String> {
     let [_, command, ..] = patch.lines().collect::<Vec<_>>()[..] else {
         return Some("is empty".to_owned());
@@ -554,7 +558,8 @@ fn wrong_patch(patch: &str) -> Option<String> {
     (!git.status.success()).then(|| format!("does not fit the sources any more: {error}"))
 }
 
-/// Whether a row of the table of promises names acceptance tests, and CI runs none of them.
+/// Whether `row`, from the table of promises in `docs/internals/evidence.md`, names acceptance tests of which
+/// none runs in CI.
 fn is_left_out_of_the_ci(row: &str, sources: &BTreeMap<String, String>) -> bool {
     let names = Document::parse(row).code;
     let is_named = |path: &str| names.iter().any(|name| format!("/{path}").ends_with(&format!("/{name}")));

@@ -74,7 +74,8 @@ async fn a_pause_of_two_seconds_self_fences_no_node_of_a_samba_cluster() {
     assert!(survives(all_active(), &pauses).await);
 }
 
-/// Unlike the harness's relays, a failed network loses packets, so the nodes have to reconnect.
+/// This test drops real packets, so the nodes have to reconnect. The relays with which other tests cut links
+/// only delay the data.
 #[test(Samba, Networks, Long, Alone)]
 fn a_network_that_fails_for_two_seconds_self_fences_no_node() {
     let options = separate();

@@ -46,7 +46,8 @@ const CASES: [Case; 14] = [
             "vfs objects = catia fruit streams_xattr\nfruit:metadata = netatalk\nfruit:resource = file",
         )
     },
-    // The module allows durable handles, whatever the other options say.
+    // With `fruit:time machine`, the `fruit` module enables durable handles regardless of the share's other
+    // options.
     Case {
         system: ClientSystem::MacOs,
         ..case(
@@ -193,8 +194,8 @@ async fn locks_that_a_module_takes_within_a_create_come_back() {
         let options = options.with_share_option("fruit:locking", "netatalk");
         let mut scene = Scene::start_with(mode, options).await;
         let client = scene.client().await;
-        // Ask for FILE_READ_DATA and FILE_WRITE_DATA explicitly, because the module does not map generic
-        // rights to them.
+        // Ask for `FILE_READ_DATA` and `FILE_WRITE_DATA` explicitly, because the `fruit` module does not map
+        // generic rights to them.
         let request =
             CreateRequest { desired_access: AccessMask(0x3), ..CreateRequest::durable_v2_with_lease("file") };
         let open = client.durable(request).await;

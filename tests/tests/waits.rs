@@ -12,7 +12,8 @@ async fn start(sync_delay: Duration) -> EverydayBenchmark {
         .unwrap()
 }
 
-/// The first two shares are the controls: plain Samba, and `sync always`.
+/// Each array has the expected number of syncs for plain Samba, Samba with `sync always`, a `strict` share
+/// and a `relaxed` share. The first two are the controls.
 #[test(Samba, Ci)]
 async fn everyday_work_waits_for_a_fixed_number_of_syncs_even_while_a_node_is_down() {
     // The delay is long enough for concurrent syncs to overlap on a busy machine.
@@ -82,9 +83,10 @@ async fn an_idle_node_rarely_writes_sends_and_wakes_smbd() {
     let day = IdleDay::measure(separate(), Duration::from_secs(40)).await.unwrap();
     // This assertion fails if the test directory is in memory, because writes there are not counted.
     assert!((1.0..=100e6).contains(&day.written), "{day:?}");
-    // Heartbeats, reports and occasional probes add up to about 600 MB. If every check were padded to a full
-    // packet, the total would be several GB.
+    // Heartbeats, reports and occasional probes add up to about 600 MB a day. If every link check were padded
+    // to a full packet, the total would be several GB.
     assert!((1.0..=700e6).contains(&day.sent), "{day:?}");
-    // Allow slightly more than two a second, because the measurement may include a wake-up at each end.
+    // Allow slightly more than two wake-ups a second, because the measured period may both begin and end with
+    // one.
     assert!((1.0..=2.05).contains(&day.wake_ups_per_second()), "{day:?}");
 }

@@ -43,7 +43,8 @@ use crate::service_lease::{LeaseInstant, ServiceLease};
 /// stream is treated as broken.
 const EVENTS_LEN: usize = 64;
 
-/// Capacity of the queue of streams with which a server reattaches. Each stream replaces the previous one.
+/// Capacity of the queue that passes an SMB server's new event stream to the serving task when the server
+/// reattaches. Each new stream replaces the previous one.
 const STREAMS_LEN: usize = 4;
 
 /// How long a running SMB server may take to reattach after a restart of this process.
@@ -134,8 +135,9 @@ enum StreamEnd {
 }
 
 impl AttachPoint {
-    /// Creates the slot of this node. If `accepts` is false, every server is refused. `stop` ends the streams
-    /// but not the incarnation, so the server can reattach after a restart of this process.
+    /// Creates the slot to which an SMB server can attach. If `accepts` is false, every server is refused.
+    /// Cancelling `stop` closes the server's event stream but does not end its incarnation, so the server can
+    /// reattach after this process restarts.
     #[must_use]
     pub fn new(
         raft: Arc<RaftNode>,
@@ -265,10 +267,11 @@ impl AttachPoint {
             ended.cancel();
         }
         let is_over = self.serve_streams(&mut server, &attached, events).await;
-        // From now on the server cannot reattach as this instance.
+        // Dropping `server` closes the channel for new streams, so this instance can no longer reattach.
         drop(server);
         self.set_attached(None);
-        // If the incarnation has not ended, the lease resumes after a restart of this process.
+        // End the service lease only if the incarnation is over. If this process is merely shutting down,
+        // leave the lease in place so that the restarted sidecar can resume it.
         is_over.then(|| {
             self.lease.end(owner);
             ended.cancel();
@@ -276,8 +279,9 @@ impl AttachPoint {
         })
     }
 
-    /// Registers an instance. The server may replace the stream meanwhile. Returns `None` if the stream was
-    /// closed, or if the registration was refused.
+    /// Registers the SMB server with the cluster. If the server reattaches in the meantime, `events` is
+    /// replaced by its new stream. Returns `None` if the stream closes, the registration is refused, or this
+    /// process is shutting down.
     async fn register(&self, server: &mut Server, events: &mut Events) -> Option<Arc<Proposer>> {
         let replica = Replica::of(&self.raft);
         let registering = replica.register(server.instance, Arbiter::SmbServer);
@@ -291,8 +295,9 @@ impl AttachPoint {
                     return registered;
                 }
                 Some(next) = server.streams.recv() => *events = next,
-                // Without a quorum, registration blocks indefinitely. If the registration commits after the
-                // server has left, the incarnation requests no lease and is declared down.
+                // Registration blocks for as long as there is no quorum, so give up if the server
+                // disconnects. Should the registration commit later, the new incarnation never requests a
+                // lease, and the leader declares it down.
                 () = events.closed() => return None,
                 () = self.stop.cancelled() => {
                     let _ = events.try_send(Err(self.gone()));
@@ -323,7 +328,7 @@ impl AttachPoint {
                 }
                 StreamEnd::Broken => true,
                 StreamEnd::Fenced => {
-                    // A server that misses this event still stops when its lease expires.
+                    // A failed send can be ignored, because the server stops anyway when its lease expires.
                     let _ = events.try_send(event(Event::Fenced(pb::Fenced {})));
                     false
                 }
@@ -331,7 +336,8 @@ impl AttachPoint {
             drop(events);
             told = self.lease.end(owner).map_or(told, |until| until.max(told));
             info!(incarnation = %owner.incarnation, "lost connection to SMB server; waiting for its service lease to expire");
-            // The server may still be running, and may serve until the end of the lease.
+            // The server may keep serving clients until its lease expires, so wait until then before
+            // reporting that the incarnation is over.
             tokio::select! {
                 Some(next) = server.streams.recv(), if may_attach_again => {
                     info!(incarnation = %owner.incarnation, "SMB server reattached");

@@ -19,8 +19,8 @@ use statedb::{ClusterVersion, DeletePending, FileKey, OpenDescription, Request, 
 /// How long the status keeps reporting that a record was skipped because of an invalid tag.
 const REPORTED_FOR: Duration = Duration::from_secs(15 * 60);
 
-/// The purposes of an open's tags. Every open has an `OPEN` tag. An open that deletes its file also has a
-/// `DELETION` tag, which authenticates the pending deletion.
+/// The purpose strings for the authentication tags of an open. Every open has an `OPEN` tag. An open that
+/// deletes its file also has a `DELETION` tag, which authenticates the pending deletion.
 const OPEN: &str = "an open";
 const DELETION: &str = "a deletion";
 
@@ -66,7 +66,7 @@ impl Authenticator {
         self.key.read().as_ref().map(|key| hmac::sign(key, &text).as_ref().to_vec()).unwrap_or_default()
     }
 
-    /// Whether a node with the key has made this tag for this record.
+    /// Whether `tag` is the correct HMAC for `record`, which proves that a holder of the key created it.
     pub fn is_authentic(&self, purpose: &'static str, record: &[u8], tag: &[u8]) -> bool {
         let text = joined(&[purpose.as_bytes(), record]);
         self.key.read().as_ref().is_some_and(|key| hmac::verify(key, &text, tag).is_ok())
@@ -81,7 +81,7 @@ impl Authenticator {
         is_accepted
     }
 
-    /// The purposes of the records that were skipped recently.
+    /// Returns the kinds of record, such as "an open", that were recently skipped because of an invalid tag.
     pub fn skipped(&self) -> Vec<&'static str> {
         let mut skipped_at = self.skipped_at.lock();
         skipped_at.retain(|_, at| at.elapsed() < REPORTED_FOR);
@@ -89,7 +89,7 @@ impl Authenticator {
     }
 }
 
-/// Opens and their pending deletions.
+/// Methods that authenticate opens and their pending deletions.
 impl Authenticator {
     /// Sets the tags of the opens in a request. The tags stay empty while any node may still run release
     /// 0.2.0. Such a node would drop the tags, and its state would then differ from that of its peers.
@@ -132,8 +132,8 @@ impl Authenticator {
     }
 }
 
-/// What the tag of an open covers. The locks and the file state are left out, because the state machine
-/// changes them.
+/// Serializes the fields of an open that its authentication tag covers. The locks and the file state are left
+/// out, because the state machine changes them after the tag is computed.
 fn open_bytes(open: &OpenDescription) -> Vec<u8> {
     joined(&[
         &open.durable_file_id.0.to_le_bytes(),
@@ -217,7 +217,7 @@ mod tests {
         }
     }
 
-    /// A leader can send a snapshot with a deletion that no log entry has caused.
+    /// A malicious leader could put a forged deletion into a snapshot, so deletions need their own tag.
     #[test]
     fn a_deletion_needs_the_tag_of_an_open_that_deletes_its_file() {
         for delete_on_close in [false, true] {

@@ -176,8 +176,8 @@ impl Peer {
         Self::check_name(name).err().filter(|_| !name.is_empty())
     }
 
-    /// Appends one message for each problem of the list of nodes. A list that may form a new cluster must
-    /// have an odd length.
+    /// Validates the list of nodes, and appends a message to `problems` for each error. `may_form` is true if
+    /// the list may be used to form a new cluster, in which case the number of nodes must be odd.
     pub fn problems(nodes: &[Self], may_form: bool, problems: &mut Vec<String>) {
         if nodes.len() > NODES_MAX.into() || (may_form && nodes.len().is_multiple_of(2)) {
             problems.push(format!(
@@ -237,7 +237,7 @@ impl Default for TimingConfig {
 }
 
 impl WrittenTiming {
-    /// The value with this name. Returns `None` if there is no such name.
+    /// Returns the timing field called `name`, or `None` if there is no such field.
     pub(crate) fn field(&mut self, name: &str) -> Option<&mut Option<u64>> {
         Some(match name {
             "heartbeat_interval_ms" => &mut self.heartbeat_interval_ms,
@@ -273,9 +273,9 @@ impl WrittenTiming {
         self.or(following)
     }
 
-    /// Applies this change to the values `before`. If the change sets the timeout, the values that it omits
-    /// are derived from the new timeout. Otherwise the omitted values stay as they are. The result may be
-    /// invalid.
+    /// Applies the values that are set in `self` on top of `before`. If `self` sets `node_down_after_ms`, the
+    /// values that it omits are derived from that timeout. Otherwise they are taken from `before`. The result
+    /// may be invalid.
     pub(crate) fn change(self, before: TimingConfig) -> TimingConfig {
         self.node_down_after_ms.map_or_else(|| self.or(before), |_| self.completed())
     }
@@ -337,8 +337,9 @@ impl TimingConfig {
     /// to 60,000.
     #[must_use]
     pub fn following(timeout: u64) -> Self {
-        // Never scale the values below those for 600 ms, because healthy nodes would self-fence. An
-        // administrator who wants a shorter timeout must set the other values explicitly.
+        // Treat a timeout below 600 ms as 600 ms when deriving the other values, because smaller values would
+        // make healthy nodes self-fence. An administrator who wants a shorter timeout must set the other
+        // values explicitly.
         let scale = timeout.max(600);
         // Allow for chrony, which may speed up or slow down a clock by a twelfth while it corrects the time.
         let clock_skew_max_ms = scale / 12;
@@ -468,7 +469,8 @@ mod tests {
     #[test]
     fn every_file_that_was_valid_with_the_fast_values_as_defaults_stays_valid() {
         let values = [0, 5, 20, 40, 50, 69, 130, 400, 540, 581, 600, 2000, 2900, 8000, 60_000];
-        // Half of the indexes are out of range, so each setting is omitted from about half of the files.
+        // Pick a random value. The index is deliberately out of range half of the time, which yields `None`
+        // and leaves the setting out of the generated configuration.
         let value = || values.get(rand::random_range(0..2 * values.len())).copied();
         let files = (0..200_000).map(|_| WrittenTiming {
             heartbeat_interval_ms: value(),

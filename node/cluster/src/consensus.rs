@@ -40,8 +40,8 @@ pub trait Consensus: Debug + Send + Sync {
     fn has_space_for_opens(&self) -> bool;
     /// Watches the newest applied entry.
     fn applied(&self) -> watch::Receiver<Option<LogId>>;
-    /// All entries that are applied from now on, in order. A listener that falls far behind gets `Lagged`,
-    /// and must read the whole state.
+    /// Subscribes to the state changes that are applied from now on, in order. A subscriber that falls too
+    /// far behind gets `Lagged`, and must then reread the whole state.
     fn state_changes(&self) -> broadcast::Receiver<Arc<StateChange>>;
     /// Proposes a command through the leader, and waits some seconds for its outcome. After
     /// `ProposeError::Unknown` the command may still be committed. After any other error, it will never be

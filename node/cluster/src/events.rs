@@ -55,7 +55,7 @@ struct Kept {
     troubles: AnomalyCounts,
 }
 
-/// An event and the time of day.
+/// An event together with the wall-clock time at which it happened.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DatedEvent {
     /// The event.
@@ -73,9 +73,9 @@ impl From<&DatedEvent> for pb::Event {
 /// Counts of events that should never happen, since this process started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AnomalyCounts {
-    /// [`EventKind::ConflictRefused`].
+    /// The number of [`EventKind::ConflictRefused`] events.
     pub conflicts_refused: u64,
-    /// [`EventKind::Contradiction`].
+    /// The number of [`EventKind::Contradiction`] events.
     pub contradictions: u64,
 }
 
@@ -88,7 +88,8 @@ pub struct Missed {
 }
 
 impl EventRing {
-    /// An empty ring. `next` is the number of the next event of the state.
+    /// Creates an empty ring. `next` is the sequence number that the replicated state will give its next
+    /// event.
     #[must_use]
     pub fn new(next: u64) -> Self {
         let kept =
@@ -96,9 +97,9 @@ impl EventRing {
         Self { kept: Mutex::new(kept), next: watch::Sender::new(next) }
     }
 
-    /// Adds events in order. The state that they describe must already be readable. `unix_origin_ms` is the
-    /// time of day at cluster time 0. `are_new` is false for entries that are replayed after a restart.
-    /// Anomalies in replayed entries are not reported a second time.
+    /// Appends events to the ring. Call this only once their effects are visible in the replicated state.
+    /// `unix_origin_ms` is the wall-clock time that corresponds to cluster time 0. Pass false for `are_new`
+    /// when replaying the log after a restart, so that anomalies are not reported a second time.
     ///
     /// # Panics
     ///
@@ -122,8 +123,8 @@ impl EventRing {
         self.next.send_replace(kept.next());
     }
 
-    /// Drops all events, after the state was replaced by a snapshot. The events before the snapshot are
-    /// unknown here.
+    /// Empties the ring, and continues with event number `next`. This is needed after a snapshot has replaced
+    /// the state, because this node has not seen the events that led up to the snapshot.
     pub fn restart(&self, next: u64) {
         let mut kept = self.kept.lock();
         kept.first = next;
@@ -218,14 +219,14 @@ fn bytes(event: &Event) -> usize {
         EventKind::DeleteFile { share, path, .. } => share.as_str().len() + path.len(),
         _ => 0,
     };
-    // Count the subject's share and path in full, even though an open that still exists may share these
-    // strings.
+    // Count the full length of the share name and the path. This can overestimate the memory use, because the
+    // strings are reference-counted and an open may still hold them too.
     let of_subject =
         event.subject.as_ref().map_or(0, |subject| subject.share.as_str().len() + subject.path.len());
     size_of::<DatedEvent>() + names + of_subject
 }
 
-/// A listener and its position.
+/// A listener's subscription to the event ring, which tracks how far the listener has read.
 #[derive(Debug)]
 pub struct Subscription {
     ring: Arc<EventRing>,

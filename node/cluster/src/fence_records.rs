@@ -5,7 +5,7 @@ use statedb::{FencedMachine, NodeId, StorageSession};
 
 use crate::authentication::{Authenticator, joined};
 
-/// A part of a [`statedb::FenceTarget`].
+/// A part of a [`statedb::FenceTarget`] that carries its own authentication tag.
 pub trait FenceRecord: Sized {
     /// The purpose of the tag, which names this kind of record. See [`Authenticator`].
     const PURPOSE: &'static str;
@@ -21,9 +21,9 @@ pub trait FenceRecord: Sized {
         authenticator.tag(Self::PURPOSE, &self.covered(node))
     }
 
-    /// Whether this node may act on the record. Reporting a rejected record is left to the caller, because a
-    /// rejection can be harmless: the record's node may have written it before it had the key, and will then
-    /// replace it.
+    /// Whether this node may act on a record about `node`. A rejection is not reported here, because it can
+    /// be harmless: `node` may have written the record before it received the key, and will then replace it.
+    /// The caller decides whether to report the rejection.
     fn is_accepted(&self, node: NodeId, authenticator: &Authenticator) -> bool {
         !authenticator.is_required()
             || authenticator.is_authentic(Self::PURPOSE, &self.covered(node), self.tag())

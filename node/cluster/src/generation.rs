@@ -19,12 +19,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::{LimitsConfig, TimingConfig};
 
-/// The file in the data directory that names the generation. It does not exist if no node was ever forced or
-/// restored.
+/// The file in the data directory that stores the cluster's current generation. It exists only after a node
+/// has been forced to serve alone or restored from a backup.
 pub(crate) const FILE: &str = "generation";
 
-/// The files that are discarded with a generation. The remaining files are kept: they list the nodes, and
-/// record what hooks have done.
+/// The files in the data directory that are deleted when the node enters a new generation. The other files
+/// are kept, because they list the nodes and record what hooks have done.
 const OF_A_GENERATION: [&str; 6] = ["log", "applied", "applied.next", "vote", "election", "differs"];
 
 /// Identifies a generation of the cluster. When nodes of two generations meet, the greater generation wins.
@@ -67,7 +67,7 @@ pub(crate) enum Entry {
     Follows,
 }
 
-/// The generation of a data directory.
+/// The content of the `generation` file, which says to which generation the data directory belongs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) struct StoredGeneration {
     /// How the node is to enter `generation`, or `None` once it has done so. While this is set, the sidecar
@@ -82,7 +82,8 @@ pub(crate) struct StoredGeneration {
 }
 
 impl StoredGeneration {
-    /// Reads the file, and discards the state if it belongs to an earlier generation.
+    /// Reads the `generation` file. If the node has yet to enter that generation, also deletes the log and
+    /// the other state of the previous generation.
     pub(crate) fn open(data_dir: &Path) -> io::Result<Self> {
         let stored: Self = match fs::read_to_string(data_dir.join(FILE)) {
             Ok(text) => toml::from_str(&text).map_err(io::Error::other)?,

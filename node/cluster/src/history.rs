@@ -32,12 +32,13 @@ use self::rows::Rows;
 /// How many failovers are retained: enough for some months, if every node is updated weekly.
 const FAILOVERS_MAX: usize = 128;
 
-/// How many lost opens are retained, besides those in the failovers.
+/// The maximum length of the list of lost opens. Each failover also keeps its own list of opens, which does
+/// not count towards this limit.
 const LOST_MAX: usize = 4096;
 
-/// The opens that wait for their clients are spread over this many rows, so that a change copies only a few
-/// KiB even with a million opens. The number is prime, so that evenly spaced ids do not end up in the same
-/// rows.
+/// The number of rows over which the opens that wait to be reclaimed are spread, by id. Rows are copied on
+/// write, so having many keeps each copy to a few KiB even with a million opens. The number is prime, so that
+/// evenly spaced ids do not end up in the same rows.
 const WAITING_ROWS: u64 = 4093;
 
 /// The period that one activity sample covers.
@@ -46,12 +47,14 @@ pub const SAMPLE_MS: u64 = 30_000;
 /// How many samples are retained. Together they cover one hour.
 const SAMPLES: u64 = 120;
 
-/// Cluster time counts as paused if, between two entries, the time of day advances by this many milliseconds
-/// more than cluster time. A smaller difference may be clock skew between two leaders.
+/// The threshold for detecting that cluster time has stood still. Between two log entries, the wall clock
+/// must advance at least this many milliseconds more than cluster time. A smaller difference may just be
+/// clock skew between two leaders.
 const STANDSTILL_MIN_MS: u64 = 500;
 
-/// Two standstills of cluster time count as one outage if the gap between them is shorter than this, in ms.
-/// Gaps occur because a leader without a quorum may go on appending entries.
+/// If cluster time stops again less than this many milliseconds after it has resumed, both pauses count as
+/// one outage. An outage can be split up like this because a leader without a quorum may go on appending
+/// entries.
 const OUTAGE_GAP_MAX_MS: u64 = 3000;
 
 /// The shortest standstill of cluster time that counts as an outage, in ms. A leader change takes less.
@@ -96,7 +99,7 @@ pub enum FailoverProgress {
     Completed(Box<Failover>),
 }
 
-/// The open that a client has tried to reclaim.
+/// If `command` reports a client's attempt to reclaim an open, returns the id of that open.
 fn asked_for(command: &Command) -> Option<DurableFileId> {
     match command {
         Command::FromSmbServer { request: Request::Claim(reclaim), .. } => Some(reclaim.durable_file_id),
@@ -124,7 +127,7 @@ impl ReplicatedHistory {
         self.waiting.get(open.0 % WAITING_ROWS)?.failovers.get(&open.0).copied()
     }
 
-    /// The latest loss of an open, if it is retained.
+    /// Returns the most recent record of the cluster closing `open`, if the history still has such a record.
     #[must_use]
     pub fn loss_of(&self, open: DurableFileId) -> Option<&FailoverOpen> {
         let in_failovers = self.failovers.values().rev().flat_map(|failover| &failover.opens);
@@ -132,13 +135,13 @@ impl ReplicatedHistory {
         all.find(|known| known.durable_file_id == open.0 && known.node_id.is_none())
     }
 
-    /// Whether the cluster has closed an open, and no client has asked for it since.
+    /// Whether the cluster has closed `open`, and no client has tried to reclaim it since.
     #[must_use]
     pub fn is_unclaimed(&self, open: DurableFileId) -> bool {
         self.row_of_unclaimed(open).is_some()
     }
 
-    /// Whether an open waits in a failover, and no client has asked for it yet.
+    /// Whether a failover has disconnected `open`, and no client has tried to reclaim it yet.
     #[must_use]
     pub fn awaits_claim(&self, open: DurableFileId) -> bool {
         self.failover_of(open).is_some() && !self.was_claimed(open)
@@ -150,7 +153,7 @@ impl ReplicatedHistory {
         (!closed.is_lost).then_some(row)
     }
 
-    /// The samples of the hour before the newest command, oldest first.
+    /// Returns the activity samples for the hour leading up to the last applied command, oldest first.
     #[must_use]
     pub fn samples(&self) -> Vec<Sample> {
         let hour = self.position.unix_ms.saturating_sub(SAMPLES * SAMPLE_MS)..=self.position.unix_ms;
@@ -188,7 +191,7 @@ impl ReplicatedHistory {
             Some(Row::Waiting(waiting)) => *self.waiting.entry(key) = waiting,
             Some(Row::Lost(lost)) => *self.lost.entry(key) = lost,
             Some(Row::Sample(sample)) => *self.samples.entry(key) = sample,
-            // The row is from a newer release.
+            // Skip a row of an unknown kind, which a newer release must have written.
             None => {}
         }
     }
@@ -201,8 +204,8 @@ impl ReplicatedHistory {
         let mut progress = Vec::new();
         self.note_time(input.unix_ms, state.now().0);
         self.position.clients_wait = state.clients_wait();
-        // When a node has been drained from the cluster's databases, its `smbd` is expected to exit. That
-        // exit does not begin another failover.
+        // When a drained node leaves Samba's clustered databases, its `smbd` is expected to exit. Do not
+        // record the resulting `NodeDown` as another failover.
         let is_planned = matches!(input.command, Command::NodeDown { node, silence: None, .. } if state.is_drained_from_databases(*node));
         let lost_clients = input.lost_clients.filter(|_| !is_planned);
         if let Some(died) = lost_clients {
@@ -242,8 +245,9 @@ impl ReplicatedHistory {
             let was_claimed = self.was_claimed(transition.open);
             let resolved = self.note_in_failover(transition, drained);
             self.note_close(transition, resolved.map(|(id, _)| id));
-            // A refused reclaim may leave the open in place, so that the client can correct its request. The
-            // open counts as lost only when it is finally closed.
+            // If a client has already tried to reclaim this open, count the open as lost now that it is
+            // closed. It was not counted earlier, because a refused reclaim can leave the open in place for
+            // the client to retry.
             if was_claimed && matches!(transition.kind, TransitionKind::Closed { reason: Some(_), .. }) {
                 progress.extend(self.note_loss(transition.open));
             }
@@ -269,8 +273,9 @@ impl ReplicatedHistory {
         let counted = now_ms.saturating_sub(position.now_ms);
         position.unix_ms = unix_ms;
         position.now_ms = now_ms;
-        // While `clients_wait` is set, cluster time stands still even though canaries are being committed.
-        // Use the higher threshold then, so that the gaps between canaries are not mistaken for an outage.
+        // While `clients_wait` is set, cluster time stands still even though the nodes keep committing their
+        // periodic test entries (canaries). Use the higher threshold in that case, so that the normal
+        // interval between these entries is not mistaken for an outage.
         let shortest = if position.clients_wait { OUTAGE_MIN_MS } else { STANDSTILL_MIN_MS };
         if before_ms == 0 || unix_ms.saturating_sub(before_ms).saturating_sub(counted) < shortest {
             return;
@@ -318,8 +323,9 @@ impl ReplicatedHistory {
                 note(StepKind::NewLeader, unix_ms.saturating_sub(led_for.0), Some(leader));
             }
         }
-        // An SMB service that self-fenced during an outage can only be declared down after the outage. Add
-        // the outage to the steps of its failover.
+        // If the SMB service died during or just after a loss of quorum, record that outage as part of this
+        // failover. A service that self-fences for lack of a quorum cannot be declared down until the quorum
+        // is back.
         if let Some(outage) = self.position.outage
             && !failover::is_drain(cause)
             && alive_at.saturating_sub(outage.end_ms) < DIED_OF_OUTAGE_WITHIN_MS
@@ -342,9 +348,9 @@ impl ReplicatedHistory {
         }
     }
 
-    /// Adds a transition to its failover, if it has one. Returns the failover's id and the result for the
-    /// open, or `None` if the open is still waiting for its client. `drained` is the drained SMB service that
-    /// has disconnected the open.
+    /// Records an open's state transition in the failover that affects the open. Returns the failover's id
+    /// and the outcome for the open, or `None` if there is no such failover or the open is still waiting for
+    /// its client. If a drained SMB service has disconnected the open, `drained` is that service.
     fn note_in_failover(
         &mut self,
         transition: &Transition,
@@ -363,8 +369,9 @@ impl ReplicatedHistory {
             TransitionKind::ClaimedAhead => return None,
             TransitionKind::Reclaimed { .. } | TransitionKind::Closed { .. } => None,
         };
-        // A drained node can die before its open has moved. The open then leaves the failover of the drain,
-        // and is counted in the failover of the node's death.
+        // Remove the open from the failover in which it has been waiting, which need not be the one that gets
+        // this transition. If a drained node dies before the open is reclaimed, the open moves from the
+        // drain's failover to the failover for the node's death.
         let waited_in = self.end_wait(transition.open);
         let id = match from {
             Some(_) => self.failovers.values().rev().find(|failover| failover.died == from)?.id,
@@ -384,7 +391,7 @@ impl ReplicatedHistory {
         }
     }
 
-    /// Whether a client has asked for an open that still waits in its failover.
+    /// Whether a client has tried to reclaim `open`, and the open is still listed as waiting in a failover.
     fn was_claimed(&self, open: DurableFileId) -> bool {
         self.waiting.get(open.0 % WAITING_ROWS).is_some_and(|row| row.claimed.contains(&open.0))
     }
@@ -415,7 +422,8 @@ impl ReplicatedHistory {
         }
     }
 
-    /// Records that a client has asked for a closed open. Only its first attempt counts.
+    /// Counts a closed open as lost, because a client has tried to reclaim it. Repeated attempts are not
+    /// counted again.
     fn note_loss(&mut self, open: DurableFileId) -> Option<FailoverProgress> {
         let closed = self.lost.get_mut(self.row_of_unclaimed(open)?)?;
         closed.is_lost = true;
@@ -453,8 +461,8 @@ impl ReplicatedHistory {
         let died = Some(Owner { node, incarnation: client.incarnation }.into());
         let id =
             self.failovers.values().rev().find(|failover| failover.died == died).map(|failover| failover.id);
-        // Once the fence has ended, further changes belong to the node's return to the storage, and not to
-        // the failover.
+        // Record the step only if the failover has no result of the fence yet. Any later change of the
+        // storage state is about the node regaining access, which is not part of the failover.
         if let Some(failover) = id.and_then(|id| self.failovers.get_mut(id))
             && !failover.steps.iter().any(|step| matches!(step.kind(), StorageFenced | FenceFailed))
         {

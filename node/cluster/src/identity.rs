@@ -117,8 +117,9 @@ impl Identity {
         Ok(())
     }
 
-    /// Returns the sender of a message. In addition to [`Self::check_cluster`], refuses a sender that is not
-    /// a member or is of another generation. Also fails if either node is too old for the cluster.
+    /// Validates the envelope of a message, and returns the sender's node id. In addition to the checks of
+    /// [`Self::check_cluster`], the sender must be a member and belong to this node's generation. Both nodes
+    /// must also support the cluster version.
     pub(crate) fn check(
         &self,
         caller: &Caller,
@@ -130,9 +131,9 @@ impl Identity {
         let theirs = Generation::from(generation);
         let own = self.generation;
         let members = self.members.now();
-        // The generation is checked before the membership, because a node that joined while the forced node
-        // was down must also learn of the new generation. A removed node is the exception: it must not make
-        // this node discard its state.
+        // Check the generation before the membership. A node that was forced to serve alone does not know the
+        // nodes that joined while it was down, but must still tell them about its new generation. Skip the
+        // check for a removed sender, which must not be able to make this node discard its state.
         if theirs != own && !members.is_removed(from) {
             return Err(RefusedSender::OtherGeneration { theirs, own });
         }
@@ -154,7 +155,8 @@ impl Identity {
     }
 }
 
-/// Fails if the `newest` version that `node` supports is older than that of the `cluster`.
+/// Fails if the release on `node` is too old. `newest` is the highest cluster version that the node supports,
+/// and `cluster` is the version in use.
 fn check_release(node: u64, newest: ClusterVersion, cluster: ClusterVersion) -> Result<(), String> {
     if newest < cluster {
         return Err(format!(

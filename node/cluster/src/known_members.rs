@@ -77,8 +77,8 @@ impl KnownMembers {
         });
     }
 
-    /// Runs `task` with the id and the address of each peer, until that peer is removed or has another
-    /// address. Never returns.
+    /// Runs one instance of `task` for each peer, passing the peer's id and address. The instance is
+    /// cancelled when the peer is removed, and restarted when the peer's address changes. Never returns.
     pub(crate) async fn for_each_peer<F: Future<Output = ()>>(&self, task: impl Fn(u64, String) -> F) {
         let mut newest = self.subscribe();
         let mut running = FuturesUnordered::new();
@@ -104,9 +104,9 @@ impl KnownMembers {
     }
 }
 
-/// Replaces each invalid name or address in `members` with the values from `known`, before it can reach a
-/// file name, a metric or a printed command. The check is not made during decoding, because one invalid name
-/// would then make the log unreadable.
+/// If a node in `members` has an invalid name or address, replaces both with the values from `known`. This
+/// keeps invalid text out of file names, metrics and printed commands. Validating during decoding instead
+/// would let one invalid name make the whole log unreadable.
 fn skip_invalid_entries(members: &mut Members, known: &Members) {
     for (id, member) in &mut members.nodes {
         let entry = Peer { id: *id, name: member.name.clone(), address: member.address.clone() };
@@ -152,7 +152,8 @@ pub(crate) fn decode(bytes: &[u8], generation: Generation) -> Option<Members> {
     let is_sound = crc32fast::hash(message) == u32::from_le_bytes(*checksum);
     let known = pb::KnownMembership::decode(message).ok().filter(|_| is_sound)?;
     let members = Members::try_from(known.membership?).ok()?;
-    // Each generation has its own log, so a position from another generation means nothing here.
+    // Discard the stored log position if it is from another generation, because each generation has its own
+    // log.
     let position = members.position.filter(|_| generation == known.generation.into());
     Some(Members { position, ..members })
 }

@@ -27,12 +27,12 @@ const READ_INTERVAL_MIN: Duration = Duration::from_millis(20);
 /// How often the leader checks whether it is drained, and retries a transfer of the leadership.
 const HAND_OVER_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How many times per heartbeat interval the leader checks for overdue nodes. So a declaration is late by at
-/// most half an interval.
+/// How many times per heartbeat interval the leader looks for nodes that have been silent for too long. With
+/// two checks, a node is declared down at most half an interval late.
 const CHECKS_PER_HEARTBEAT: u32 = 2;
 
-/// The length of one measurement of the load. A node must be the busiest in two consecutive windows, so that
-/// a short burst does not move the leadership.
+/// The period over which the leader measures each node's request rate. The leadership moves to a node only if
+/// it is the busiest in two consecutive windows, so a short burst has no effect.
 const LOAD_WINDOW: Duration = Duration::from_secs(10);
 
 /// The leadership moves to the busiest node only if at least this many entries were applied in a window.
@@ -40,7 +40,8 @@ const LOAD_WINDOW: Duration = Duration::from_secs(10);
 /// and saves only about 0.2 ms of forwarding per request.
 const LOAD_MIN: u64 = 1000;
 
-/// The task that commits the entries which become due without a request.
+/// The leader's background task, which commits the log entries that expire opens, orphan the opens of dead
+/// nodes, and request state digests.
 pub struct DueWork {
     applied: Arc<AppliedState>,
     leadership: Arc<Leadership>,
@@ -240,8 +241,8 @@ impl Load {
         let mut busy = self.requests.iter().filter(|(owner, now)| {
             before.requests.get(owner).is_some_and(|then| now.saturating_sub(*then) > entries / 3 * 2)
         });
-        // A restarted sidecar skips sequence numbers, so two nodes can seem to be the busiest. Choose neither
-        // in that case.
+        // Requests are counted by their sequence numbers, which jump ahead when a sidecar restarts. Two nodes
+        // can therefore both appear to exceed the threshold, in which case we choose neither.
         busy.next().filter(|_| entries >= LOAD_MIN && busy.next().is_none()).map(|(owner, _)| owner.node)
     }
 }
@@ -289,8 +290,8 @@ impl DownDeclarations {
         let leading =
             self.leadership.leading().filter(|leading| leading.caught_up && self.timeouts.are_agreed())?;
         let timeouts = self.timeouts.now();
-        // Declare no node down unless a quorum has recently followed this leader. Otherwise the leader may be
-        // the node that is cut off, and may already have a successor.
+        // Declare nodes down only if a quorum has recently acknowledged this leader. Otherwise this node may
+        // itself be cut off from the network, and another leader may already have been elected.
         self.leadership.last_quorum_acked().filter(|acked| acked.elapsed() < timeouts.self_fence_after())?;
         let up = self.applied.read(|state| {
             let up = state.nodes().filter(|(_, node)| node.state == NodeState::Up);
@@ -303,8 +304,8 @@ impl DownDeclarations {
         let silence = self.silence(leading, node);
         warn!(node_id = %node, %incarnation, silent_for = %silence.lasted, "the SMB service of a node has not renewed its lease; declaring it down");
         let declaration = Command::NodeDown { node, incarnation, silence: Some(silence) };
-        // To a leader that was paused, all nodes seem silent. Propose the declaration only in this leader's
-        // term, so that it fails if another leader has been elected meanwhile.
+        // If this process was paused, healthy nodes look silent to it. To guard against that, tie the
+        // proposal to this leader's term, so that it fails if another leader was elected during the pause.
         match self.proposals.in_term(leading.term, declaration).await {
             Ok((_, Outcome::NodeDown { disconnected, closed })) => info!(
                 node_id = %node, %incarnation, disconnected = disconnected.len(), closed = closed.len(),

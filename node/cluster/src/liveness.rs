@@ -74,12 +74,12 @@ use crate::voters::Voters;
 /// timeout.
 const STUCK_AFTER: Duration = Duration::from_secs(3);
 
-/// The leadership of this node.
+/// Describes the term in which this node is the Raft leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Leading {
     /// The term.
     pub term: u64,
-    /// When this node noticed its leadership, which is never before the leadership began.
+    /// When this node noticed that it is the leader. The election itself may have been slightly earlier.
     pub since: Instant,
     /// Whether this leader has applied all entries that earlier leaders committed.
     pub caught_up: bool,
@@ -88,11 +88,11 @@ pub struct Leading {
 /// The operations of a node that have been pending for longer than [`Timeouts::stalled_after`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Stalls {
-    /// Whether the node's canary is stalled: the node has proposed it, but not applied it yet.
+    /// Whether the node has waited too long for its periodic test entry (canary) to be committed and applied.
     pub commit: bool,
     /// Whether a sync of the node's log is stalled.
     pub sync: bool,
-    /// The peers to which the node's probes are stalled.
+    /// The peers that have not answered the node's network probe in time.
     pub probes: BTreeSet<u64>,
 }
 
@@ -156,9 +156,10 @@ pub struct PeerStatus {
     pub is_recovering: bool,
     /// Whether the peer's sidecar is being stopped, according to its last heartbeat.
     pub is_leaving: bool,
-    /// Whether the peer's last heartbeat reported a membership in which some nodes are not voters.
+    /// Whether the peer's last heartbeat reported that only some of the cluster's nodes currently vote.
     pub has_fewer_voters: bool,
-    /// Whether the peer's canary or a sync is stalled, according to its last heartbeat.
+    /// Whether the peer's last heartbeat reported that its test commit (canary) or a sync of its log is
+    /// overdue.
     pub is_stalled: bool,
     /// The time since the peer's last message. The value is `None` if there was none since this process
     /// started.
@@ -179,7 +180,7 @@ pub struct PeerStatus {
 #[derive(Debug)]
 pub struct Liveness {
     shared: Arc<Shared>,
-    /// Runs tasks on the thread.
+    /// The tokio runtime of the liveness thread, for spawning tasks on that thread.
     runtime: Handle,
 }
 
@@ -192,10 +193,12 @@ impl Drop for Liveness {
 /// The leader's response to the lease request of an SMB service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LeaseResponse {
-    /// The service may continue. `quorum_age` is the time since a quorum last followed the leader.
+    /// The lease is granted. `quorum_age` is the age of the leader's newest heartbeat that a quorum has
+    /// accepted.
     LeaseGranted {
         quorum_age: Duration,
-        /// The length of the lease, counted from when the quorum last followed the leader.
+        /// The length of the lease. The lease starts `quorum_age` in the past, not at the time of the
+        /// response.
         lease: Duration,
     },
     /// The incarnation is not up: it was declared down or superseded.
@@ -240,20 +243,20 @@ struct Shared {
     raft: OnceLock<Weak<dyn RaftView>>,
     /// When the other threads of this process last made progress, in nanoseconds of [`LeaseInstant`].
     progress_at: AtomicU64,
-    /// Asks the other threads for a sign of progress.
+    /// Wakes the task on the main runtime that updates `progress_at`.
     ask_progress: watch::Sender<()>,
     is_stuck: AtomicBool,
     /// Whether this node has tried to reach every peer since the last outage. Until it has, it must not
     /// campaign, propose, or request a service lease. See [`listening`].
     has_listened: AtomicBool,
     is_leaving: AtomicBool,
-    /// The generation that this node must enter. Once it is set, the node does not campaign, propose or
-    /// serve.
+    /// Set when this node must discard its state and enter a new generation of the cluster. From then on, the
+    /// node does not campaign, propose or serve clients.
     next_generation: watch::Sender<Option<NextGeneration>>,
-    /// Whether this node has stopped requesting service leases, because only its own commits are stalled.
+    /// Whether this node has stopped requesting service leases because it cannot commit while its peers can.
     is_left_behind: AtomicBool,
-    /// The time until which this node must not lead because it has stepped down, in nanoseconds of
-    /// [`LeaseInstant`].
+    /// After stepping down, this node must not act as the leader until this time, which is a [`LeaseInstant`]
+    /// in nanoseconds.
     aside_until: AtomicU64,
     /// Wakes the liveness thread, so that it starts its next round at once.
     wake: Notify,
@@ -363,14 +366,15 @@ impl Liveness {
         }
     }
 
-    /// Whether this leader has stepped down, so that another node is elected. Meanwhile it must not append to
-    /// its log: the other nodes would then have shorter logs, and might not be elected.
+    /// Whether this leader has stepped down to let another node be elected. While this is true, the node must
+    /// not append to its log, because a candidate whose log is behind might lose the election.
     pub(crate) fn has_stepped_down(&self) -> bool {
         let until = LeaseInstant::from_ns(self.shared.aside_until.load(Ordering::Relaxed));
         !until.left().is_zero()
     }
 
-    /// Starts the next round at once, because the leader or the SMB service may have changed.
+    /// Wakes the liveness thread, so that it sends heartbeats at once. Call this when the leader or the SMB
+    /// service may have changed.
     pub(crate) fn wake(&self) {
         self.shared.wake.notify_one();
     }
@@ -396,7 +400,8 @@ impl Liveness {
         }
     }
 
-    /// Whether a quorum follows this node or, on a follower, whether a leader lease is running.
+    /// Whether this node is part of a working quorum. On the leader, this means that a quorum has recently
+    /// accepted a heartbeat. On a follower, it means that the leader's lease has not expired.
     #[must_use]
     pub fn has_quorum(&self) -> bool {
         self.shared.has_quorum()
@@ -419,8 +424,8 @@ impl Liveness {
         self.shared.table().others_form_quorum(LeaseInstant::now())
     }
 
-    /// Whether this node has finished checking for a peer that was forced to serve alone. It must not propose
-    /// before then.
+    /// Whether this node has tried to contact every peer since the last outage, to find out whether a peer
+    /// was forced to serve alone. The node must not propose entries until it has done so.
     pub(crate) fn has_listened(&self) -> bool {
         self.shared.has_listened()
     }
@@ -491,9 +496,9 @@ impl Liveness {
         heard.contains(&peer.0) || heard.iter().any(|other| table.peers[other].state.hears.contains(&peer.0))
     }
 
-    /// The incarnations among `up` that this leader must declare down. They get no more leases. `is_forced`
-    /// means that this node was forced to serve alone: an administrator then guarantees that no interim lease
-    /// exists.
+    /// Returns the incarnations in `up` that this leader must declare down, and stops granting leases to
+    /// them. `is_forced` is true if this node was forced to serve alone. In that case we rely on the
+    /// administrator's guarantee that no node holds an interim lease (a lease prolonged without a leader).
     pub(crate) fn overdue(
         &self,
         leading: &Leading,
@@ -530,7 +535,8 @@ impl Shared {
         loop {
             self.round();
             let heartbeat = self.identity.timeouts.now().heartbeat_interval();
-            // Wake up when the leader lease expires, so that the peers learn of the expiry at once.
+            // If the leader's lease expires before the next heartbeat is due, shorten the sleep. The peers
+            // then learn at once that this node is ready to vote.
             let followed_at = self.table().followed_at();
             let promised_for = followed_at
                 .map(|followed_at| (followed_at + self.identity.timeouts.now().leader_lease()).left());
@@ -641,8 +647,9 @@ impl Shared {
     }
 
     fn end_generation(&self, next: Generation, entry: Entry) {
-        // Ignore a generation that is not newer, or that was begun by a removed node. The latter can still be
-        // reported by a member that has followed the removed node.
+        // Ignore `next` unless it is newer than this node's generation. Also ignore it if the node that began
+        // it has been removed from the cluster. We can still hear of such a generation from a current member
+        // that has entered it.
         if next <= self.identity.generation || self.identity.members.now().is_removed(next.forced_node) {
             return;
         }
@@ -653,8 +660,8 @@ impl Shared {
             }
             is_later
         });
-        // Copy the owner out of the channel first. `fence` writes to that channel, and would deadlock while
-        // it is borrowed.
+        // Copy the owner into a variable to release the borrow of the watch channel. `fence` writes to the
+        // same channel, and would deadlock if the borrow were still held.
         let owner = *self.lease.renewed().owner().borrow();
         owner.into_iter().for_each(|owner| self.lease.renewed().self_fence(owner));
     }
@@ -728,15 +735,17 @@ impl Shared {
         let timeouts = self.identity.timeouts.now();
         let mut detector = self.detector(&leading, &timeouts);
         let may_go_on = detector.heard(owner, LeaseInstant::now(), timeouts.node_down_after());
-        // `is_up` is read under the detector's lock, so no declaration can race with this grant. A
-        // declaration is only proposed after `overdue` has marked the incarnation.
+        // Keep the detector locked while checking `is_up`, so that the incarnation cannot be declared down
+        // while we grant its lease. `NodeDown` is only proposed after `overdue` has marked the incarnation,
+        // which needs the same lock.
         match raft.is_up(owner) {
             true if may_go_on => {
                 LeaseResponse::LeaseGranted { quorum_age, lease: timeouts.self_fence_after() }
             }
             true => LeaseResponse::RetryLater,
-            // Respond with `Fenced` even if this leader has declared the service down itself. A service that
-            // never had a lease would otherwise not find out, because it has no lease that could expire.
+            // The incarnation is down, so respond with `Fenced` whatever `may_go_on` says. Merely withholding
+            // the lease is not enough: a service that never had a lease would see no expiry, and would never
+            // learn that it is down.
             false => LeaseResponse::Fenced,
         }
     }
@@ -757,8 +766,9 @@ impl Shared {
         }
     }
 
-    /// Whether the next heartbeat to `peer` requests a service lease. Only the leader is asked, as
-    /// long as it responds. Otherwise all peers are asked, and forward the request.
+    /// Whether the next heartbeat to `peer` should request a service lease. Normally only the leader is
+    /// asked. If the leader is unknown or stops responding, every peer is asked to forward the request to the
+    /// leader.
     fn asks_for_lease(&self, peer: u64, now: LeaseInstant) -> bool {
         let is_answered = self.responded_at.lock().is_some_and(|responded_at| {
             now.since(responded_at)
@@ -835,7 +845,7 @@ impl Shared {
         table
     }
 
-    /// The failure detector of this leader. Each term has a new one.
+    /// Locks and returns this leader's failure detector. A fresh detector is created for each term.
     fn detector(&self, leading: &Leading, timeouts: &Timeouts) -> MappedMutexGuard<'_, Detector> {
         let new = || {
             let elected_at = LeaseInstant::now() - leading.since.elapsed();

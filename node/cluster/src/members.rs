@@ -97,8 +97,8 @@ impl Members {
         self.nodes.get(&id).filter(|member| member.standing != Standing::Retiring || votes())
     }
 
-    /// Whether the node with this id was removed for good. An id above `last_node_id` does not count as
-    /// removed, because it may belong to a node that was added later.
+    /// Whether the node with this id was permanently removed. An id above `last_node_id` does not count as
+    /// removed, because it may belong to a node that has joined since this membership was committed.
     pub fn is_removed(&self, id: u64) -> bool {
         self.position.is_some() && (1..=self.last_node_id).contains(&id) && self.get(id).is_none()
     }
@@ -109,7 +109,8 @@ impl Members {
         self.with_standing(Standing::Regular).collect()
     }
 
-    /// Whether exactly the regular nodes vote.
+    /// Whether the voters are exactly the regular nodes, which are those that are neither joining nor
+    /// retiring.
     pub(crate) fn has_regular_voters(&self) -> bool {
         self.voters == Voters::of(self.regular())
     }
@@ -167,8 +168,8 @@ impl Members {
         Ok(id)
     }
 
-    /// Begins to remove a node. The call is idempotent. `is_settled` is true if enough time has passed since
-    /// the last change that a regular node may be added or removed.
+    /// Begins to remove a node. The call is idempotent. `is_settled` says whether the waiting period after
+    /// the previous membership change is over. A regular node cannot be removed before then.
     pub(crate) fn remove(
         &mut self,
         id: u64,
@@ -194,24 +195,25 @@ impl Members {
         Ok(())
     }
 
-    /// The next change of the voters, if one is due. Calls [`Voters::next`] with the presence of each regular
-    /// node.
+    /// Returns the new set of voters if the set should change now, as decided by [`Voters::next`]. A regular
+    /// node that is missing from `presences` counts as absent.
     pub(crate) fn next_voters(&self, presences: &BTreeMap<u64, Presence>) -> Option<Voters> {
         let presence = |id| (id, presences.get(&id).copied().unwrap_or(Presence::Absent));
         self.voters.next(&self.regular().into_iter().map(presence).collect())
     }
 
-    /// Takes the next step that needs no operator, if one is due. `is_up` is true for a node whose SMB
-    /// service is not declared down. `is_settled` is as for [`Self::remove`].
+    /// Makes the next automatic membership change, if one is due: it adjusts the voters, deletes a removed
+    /// node, or promotes a joining node. `is_up` says whether a node's SMB service is still recorded as up.
+    /// For `is_settled`, see [`Self::remove`].
     pub(crate) fn advance(
         &mut self,
         presences: &BTreeMap<u64, Presence>,
         is_settled: bool,
         is_up: impl Fn(u64) -> bool,
     ) {
-        // A removed node stays listed until it is declared down, for two reasons. Followers report their
-        // endorsements only for listed nodes, and the node's slot must not be reused while its smbd may still
-        // run.
+        // Delete a removed node from the list only after it has been declared down. Until then its smbd may
+        // still run, so its range of persistent ids (slot) must not be reused. Also, to declare a node down,
+        // the leader needs the followers' reports on its lease, and these cover only listed nodes.
         let gone = self.with_standing(Standing::Retiring).find(|id| self.get(*id).is_none() && !is_up(*id));
         let is_steady =
             |id: &u64| matches!(presences.get(id), Some(Presence::Staying { is_steady: true, .. }));

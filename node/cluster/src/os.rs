@@ -12,7 +12,8 @@ pub(crate) use crate::simulation::os::{
     LogStore, StdTcpStream, TcpStream, boot_id, spawn_blocking, spawn_thread,
 };
 
-/// Like [`support::os::run_blocking`].
+/// Runs blocking work like [`support::os::run_blocking`], but uses this module's `spawn_blocking`, which
+/// tests replace with a simulation.
 pub(crate) async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     support::os::joined(spawn_blocking(work)).await
 }

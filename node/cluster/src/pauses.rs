@@ -43,7 +43,8 @@ impl Pauses {
         self.until = None;
     }
 
-    /// The pauses since the last call. `now` is in ns on the lease clock.
+    /// Returns the lease expiries and renewal delays seen since the last call, and resets them. `now` is in
+    /// nanoseconds on the lease clock.
     pub fn take(&mut self, now: u64) -> Found {
         self.count_end(now);
         let overdue = self.until.and_then(|until| now.checked_sub(until)).map(Duration::from_nanos);

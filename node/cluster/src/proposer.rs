@@ -19,15 +19,15 @@ use crate::authentication::Authenticator;
 use crate::consensus::{Answer, Consensus};
 use crate::raft::ProposeError;
 
-/// How many requests of one task are in progress at the same time.
+/// The maximum number of requests that one call of `propose_all` has in flight at a time.
 const AT_ONCE_MAX: usize = 64;
 
 tokio::task_local! {
     static COMMITS: Counter;
 }
 
-/// Runs `work`, and counts the requests that it waits for. Requests from tasks that `work` spawns are not
-/// counted.
+/// Runs `work`, and increments `commits` for each request that it proposes. Requests from tasks that `work`
+/// spawns are not counted.
 pub fn count_commits<F: Future>(commits: &Counter, work: F) -> impl Future<Output = F::Output> + use<F> {
     COMMITS.scope(commits.clone(), work)
 }
@@ -53,8 +53,8 @@ pub enum RequestError {
     AnswerLost,
 }
 
-/// The outcome of a request, with the id of the log entry that decided it, or of a later entry. Once this
-/// node has applied that entry, its state shows the effects of the request.
+/// The outcome of a request, together with a log id at or after the entry that contained the request. Once
+/// this node has applied the log up to that id, its state shows the effects of the request.
 pub type Decided = (LogId, Outcome);
 
 /// Makes requests for one incarnation.
@@ -69,7 +69,8 @@ pub struct Proposer {
 }
 
 impl Proposer {
-    /// The proposer of `owner`. `first_sequence` comes from its registration.
+    /// Creates the proposer for the incarnation `owner`. `first_sequence` is the sequence number of its first
+    /// request, which the cluster returned when the incarnation registered.
     #[must_use]
     pub fn new(
         consensus: Arc<dyn Consensus>,
@@ -122,7 +123,8 @@ impl Proposer {
         }
         let file = self.consensus.read(|state| state.only_file_of(&request));
         let must_be_synced = self.consensus.read(|state| must_outlive_power_failure(state, &request));
-        // Outside `count_commits` there is no counter, so the error is ignored.
+        // Count this request if we are running inside `count_commits`. Otherwise there is no counter, and
+        // `try_with` fails harmlessly.
         let _ = COMMITS.try_with(Counter::inc);
         self.authenticator.tag_opens(&mut request, self.consensus.timeouts().version());
         let outstanding = Outstanding { proposer: self, sequence: self.sequences.lock().begin() };
@@ -161,7 +163,8 @@ impl Proposer {
         decided.buffered(AT_ONCE_MAX).try_collect().await
     }
 
-    /// Waits until a quorum has synced. `synced` returns false if this process is shutting down.
+    /// Awaits `synced`, but gives up if the incarnation ends first. `synced` must resolve to true once a
+    /// quorum has synced the log entries, or to false if this process is shutting down.
     async fn wait_for_disks(&self, synced: impl Future<Output = bool>) -> Result<(), RequestError> {
         tokio::select! {
             biased;
@@ -198,11 +201,13 @@ impl Proposer {
     }
 }
 
-/// Whether a power failure of all nodes must not undo this request.
+/// Whether a request must be synced to disk before the response, so that it survives a power failure of all
+/// nodes.
 fn must_outlive_power_failure(state: &State, request: &Request) -> bool {
     match request {
-        // If the dirty mark were lost, a client could reclaim the open although its unsynced changes are
-        // gone.
+        // A request that marks opens as dirty must not be lost, or a client could reclaim an open whose
+        // unsynced changes are gone. `relaxed` opens are exempt, because they all count as dirty if the log
+        // may have lost entries.
         Request::FileChanging(report) => report.is_dirty && !state.are_relaxed(&report.opens),
         // `KeepFile` cancels a pending deletion. If the request were lost, a file that a client has saved
         // would be deleted.

@@ -37,7 +37,8 @@ pub async fn run(transport: Transport, here: NodeId, peers: PeerClient) {
     }
 }
 
-/// Asks this node and then each peer, until one returns a usable certificate.
+/// Asks this node and then each reachable peer to sign a renewed certificate, and installs the first usable
+/// one.
 async fn renew(
     transport: &Transport,
     tls: &Arc<Tls>,

@@ -31,7 +31,7 @@ impl Deref for Replica {
     }
 }
 
-/// Reading.
+/// Methods for creating a replica and reading its state.
 impl Replica {
     /// The replica of a node.
     #[must_use]
@@ -45,7 +45,7 @@ impl Replica {
         Self { authenticator, ..self }
     }
 
-    /// Makes and verifies the tags of records.
+    /// The authenticator, which creates and verifies the authentication tags of replicated records.
     #[must_use]
     pub fn authenticator(&self) -> &Authenticator {
         &self.authenticator
@@ -64,8 +64,9 @@ impl Replica {
         Open { description: self.authenticator.verified(open.description), ..open }
     }
 
-    /// The verified opens that an SMB server owns or keeps, ordered by id. This works on a copy of the opens,
-    /// so it does not delay the applying of entries.
+    /// Returns the connected and disconnected opens that the SMB server `owner` holds, ordered by id and with
+    /// their authentication tags checked. The work is done on a copy of the opens, so that new entries can be
+    /// applied meanwhile.
     pub async fn opens_of(&self, owner: Owner) -> Vec<Open> {
         let Some(opens) =
             self.read(|state| (!state.open_counts(owner).is_empty()).then(|| state.copy_opens()))
@@ -86,7 +87,7 @@ impl Replica {
     }
 }
 
-/// Waiting and subscribing.
+/// Methods that wait for changes to the state.
 impl Replica {
     /// Waits until the entry at `index` is applied here.
     pub async fn applied_through(&self, index: u64) {
@@ -126,7 +127,7 @@ impl Replica {
     }
 }
 
-/// Proposing.
+/// Methods that propose commands.
 impl Replica {
     /// Retries an idempotent command until it has an outcome. Returns `None` if this node is shutting down.
     pub async fn propose_until_answered(&self, command: Command) -> Option<(LogId, Outcome)> {

@@ -147,7 +147,8 @@ pub struct PublishedLease {
 pub struct ServiceLease {
     owner: watch::Sender<Option<Owner>>,
     until: watch::Sender<Option<LeaseInstant>>,
-    /// The last incarnation that was declared down while it still asked for its lease.
+    /// The most recent incarnation that the cluster declared down while this node was still trying to renew
+    /// its lease.
     fenced: watch::Sender<Option<Owner>>,
     /// How often the service has self-fenced. The count is also kept in the page, to survive a sidecar
     /// restart.
@@ -166,7 +167,8 @@ pub struct ServiceLease {
 struct ResumeMarker(PathBuf);
 
 impl ResumeMarker {
-    /// The file beside the page at `path`.
+    /// Returns the marker that belongs to the shared page at `path`. The marker file is in the same
+    /// directory.
     fn beside(path: &Path) -> Self {
         let mut path = path.as_os_str().to_owned();
         path.push(".resumed");
@@ -221,18 +223,20 @@ impl Page {
 }
 
 impl ServiceLease {
-    /// The trial lease of observe mode. It is renewed like a real lease, but its expiry ends no process.
-    /// While only the trial lease runs, the rest of the sidecar treats this node as having no SMB service.
+    /// Returns the trial lease, which stands in for the real service lease in observe mode. It is renewed in
+    /// the same way, but no process is killed when it expires. While only the trial lease is active, the rest
+    /// of the sidecar treats this node as having no SMB service.
     pub fn trial(&self) -> &Self {
         self.trial.get_or_init(Box::default)
     }
 
-    /// The lease that the liveness thread renews.
+    /// Returns the lease that the liveness thread should renew. This is `self`, unless `self` has no owner
+    /// and a trial lease (observe mode) exists.
     pub(crate) fn renewed(&self) -> &Self {
         self.trial.get().filter(|_| self.owner.borrow().is_none()).map_or(self, |trial| trial)
     }
 
-    /// The pauses between the renewals of this lease.
+    /// Statistics on the gaps between renewals of this lease.
     pub fn pauses(&self) -> MutexGuard<'_, Pauses> {
         self.pauses.lock()
     }
@@ -352,7 +356,8 @@ impl ServiceLease {
     /// Starts an incarnation, which may serve once the leader has granted its first lease. Does nothing if
     /// `owner` is already the current incarnation.
     pub fn begin(&self, owner: Owner) {
-        // The lock keeps an extension for the previous incarnation from racing with these two changes.
+        // Hold the page lock while resetting `until` and `owner`, so that a concurrent extension of the
+        // previous incarnation's lease cannot come in between.
         let _page = self.page.lock();
         if *self.owner.borrow() != Some(owner) {
             self.until.send_replace(None);
@@ -433,8 +438,9 @@ impl ServiceLease {
         self.until.borrow().is_some_and(|until| !until.left().is_zero())
     }
 
-    /// Extends the lease of `owner` by an interim lease. Does nothing if the lease has expired, because the
-    /// leader may already have declared the incarnation down.
+    /// Extends the lease of `owner` to `until`, based on an interim lease, which a majority of the nodes
+    /// grants while no leader responds. Does nothing if the lease has expired, because the leader may already
+    /// have declared the incarnation down.
     pub(crate) fn prolong(&self, owner: Owner, until: LeaseInstant) {
         if self.runs() {
             self.offer(owner, until);
@@ -508,7 +514,8 @@ mod tests {
         for age in [0, 150].map(Duration::from_millis) {
             let lease = leased();
             let asked_at = LeaseInstant::now();
-            // The lease counts from the request, no matter when this is called.
+            // The expiry is computed from `asked_at`, so it does not depend on when the response arrives and
+            // `extend` is called.
             lease.extend(OWNER, asked_at, age, LENGTH);
             assert_eq!(until(&lease), Some(asked_at - age + LENGTH));
         }

@@ -16,7 +16,7 @@ use tracing::info;
 
 use crate::config::{self, LimitsConfig, WrittenTiming};
 
-/// Timeouts and limits by their names in the configuration.
+/// The cluster's settings, in the form and under the names that the configuration file uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Values {
     /// `[cluster.timing]`.
@@ -63,8 +63,8 @@ impl Values {
         self.fields().map(|(name, value)| (name, *value)).collect()
     }
 
-    /// Returns a copy of these values, with the named ones changed. If `node_down_after_ms` is named, the
-    /// timing values that are not named follow from it.
+    /// Returns a copy of these settings with the name-value pairs in `changed` applied. If `changed` includes
+    /// `node_down_after_ms`, any timeouts that it does not include are derived from that value.
     ///
     /// # Errors
     ///
@@ -154,7 +154,7 @@ impl Timeouts {
         Duration::from_millis(self.timing.node_down_after.0)
     }
 
-    /// How long a new leader waits before it may declare down a node from which it has not heard.
+    /// How long a newly elected leader must wait before it declares a silent node down.
     ///
     /// This is shorter than `node_down_after` by `leader_lease`. A lease from the old leader starts when a
     /// quorum confirmed that leader. One member of that quorum voted for the new leader, and it waited at

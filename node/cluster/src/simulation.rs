@@ -69,8 +69,9 @@ use seeds::{assert_all_pass, run};
 
 use self::world::{GRAY_SEEDS, RESIZE_SEEDS, SLOW_ELECTION_SEED, World};
 
-/// The seeds that `cargo test` runs. An unoptimised seed takes about 15 s, so there are few. Seed 12
-/// catches the planted bugs `entries-not-in-tail` and `purged-before-stored`.
+/// The seeds that `cargo test` runs. There are only a few, because each takes about 15 s in a debug build.
+/// Seed 12 detects `entries-not-in-tail` and `purged-before-stored`, two of the bugs that we inject on
+/// purpose to check the tests.
 const SEEDS: [u64; 2] = [2, 12];
 
 /// The seeds that `make test-long` runs in addition to the seeds with gray faults. One of them has faults

@@ -123,7 +123,8 @@ impl Digests {
         let skipped = newest.next.replace(Requested { index, state });
         let is_computing = std::mem::replace(&mut newest.is_computing, true);
         drop(newest);
-        // The skipped state is freed after the lock is released, so that this does not delay the heartbeats.
+        // Free the superseded copy of the state only after releasing the lock. Freeing can be slow, and the
+        // heartbeat thread needs the same lock.
         drop(skipped);
         if !is_computing {
             let digests = Arc::clone(self);
@@ -163,7 +164,7 @@ pub(crate) fn reject(data_dir: &Path, index: u64) -> StoreError {
     differs(data_dir, format!("entry {index}"))
 }
 
-/// Fails if the state in a data directory was rejected.
+/// Fails if `reject` has marked the state in this data directory as diverged.
 pub(crate) fn check(data_dir: &Path) -> Result<(), StoreError> {
     let path = data_dir.join(DIFFERS_FILE);
     match fs::read_to_string(&path) {

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Voters(pub(crate) Vec<BTreeSet<u64>>);
 
-/// What the heartbeats show of a node.
+/// A node's availability, as seen from its heartbeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Presence {
     /// The node is unreachable, stalled, recovering, or catching up.
@@ -28,7 +28,7 @@ pub(crate) enum Presence {
 }
 
 impl Voters {
-    /// These voters, without a change in progress.
+    /// Creates a single set of voters, that is, with no membership change in progress.
     pub(crate) fn of(voters: impl IntoIterator<Item = u64>) -> Self {
         Self(vec![voters.into_iter().collect()])
     }
@@ -48,7 +48,8 @@ impl Voters {
         self.reached_by_quorum(|node| counts(node).then_some(())).is_some()
     }
 
-    /// The greatest value that a quorum has reached. `value_of` returns `None` for a node without a value.
+    /// Returns the greatest value such that a quorum of the voters has at least that value. `value_of`
+    /// returns a node's value, or `None` if the node has none.
     pub(crate) fn reached_by_quorum<T: Ord + Copy>(&self, value_of: impl Fn(u64) -> Option<T>) -> Option<T> {
         let reached_by_majority = |set: &BTreeSet<u64>| {
             let mut values: Vec<_> = set.iter().map(|node| value_of(*node)).collect();
@@ -58,13 +59,15 @@ impl Voters {
         self.0.iter().map(reached_by_majority).min().flatten()
     }
 
-    /// The first step of a change to the voters `to`.
+    /// Returns the joint configuration of the current voters and `to`, which is the first step of changing
+    /// the voters to `to`.
     pub(crate) fn joint_with(&self, to: BTreeSet<u64>) -> Self {
         Self(self.0.last().cloned().into_iter().chain([to]).collect())
     }
 
-    /// The first step of a change that removes `node` if it votes, and adds it otherwise. Returns `None`
-    /// during another change, or if the nodes that stay would not be a quorum.
+    /// Returns the joint configuration that starts to remove `node` from the voters, or to add it if it is
+    /// not a voter. Returns `None` if another change is in progress, or if the `Staying` nodes would not form
+    /// a quorum.
     pub(crate) fn toggled(&self, node: u64, nodes: &BTreeMap<u64, Presence>) -> Option<Self> {
         let joint = self.joint_with(&self.ids() ^ &[node].into());
         let stays = |node| matches!(nodes.get(&node), Some(Presence::Staying { .. }));

@@ -221,9 +221,10 @@ impl Config {
         timeout.map_or_else(|| self.cluster.timing.into(), TimingConfig::following)
     }
 
-    /// The nodes to which the DFS and public address settings may refer. If there is a [`NodeFile`], any node
-    /// is accepted. That file's list changes with the membership, so removing a node would otherwise
-    /// invalidate the configuration and keep the remaining sidecars from starting.
+    /// Returns the nodes that the DFS and public address settings may mention without failing validation. If
+    /// `node.toml` exists, every mentioned node is accepted. The node list in that file follows the cluster's
+    /// membership, so a strict check would keep the remaining sidecars from starting after a mentioned node
+    /// has been removed.
     fn nameable_nodes(&self) -> Vec<Peer> {
         let dfs = self.samba.iter().flat_map(|samba| &samba.dfs);
         let servers = dfs.flat_map(|dfs| &dfs.servers).map(|server| server.node);

@@ -106,10 +106,10 @@ pub fn run(config: Config, newest_version: ClusterVersion) -> anyhow::Result<()>
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     match result?? {
         Ended::BySignal(_) => Ok(()),
-        // Under systemd, exit and be restarted: systemd keeps the listening sockets, and passes them only to
-        // a process that it starts.
+        // The sidecar has to restart. Under systemd, we simply exit and let systemd restart us, because it
+        // holds our listening sockets and passes them only to a process that it starts itself.
         Ended::ForNextGeneration if std::env::var_os("NOTIFY_SOCKET").is_some() => Ok(()),
-        // Otherwise restart by `exec`, which needs no service manager and discards all state in memory.
+        // Without systemd, restart the sidecar by calling `exec`, which also discards all state in memory.
         Ended::ForNextGeneration => {
             LOG.finish(None);
             let error = Command::new(std::env::current_exe()?).args(std::env::args_os().skip(1)).exec();
@@ -161,6 +161,7 @@ pub fn run_clusterd(config: &Config) -> anyhow::Result<()> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Ended {
     BySignal(&'static str),
+    /// The sidecar must restart, because `holdfast quorum force` has begun a new generation of the Raft log.
     /// See [`cluster::raft::ForcedQuorum::next_generation`].
     ForNextGeneration,
 }
@@ -172,7 +173,7 @@ fn raise_priority() {
     /// At -20, the highest priority, a thread gets as much CPU time as 87 normal threads.
     const NICENESS: i32 = -20;
 
-    // Threads that are started later inherit the niceness.
+    // This call affects only the current thread, but the threads that we start later inherit its niceness.
     if let Err(error) = rustix::process::setpriority_process(None, NICENESS) {
         debug!(%error, "failed to raise the process priority; grant CAP_SYS_NICE or set Nice= in the unit");
     }
@@ -258,7 +259,8 @@ async fn run_until_stopped(
     ended
 }
 
-/// Resumes the lease of an SMB service that has outlived the previous sidecar, and returns its incarnation.
+/// If the SMB server has kept running while the sidecar restarted, continues its service lease and returns
+/// its incarnation.
 fn resume_lease(config: &Config, lease: &Arc<ServiceLease>) -> anyhow::Result<Option<Owner>> {
     let Some(page) = config.lease_page() else { return Ok(None) };
     let opened = LeaseWriter::open(&page)?.map(ShimPage);
@@ -301,8 +303,8 @@ async fn start_parts(
         observers: vec![Arc::clone(&history) as _],
     })
     .await
-    // After a permanent error, let the service lease expire. Otherwise each restart of the sidecar would
-    // extend it, and keep the clients waiting at this node.
+    // If Raft cannot start and a retry will not help, let the SMB server's service lease expire. Otherwise
+    // each restart of the sidecar would extend the lease, and the clients would never fail over.
     .inspect_err(|error| {
         if error.is_lasting() {
             lease.resume_no_more()
@@ -352,8 +354,8 @@ async fn start_parts(
     })
 }
 
-/// The attach point for an SMB server without a shim. `resumed` is a server that has outlived the previous
-/// sidecar.
+/// Creates the endpoint at which an SMB server other than Samba attaches over gRPC. `resumed` identifies a
+/// server that has kept running while the sidecar restarted, and is expected to attach again.
 fn attach_point(
     parts: &Parts,
     resumed: Option<Owner>,
@@ -530,7 +532,7 @@ async fn serve_smb(
         let links = async move { dfs::run(source, &parts.smbd.replica, &parts.dfs_warning).await };
         spawn_until(stop, "dfs", links);
     }
-    // Cannot fail: this is the only `set`.
+    // Ignore the result: the cell is set nowhere else, so this call cannot fail.
     let _ = parts.smb_service.set(Arc::clone(&service));
     lease.serves_again();
     info!(run_dir = %samba.run_dir.display(), "waiting for smbd");

@@ -22,8 +22,8 @@ use tracing::field::display;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::ParseError;
 
-/// The names of the nodes by id. They are copied here because a message may be logged while the membership is
-/// locked.
+/// Maps node ids to names for log messages. The logger needs its own copy, because it may be called by code
+/// that holds the lock on the cluster membership.
 static NAMES: Mutex<BTreeMap<u64, String>> = Mutex::new(BTreeMap::new());
 
 /// The crates of the sidecar. The target of a log message begins with the name of its crate.
@@ -133,7 +133,8 @@ impl<W: Write> Write for OneLine<W> {
         let named = with_node_name(line);
         if named.is_some() || line.contains(char::is_control) {
             let escaped = named.as_deref().unwrap_or(line).chars().map(|c| match c {
-                // Use JSON's escape syntax, because the JSON format leaves some control characters unescaped.
+                // Escape as `\uXXXX`, which is also valid JSON. JSON log lines can get here too, because
+                // their formatter leaves some control characters unescaped.
                 c if c.is_control() => format!("\\u{:04x}", u32::from(c)),
                 c => c.to_string(),
             });

@@ -10,20 +10,21 @@ use support::checks::{Check, CheckResult, Demand, Probe, Suspects};
 
 use crate::view::{Cluster, Report};
 
-/// How long a probe must fail on one node while it works on another. This leaves time for a daemon to
-/// restart, for a switch to reconverge, and for a cluster-wide fault to reach every node.
+/// A fault is attributed to a node only after the probe has failed there for this long while it worked on
+/// another node. The delay leaves time for a daemon to restart, for a switch to reconverge, and for a
+/// cluster-wide fault to reach every node.
 const CONFIRMED_AFTER: Duration = Duration::from_secs(3);
 
-/// The confirmation time for a probe that hangs. It is longer because slow storage or a snapshot may delay
-/// one node more than the others. Clients tolerate a wait of 35 s or more.
+/// Replaces `CONFIRMED_AFTER` if the probe hangs instead of failing. We wait longer because slow storage or a
+/// snapshot may delay one node more than the others. Clients tolerate a wait of 35 s or more.
 const HANG_CONFIRMED_AFTER: Duration = Duration::from_secs(10);
 
-/// The confirmation time if the other node may have had the same fault. After a storage outage, the nodes
-/// reconnect at different times.
+/// Replaces `CONFIRMED_AFTER` if the healthy node in the comparison may just have recovered from the same
+/// fault. We wait longer because the nodes reconnect at different times after a storage outage.
 const LATE_RECOVERY_CONFIRMED_AFTER: Duration = Duration::from_secs(15);
 
-/// Attempts older than this are not used in a comparison. The limit allows for a `monitor` hook, which may
-/// take 30 s.
+/// Probe results older than this are ignored when nodes are compared. The limit leaves room for a `monitor`
+/// hook, which may run for 30 s.
 const ATTEMPT_AGE_MAX: Duration = Duration::from_secs(45);
 
 /// After a probe begins to fail on any node, all nodes repeat it at short intervals for this long.
@@ -37,7 +38,7 @@ pub(crate) enum Comparison {
     NeverWorked,
     /// None of the nodes that could take the clients would serve them better.
     NoBetterNode,
-    /// The difference between the nodes has not lasted long enough yet.
+    /// It is too early to tell whether the fault is specific to this node.
     Unconfirmed,
     /// The given node is a standby whose `smbd` a cluster manager could start. The clients would be no worse
     /// off there.
@@ -54,8 +55,8 @@ pub(crate) fn compare(cluster: &Cluster<'_>, id: NodeId, own: &Report, fault: &C
     if fault.has_lasted() < CONFIRMED_AFTER {
         return Comparison::Unconfirmed;
     }
-    // A failing `monitor` hook is the administrator's explicit signal, so it counts even if it has never
-    // succeeded.
+    // A probe that has never succeeded points to a setup mistake, which we do not act on. The `monitor` hook
+    // is an exception, because the administrator uses it to declare a node unhealthy.
     if !fault.has_worked && fault.probe != Probe::Monitor {
         return Comparison::NeverWorked;
     }
@@ -75,7 +76,8 @@ fn compare_with(state: &State, own: &Report, fault: &Check, other: NodeId, their
     let nothing_to_lose = own.fails_all_clients(fault);
     match theirs.check(&fault.probe) {
         Some(check) if check.is_fault() => Comparison::NoBetterNode,
-        // The share has the same name on both nodes, but is a different directory.
+        // The probe works on the other node, but its share of this name is a different directory, so the
+        // clients would not find their files there.
         Some(check) if check.works() && check.identity != fault.identity => Comparison::NoBetterNode,
         Some(check) if check.works() && !is_confirmed(fault, check) => Comparison::Unconfirmed,
         Some(check) if check.works() && is_stopped => Comparison::StoppedStandby(other),
@@ -113,8 +115,9 @@ fn is_confirmed(fault: &Check, success: &Check) -> bool {
     ended_ago < ATTEMPT_AGE_MAX && began_ago.saturating_sub(ended_ago) >= needed
 }
 
-/// Whether the other node (`theirs`) has a fault that would break clients which are served now. This is
-/// always true if that node would fail all clients.
+/// Whether moving the clients to another node would break something that works for them now. `own` is the
+/// report of their current node, and `theirs` is the other node's. The result is always true if the other
+/// node cannot serve any client.
 fn is_worse_elsewhere(own: &Report, fault: &Check, theirs: &Report) -> bool {
     let is_needed_here =
         |probe| own.check(probe).is_some_and(|check| check.works() && check.demand == Demand::InUse);

@@ -10,15 +10,15 @@ use crate::comparison::Comparison;
 use crate::steps::Wanted;
 use crate::view::{Cluster, wait_after};
 
-/// The time for moved clients to arrive at their new node, and for a probe there to notice a fault that they
-/// cause.
+/// If a fault appears on a node within this time after clients were moved, the clients may have caused it.
+/// The time allows for them to reconnect, and for a probe to notice the fault.
 const FOLLOWS_WITHIN: Duration = Duration::from_secs(20);
 
 /// A drain that has been running for this long no longer holds back actions on other nodes.
 const ACTION_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Why a step is held back. The texts are shown to operators. They contain no elapsed times, because every
-/// change of the text costs a log entry.
+/// Why a remediation step is held back. The messages are shown to operators. They must not include elapsed
+/// times, because a new Raft log entry is committed whenever the message changes.
 #[derive(Clone, Copy, Debug, Display)]
 pub(crate) enum Hold {
     #[display("the probe has never worked on this node")]
@@ -64,8 +64,8 @@ pub(crate) fn hold(cluster: &Cluster<'_>, id: NodeId, wanted: &Wanted<'_>) -> Op
 /// this node when they arrived. Returns the previous node.
 fn followed_from(cluster: &Cluster<'_>, id: NodeId, fault: &Check) -> Option<NodeId> {
     let own = cluster.reports.get(&id)?;
-    // Do not blame the clients if the node fails outright, because load can only make a node slow. Besides,
-    // clients that get nothing but errors lose nothing by another move.
+    // If the node returns errors to all its clients, assume that they did not cause the fault, because their
+    // load could only make the node slow. Such clients also lose nothing by being moved again.
     let is_broken = fault.result == CheckResult::Fails && own.fails_all_clients(fault);
     if is_broken || own.is_idle() || cluster.state.is_drained(id) {
         return None;
@@ -73,8 +73,8 @@ fn followed_from(cluster: &Cluster<'_>, id: NodeId, fault: &Check) -> Option<Nod
     let (from, moved) = cluster.state.last_move().filter(|(from, _)| *from != id)?;
     let began_after = cluster.age(moved).checked_sub(fault.changed_ago)?;
     let has_followed = Probe::named(&cluster.state.remediation(from)?.moved_for)? == fault.probe
-        // The time window grows with each move, so that a fault which appears only long after the clients
-        // arrive is also recognised eventually.
+        // The fault must have begun soon after the move. The allowed delay grows with each repeated move, so
+        // that we eventually also recognise a fault that the clients take a long time to cause.
         && began_after < FOLLOWS_WITHIN + wait_after(moved)
         && !cluster.reports.get(&from).and_then(|theirs| theirs.check(&fault.probe)).is_some_and(Check::is_fault);
     has_followed.then_some(from)

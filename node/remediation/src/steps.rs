@@ -28,8 +28,8 @@ const SMBD_RESTARTS_WITHIN: Duration = Duration::from_secs(10);
 /// discard buffered writes, so they wait longer than a drain does.
 const STORAGE_FAILS_FOR: Duration = Duration::from_secs(15);
 
-/// How long a node may take to release a volume that moves between nodes. Clients give up after about a
-/// minute.
+/// After `smbd` has ended, a node gets this long to release a volume that moves between nodes, and is then
+/// fenced. We cannot wait much longer, because clients give up after about a minute.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// For how long a probe must work again before its node is restored.
@@ -106,11 +106,12 @@ fn fence_without_release<'a>(cluster: &Cluster<'_>, id: NodeId) -> Option<Wanted
         return (cluster.ages.of_silence(id) >= grace)
             .then(|| Wanted::because(Step::Fence, "it is down, and its writes may still reach the storage"));
     }
-    // A node that still answers gets more time, because its storage may just be slow. If it has mounts, their
-    // probes decide about the fence instead (see `step_against_storage_client`).
+    // The node is still reachable, so its storage may just be slow, and we wait longer before fencing it. The
+    // code below handles only nodes without probed mounts. For nodes with such mounts,
+    // `step_against_storage_client` decides.
     let report = cluster.reports.get(&id).filter(|report| !report.has_mounts())?;
-    // Without a mount, nothing can probe the storage once `smbd` has ended. The fault for which remediation
-    // ended `smbd` is therefore assumed to persist.
+    // If remediation itself ended `smbd`, assume that the storage is still faulty, and use the shorter
+    // timeout. We cannot check, because a node without a mount can probe its storage only through `smbd`.
     let was_ended = cluster
         .state
         .step_in_force(id)
@@ -215,9 +216,9 @@ impl<'a> Server<'a> {
             let has_moved_clients = last_move.is_some_and(|moved| moved.index == drain);
             return has_moved_clients && is_attached && has_stalled && matches!(fault.probe, Probe::Mount(_));
         }
-        // If the storage needs a fence and fails for all clients, end `smbd` without waiting for the drain to
-        // stall. Only after `smbd` has ended does the cluster make other nodes wait until this node can no
-        // longer write to the files.
+        // If the node is attached to storage that fails for all its clients, end `smbd` without waiting for
+        // the drain to stall. The node may have writes in flight, and the cluster does not make the other
+        // nodes wait for those writes until `smbd` has ended.
         let cannot_end = is_attached && !serves_some;
         fault.demand == Demand::InUse && (has_stalled || cannot_end)
     }
@@ -235,7 +236,8 @@ impl<'a> Server<'a> {
         self.node.drained_at.filter(|_| is_running)
     }
 
-    /// Whether a step is in force, and was taken for the current `smbd`.
+    /// Whether `step` is this node's current remediation step, and `smbd` has not restarted since it was
+    /// taken.
     fn has_taken(&self, step: Step) -> bool {
         self.in_force.is_some_and(|taken| taken.step == step && taken.incarnation == self.node.incarnation)
     }
@@ -261,8 +263,8 @@ impl<'a> Server<'a> {
     }
 
     fn restore(&self) -> Option<Wanted<'a>> {
-        // Check `is_sick` too. A node that release 0.2.0 has drained is marked as unhealthy, but has no
-        // recorded step.
+        // There is nothing to restore if the node is already in service. We also have to check `is_sick`,
+        // because release 0.2.0 set that flag without recording a remediation step.
         if self.in_force.is_none() && !self.node.is_sick {
             return None;
         }
@@ -289,8 +291,9 @@ impl<'a> Server<'a> {
         let is_restarting = |other: NodeId| {
             cluster.reports.contains_key(&other) && cluster.ages.of_outage(other) < SMBD_RESTARTS_WITHIN
         };
-        // This node is not needed if a standby is about to start. A drained node is restored anyway, because
-        // it would refuse clients until the standby is up.
+        // If a standby could start its `smbd` and take the clients, this node need not return to service. We
+        // ignore standbys if this node is drained, because no node would accept clients until the standby is
+        // up.
         let has_standby = self.node.drained_at.is_none()
             && cluster.others(self.id).any(|(other, theirs)| {
                 cluster.is_in_service(other) && theirs.could_serve && !cluster.state.is_service_up(other)

@@ -103,9 +103,9 @@ impl Cluster<'_> {
             && self.reports.get(&id).is_none_or(|report| report.fence_may_reboot)
     }
 
-    /// A lower bound for the time since an action was taken. It is the larger of two measurements, because
-    /// either can be too small: cluster time stands still while clients wait, and the local timer restarts
-    /// with the sidecar.
+    /// Returns a lower bound for the time since an action was taken. We measure with two clocks and take the
+    /// larger result, because either can fall short: the replicated clock is paused while clients wait for a
+    /// failover, and the local timer is reset when the sidecar restarts.
     pub(crate) fn age(&self, action: Repeated) -> Duration {
         Duration::from_millis(self.state.now().since(action.at).0).max(self.ages.of_entry(action.index))
     }

@@ -29,15 +29,17 @@ use crate::key_filter::KeyFilter;
 /// How often the sidecar checks for failed members, and retries the connection to `clusterd`.
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// How much longer than `node_down_after` a member may be silent while its `smbd` is up. The extra time
-/// ensures that a dead node is declared down first, and that members without an `smbd` are expelled first.
+/// An unresponsive `clusterd` whose `smbd` is up is expelled after `node_down_after` plus this grace period.
+/// The extra time lets the cluster first declare a dead node down, and first expel any unresponsive
+/// `clusterd` that has no `smbd`.
 const SILENT_GRACE: Duration = Duration::from_secs(2);
 
-/// How much longer than `node_down_after` a member may lag behind while its `smbd` is up. This allows for a
-/// restart of its sidecar, or for a slow disk.
+/// A `clusterd` that lags in applying changes while its `smbd` is up is expelled after `node_down_after` plus
+/// this grace period. The extra time allows for a restart of its sidecar, or for a slow disk.
 const BEHIND_GRACE: Duration = Duration::from_secs(10);
 
-/// The status names any member that has been silent or lagging for this many milliseconds.
+/// `holdfast status` warns about a peer's `clusterd` once it has been unresponsive or lagging for this many
+/// milliseconds.
 const REPORTED_AFTER_MS: u64 = 1000;
 
 /// Asks `clusterd` to copy a record to the other members.
@@ -118,8 +120,8 @@ impl Clusterd {
         key: Vec<u8>,
         stored: Vec<u8>,
     ) -> bool {
-        // Use a random id, so that a late answer to the previous sidecar cannot be mistaken for the answer to
-        // this request.
+        // Use a random request id. With a counter, a late answer to a request from before the sidecar
+        // restarted could be mistaken for the answer to this request.
         let record =
             pb::Mirror { id: rand::random(), database: database.file_name().to_owned(), key, stored };
         let (done, is_done) = oneshot::channel();
@@ -135,7 +137,8 @@ impl Clusterd {
                 survey.set(Topic::Clusterd, finding.into());
                 self.replica.read(|state| self.show_deaths(state));
                 let owner = *lease.owner().borrow();
-                // An smbd must not go on serving after its `clusterd` has left the membership.
+                // If this node's `clusterd` is no longer a cluster member, `smbd` must stop serving, so end
+                // its lease. Unless the node was drained, this counts as a self-fence.
                 match owner.filter(|_| !self.is_member()) {
                     Some(owner) if self.replica.read(|state| state.is_drained(owner.node)) => {
                         _ = lease.end(owner)

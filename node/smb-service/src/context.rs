@@ -32,7 +32,8 @@ use crate::reporting::observed::Observed;
 use crate::reporting::problems::Problems;
 use crate::reporting::timer_kills::TimerKills;
 
-/// A request from `smbd` counts as hung after this time. It is also the upper limit for holding a client.
+/// A request from `smbd` counts as hung after this time. The sidecar also never deliberately makes a client
+/// wait longer than this.
 const REQUEST_HANGS_AFTER: Duration = Duration::from_secs(30);
 
 /// Once a client has waited for this long, the timeouts of disconnected opens are paused.
@@ -60,7 +61,8 @@ pub struct Context {
     pub survey: Arc<Survey>,
     /// The probe results on which automatic remediation may act.
     pub checks: Arc<Checks>,
-    /// Connects the rehearsal with the `smbd` processes that perform it.
+    /// Passes jobs and results between the task that rehearses takeovers and the `smbd` processes that run
+    /// the jobs.
     pub rehearsals: Arc<Rehearsals>,
     /// Counts how often this node would have self-fenced, while the cluster is in observe mode.
     pub observed: Arc<Observed>,
@@ -72,8 +74,8 @@ pub struct Context {
     pub waits: Histogram,
     /// The requests of `smbd` that have no response yet.
     pub requests: Pending,
-    /// The tree connects and reclaims that wait for the storage, for CTDB or for their orphans. Clients that
-    /// have merely connected to the wrong node are not included.
+    /// The tree connects and reclaims that are waiting for the storage, for CTDB, or for a dead node's opens
+    /// to be restored here. Clients that have merely connected to the wrong node are not included.
     pub waiting_clients: Pending,
     /// When a client last reclaimed an open on this node during a failover.
     pub reclaimed_at: Arc<Mutex<Option<Instant>>>,
@@ -130,8 +132,8 @@ impl Context {
         }
     }
 
-    /// How long a client may be held during the failover of a dead node: [`HELD_MAX`], plus the grace period
-    /// that precedes the fence.
+    /// How long the sidecar may delay a client's request during a failover. This is [`HELD_MAX`], plus the
+    /// grace period that a dead node gets before it is fenced.
     pub(crate) fn held_max(&self) -> Duration {
         let grace =
             self.replica.read(|state| state.nodes().map(|(node, _)| state.fence_terms(node).grace).max());
@@ -150,8 +152,8 @@ impl Context {
         ))
     }
 
-    /// Records that a client has reclaimed this open. Call this before the grant is committed, while the open
-    /// still belongs to its failover.
+    /// Records the time of a reclaim if the open is part of a failover. Call this before the reclaim is
+    /// committed as granted, because the history then no longer links the open to the failover.
     pub(crate) fn note_reclaim(&self, open: DurableFileId) {
         if self.replica.history().failover_of(open).is_some() {
             *self.reclaimed_at.lock() = Some(Instant::now());

@@ -27,7 +27,8 @@ pub struct History {
     pub failovers: FailoverReports,
     /// Counts of reclaims.
     pub reclaims: Reclaims,
-    /// For each serving node, the last time that another node asked for one of its shares and was refused.
+    /// Maps each node to the last time that another node tried to take over one of its shares and was
+    /// refused.
     pub wanted_from: watch::Sender<BTreeMap<NodeId, Instant>>,
 }
 

@@ -110,12 +110,12 @@ impl HookEvent {
 pub struct Hooks {
     dir: PathBuf,
     replica: Replica,
-    /// The incarnation of this node's SMB service for which hooks have taken over storage. The mutex is held
-    /// while `released` or `takeover` hooks run.
+    /// The incarnation (run of `smbd`) for which the `takeover` hooks have acquired the storage, or `None` if
+    /// the storage is released. The mutex is held while `released` or `takeover` hooks run.
     storage: Mutex<Option<Incarnation>>,
     taken_over: Notify,
     in_use: Mutex<()>,
-    /// The file that persists the incarnation in `storage`.
+    /// The file in which the value of the `storage` field is saved, so that it survives a restart.
     has_storage: PathBuf,
     /// The file that records the current drain. It exists from [`HookEvent::Draining`] until
     /// [`HookEvent::Undrained`].
@@ -241,9 +241,8 @@ impl Hooks {
         self.taken_over.notified().await;
     }
 
-    /// Runs the hooks for [`HookEvent::Released`] after the end of the incarnation that took over the
-    /// storage. Does nothing if a later incarnation already has the storage. Returns false if a hook has
-    /// failed.
+    /// Runs the [`HookEvent::Released`] hooks for the incarnation `ended`, whose `smbd` has stopped. Does
+    /// nothing unless that incarnation still holds the storage. Returns false if a hook fails.
     pub(crate) async fn release_after(&self, ended: Incarnation) -> bool {
         let mut storage = self.storage.lock().await;
         *storage != Some(ended) || self.release(&mut storage).await
@@ -275,8 +274,9 @@ impl Hooks {
             HookEvent::TakeOver(_, incarnation) => {
                 let mut storage = self.storage.lock().await;
                 if *storage != Some(*incarnation) {
-                    // First release the storage that an earlier incarnation took over, because it may belong
-                    // to another node by now. A failure is ignored, since the storage may be in use here.
+                    // If storage is still held for an earlier run of `smbd`, release it first, because
+                    // another node may serve its shares by now. Ignore a failure, which may only mean that
+                    // this node is using the storage again.
                     if storage.is_some() {
                         self.release(&mut storage).await;
                     }
@@ -393,7 +393,8 @@ impl Hooks {
 /// Reads the number from a file that [`note`] has written.
 fn noted(path: &Path) -> Option<u64> {
     let noted = fs::read_to_string(path).ok()?;
-    // A power failure may leave the file empty. That is read as 0, which means an old drain or incarnation.
+    // A power failure may leave the file empty. Return 0 in that case, which callers treat like the number of
+    // a drain or incarnation that has long ended.
     Some(noted.parse().unwrap_or_default())
 }
 

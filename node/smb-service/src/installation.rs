@@ -50,8 +50,8 @@ pub(crate) enum Records {
     /// No `smbd` has connected since this sidecar started.
     NotSeen,
     Known(Layout),
-    /// The layout is unknown. The self-fence and the gate still work, but the sidecar never touches the
-    /// databases.
+    /// The running Samba version has an unknown record layout, so the sidecar never touches its databases.
+    /// Self-fencing and the admission of clients to shares still work.
     Unknown,
 }
 

@@ -26,7 +26,8 @@ struct Inner {
     opens: BTreeMap<DurableFileId, Keys>,
     files: BTreeMap<FileKey, usize>,
     leases: BTreeMap<[u8; 32], usize>,
-    /// The files that are to be deleted. Each counts as one more open in `files`.
+    /// The files with a pending deletion. Each adds one to its reference count in `files`, so that it stays
+    /// tracked even without any opens.
     deleted: BTreeSet<FileKey>,
 }
 
@@ -58,12 +59,14 @@ impl KeyFilter {
         Self { inner: Mutex::new(inner) }
     }
 
-    /// Tracks the opens that exist at the start of this sidecar, and drops the keys of its earlier run.
+    /// Tracks the opens that exist when the sidecar starts, and then clears the bits in the shared page that
+    /// are left over from its previous run.
     pub(crate) fn begin_with<'a>(&self, opens: impl Iterator<Item = &'a OpenDescription>) {
         for description in opens {
             self.track(description);
-            // Every open starts as remote, and the reconciler later unmarks this node's opens. Until then the
-            // shim asks more often than necessary.
+            // Mark every open as belonging to another node for now. The reconciler later clears the mark for
+            // this node's own opens. Until then, the shim merely consults the sidecar more often than
+            // necessary.
             self.mark_remote_open(description.durable_file_id, true);
         }
         self.inner.lock().page.clear_stale_bits();

@@ -45,9 +45,9 @@ mod simulation;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The longest time that a client waits for its share. Clients time out after 20 s (Samba's own tools) or
-/// more. If the cluster takes longer than this to detect a dead node, a client that arrives early is refused
-/// and has to retry.
+/// The longest time for which the sidecar delays a client until its share is ready. It is below the shortest
+/// client timeout, which is 20 s in Samba's own tools. If the cluster takes longer than this to detect a dead
+/// node, a client that arrives early is refused and has to retry.
 pub const HELD_MAX: Duration = Duration::from_secs(15);
 
 /// How often another process or node is polled while a client waits for it.

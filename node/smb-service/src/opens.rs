@@ -19,7 +19,7 @@ use self::orphans::progress::Reconciled;
 use crate::context::Context;
 use crate::key_filter::KeyFilter;
 
-/// Creates the coordination for an `smbd` whose databases are at `location`.
+/// Chooses the `Coordination` implementation, depending on whether Samba's databases are local or clustered.
 pub(crate) fn coordination_for(
     location: &Location,
     context: &Context,

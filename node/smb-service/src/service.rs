@@ -58,15 +58,16 @@ const CREATE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Backlog of the listening socket.
 const BACKLOG: u32 = 1024;
 
-/// Limit on the connections that have not been welcomed yet. Each takes a file descriptor, and silent
-/// processes must not use up the descriptors that the Raft log and the peer connections need.
+/// The maximum number of `smbd` connections that have not completed the handshake. Without a limit, processes
+/// that connect but send nothing could use up the file descriptors that the Raft log and the peer connections
+/// need.
 const PENDING_HELLO_MAX: usize = 256;
 
 /// The SMB service of this node.
 #[derive(Debug)]
 pub struct SmbService {
     registrar: Arc<Registrar>,
-    /// The drain that has emptied this node. See [`Self::emptied_for`].
+    /// Identifies the drain that has moved all clients off this node. See [`Self::emptied_for`].
     emptied_for: Arc<AtomicU64>,
     config: SambaConfig,
     /// The warnings about other `smbd`s on this machine. See [`Self::strangers`].
@@ -105,7 +106,8 @@ impl SmbService {
         context: Context,
         stop: &CancellationToken,
     ) -> Result<(Arc<Self>, UnixListener), SmbServiceError> {
-        // Samba's programs may be slow, so they must not block this thread, which also runs Raft's tasks.
+        // Read Samba's setup on a blocking thread. Doing so runs Samba's programs, which may be slow and
+        // would otherwise hold up Raft's tasks on this thread.
         let of_samba = samba.clone();
         let of_node = context.clone();
         let smbd = Arc::new(os::run_blocking(move || SmbdSetup::read(&of_samba, &of_node, &Linux)).await?);
@@ -123,7 +125,8 @@ impl SmbService {
         let journal = Journal::of_relaxed(&smbd);
         let relaxed = match os::run_blocking(move || journal.entries()).await {
             Ok(entries) => entries.into_values().collect(),
-            // To be safe, treat every share as relaxed. `TreeConnects::read` logs the error later.
+            // Without the journal we cannot tell which shares had `relaxed` clients, so assume that all did.
+            // `TreeConnects::read` logs the error later.
             Err(_) => smbd.shares.config().shares.iter().map(|section| section.name.clone()).collect(),
         };
         let (registrar, reconciler) = Registrar::new(context, smbd, Arc::clone(&key_filter), mounts);
@@ -297,14 +300,14 @@ impl SmbService {
         })
     }
 
-    /// Answers a peer that asks whether the records of an open are final. The answer takes the log into
-    /// account at least up to the index `applied`.
+    /// Answers a peer that asks whether Samba's records of `open` are in their final state. The answer
+    /// reflects the Raft log at least up to the index `applied`.
     pub async fn is_settled(&self, open: DurableFileId, applied: u64) -> bool {
         self.registrar.coordination.is_settled(open, applied).await
     }
 
-    /// Answers a peer that is about to open a file. Returns true if none of these processes is dying with a
-    /// write that may still be in flight.
+    /// Answers a peer that is about to open a file. `writers` lists `smbd` processes on this node. Returns
+    /// false if any of them is exiting and may still have a write in flight.
     pub fn are_writers_settled(&self, writers: &[u32]) -> bool {
         self.registrar.running().is_some_and(|smbd| smbd.are_writers_settled(writers))
     }
@@ -380,7 +383,8 @@ impl SmbService {
         .await
     }
 
-    /// Serves one process. `pending_hello` is released when the process has been welcomed.
+    /// Serves the connection of one `smbd` process. The `pending_hello` permit is held only during the
+    /// handshake.
     async fn serve(
         &self,
         stream: UnixStream,
@@ -391,7 +395,8 @@ impl SmbService {
         let pid = peer.pid().and_then(|pid| u32::try_from(pid).ok()).unwrap_or(0);
         let uid = peer.uid();
         let mut connection = SmbdConnection::new(stream, pid)?;
-        // Close the connection at once, so that it does not count against `PENDING_HELLO_MAX`.
+        // Reject an untrusted user before reading anything, so that its connections do not count against
+        // `PENDING_HELLO_MAX`.
         if !admission::is_trusted(uid) {
             warn!(pid, uid, run_dir = %self.config.run_dir.display(), "rejecting a connection from a process of another user; the directory {} must not be accessible to other users", shim_protocol::PRIVATE_DIR);
             return Ok(());
@@ -425,7 +430,8 @@ impl SmbService {
                 Ok(Route::Nowhere) | Err(_) => Ok(()),
             }
         };
-        // When the route changes, the connection is closed, and the process reconnects.
+        // The route changes when the cluster enters or leaves observe mode. Close the connection in that
+        // case, so that the `smbd` process reconnects and is served in the new mode.
         tokio::select! {
             biased;
             Ok(()) = routes.changed() => Ok(()),
@@ -487,8 +493,8 @@ async fn serve_requests(
         {
             context.note_reclaim(crate::process::file_state::open_of(*open));
         }
-        // After these replies, `smbd` accesses the storage and then sends another request. Its client counts
-        // as waiting until that request arrives.
+        // After an accepted tree connect or claim, `smbd` accesses the storage and then sends another
+        // request. Count its client as waiting until that next request arrives.
         let goes_to_storage = match reply {
             Some(Reply::Proceed) => is_tree_connect,
             Some(Reply::Claimed { known: Some(_) }) => true,
@@ -507,7 +513,8 @@ async fn serve_requests(
 
 /// Opens the page that `smbd` shares with this sidecar, and publishes the service lease there.
 pub(crate) fn open_page(run_dir: &Path, context: &Context) -> anyhow::Result<KeyFilter> {
-    /// The number of bytes that a small open takes from the budget of the replicated state.
+    /// The approximate size of a small open in the replicated state, in bytes. It is used to estimate how
+    /// many opens the state can hold.
     const OPEN_BYTES: u64 = 2048;
     let opens_max = (context.replica.read(|state| state.limits().state_bytes_max) / OPEN_BYTES) as usize;
     let limits = shim_protocol::Limits { fence_tick_ns: SELF_FENCE_TICK_NS, opens_max };

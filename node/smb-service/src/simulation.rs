@@ -160,7 +160,8 @@ impl Simulation<'_> {
                 due.push(Scheduled { at_ms: now_ms, event: fault.event, node });
                 let at_ms = now_ms + below(fault.repaired_within_ms);
                 repairs.push(Scheduled { at_ms, event: fault.repair, node });
-                // The service manager restarts an `smbd` that has self-fenced.
+                // The fault may make `smbd` self-fence, so also schedule a restart, as a service manager
+                // would.
                 repairs.push(Scheduled { at_ms: at_ms + 700, event: "start", node });
             }
             for Scheduled { event, node, .. } in due {

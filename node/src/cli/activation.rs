@@ -165,8 +165,9 @@ impl<'a> Activation<'a> {
     }
 
     fn steps_with_samba(&self, site: &Site, conf: Option<&SambaConfig>) -> Vec<Step> {
-        // While CTDB serves, and in observe mode, the sidecar leaves Samba alone. It can then start even
-        // without consent to edit `smb.conf`, so in that case the edit comes last.
+        // If CTDB is still in use or the cluster is in observe mode, the sidecar can start before `smb.conf`
+        // is edited. If we lack consent for the edit, put it after the start step, so that it does not block
+        // the start.
         let with_lines = |start| {
             if self.may_write { vec![Step::WriteSmbConf, start] } else { vec![start, Step::WriteSmbConf] }
         };
@@ -188,8 +189,8 @@ impl<'a> Activation<'a> {
         let pid = conf.and_then(|conf| running::pid_in(&conf.pid_directory));
         let smbd_runs = is_active(smbd) || pid.is_some_and(|pid| !matches!(RunningSmbd::of(pid), Ok(None)));
         let runs = smbd_runs || units.iter().copied().any(is_active);
-        // On a domain member, start winbindd even if it was not in use. It cannot have run earlier, because
-        // the server only now gets its machine account from the cluster.
+        // On a domain member, start winbindd even if its unit is neither active nor enabled. It needs the
+        // machine account, which this server only now receives from the cluster.
         if has_clusterd && conf.is_some_and(|conf| conf.domain.is_some()) && !units.contains(&"winbind") {
             units.push("winbind");
         }
@@ -346,8 +347,8 @@ impl<'a> Activation<'a> {
         Ok(())
     }
 
-    /// Prints the problems that remain after the lines were added to `smb.conf`, such as a wrong option in a
-    /// share's section.
+    /// Runs the Samba checks and prints the problems that the administrator still has to fix, such as a wrong
+    /// option in a share's section.
     fn print_findings(&self) -> anyhow::Result<()> {
         let Some(samba) = &self.config.samba else { return Ok(()) };
         let mut findings = Findings::default();

@@ -82,8 +82,8 @@ pub(super) fn run(command: &Addresses) -> anyhow::Result<()> {
     }
 }
 
-/// Returns `[cluster]` with the public addresses that this node last saved, so that checks can run without a
-/// sidecar.
+/// Returns the `[cluster]` configuration, with its public addresses replaced by the list that this node last
+/// saved. This lets checks use the current addresses even if no sidecar is running.
 pub(super) fn with_saved_list(config: &Config) -> ClusterConfig {
     let known = KnownAddresses::load(&config.node.data_dir, &config.cluster.public_addresses);
     ClusterConfig { public_addresses: known.entries.to_vec(), ..config.cluster.clone() }

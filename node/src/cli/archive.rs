@@ -16,7 +16,7 @@ use tar::{EntryType, Header};
 /// records, because a database file is larger than the records in it.
 pub(super) const LEN_MAX: u64 = 4 * statedb::DATABASE_BYTES_MAX;
 
-/// The prefix of a file or directory that is not complete yet.
+/// The name prefix for temporary files and directories that are still being written.
 pub(super) const TEMPORARY: &str = ".holdfast-partial-";
 
 /// The mask for the permissions of an entry. It removes setuid and similar bits, and write access for anyone

@@ -98,8 +98,8 @@ pub(super) fn run(backup: &Backup) -> anyhow::Result<()> {
     }
     let own = node_certificate(config.node.id);
     let is_of_other_node = |issued: &Issued| issued.name.role == Role::Node && issued.name != own;
-    // Warn if the CA has not issued a certificate to any other node yet. In a container that is normal,
-    // because each node issues its own certificate.
+    // Warn if the CA has not issued a certificate to any other node, because the backup then predates their
+    // joining. Skip the warning in a container, where each node issues its own certificate.
     if has_ca
         && !super::in_container::is_inside()
         && authority.list().is_ok_and(|issued| !issued.iter().any(is_of_other_node))
@@ -276,7 +276,7 @@ impl Collected {
     }
 }
 
-/// The name of a path in the archive.
+/// Returns the name under which the file at `path` is stored in the archive.
 fn name_of(path: &Path) -> anyhow::Result<PathBuf> {
     let mut name = PathBuf::from(FILES);
     name.extend(absolute(path)?.components().skip(1));

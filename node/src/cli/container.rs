@@ -47,7 +47,7 @@ const VOLUME: &str = "/var/lib/holdfast";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How often the reason for a wait is logged.
+/// The minimum interval between log messages that explain what the container is waiting for.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) fn run() -> anyhow::Result<()> {
@@ -56,7 +56,7 @@ pub(super) fn run() -> anyhow::Result<()> {
     telemetry::init(&environment.log, LogFormat::Text, || &LOG)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let result = runtime.block_on(run_until_stopped(environment));
-    // A DNS lookup that hangs must not delay the end of the container.
+    // Do not wait for the runtime's threads, because a hung DNS lookup would delay the container's exit.
     runtime.shutdown_background();
     LOG.finish(None);
     result

@@ -83,12 +83,14 @@ impl Drill<'_> {
             return Ok(false);
         }
         if others(&before).iter().any(|(opens, _)| *opens > 0) {
-            // Ignore a refusal. Rebalancing works only if all nodes are active and Holdfast manages the
-            // addresses.
+            // The other nodes have clients of their own, so try to move the addresses back instead of
+            // draining those nodes. A refusal is ignored, because rebalancing requires the all-active
+            // topology and addresses that Holdfast manages.
             let _ = self.sidecar.ops().rebalance_addresses(RebalanceAddressesRequest {}).await;
             return Ok(false);
         }
-        // Drain the idle nodes first, so that the clients can only return to their original node.
+        // Move the clients back by draining all other nodes. Start with the nodes that have no opens, so that
+        // the clients have nowhere to go but their original node.
         let mut others = others(&now);
         others.sort_unstable();
         for (_, other) in others {
@@ -118,8 +120,8 @@ impl Drill<'_> {
     async fn drain(&mut self, id: u64) -> anyhow::Result<()> {
         let request = DrainNodeRequest { node_id: id, ..Default::default() };
         let checked = request_drain(self.sidecar, DrainNodeRequest { dry_run: true, ..request }).await?;
-        // Ignore the warning that no other `smbd` runs, because a cluster manager starts the standby's
-        // `smbd`.
+        // Any warning aborts the drill, except the warning that no other `smbd` is running. That is normal
+        // with a standby, whose `smbd` is started by a cluster manager during the failover.
         let mut warnings =
             checked.warnings.iter().filter(|warning| *warning != verdict::drain::NO_RUNNING_TARGET);
         if let Some(warning) = warnings.next() {

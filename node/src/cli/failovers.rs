@@ -138,7 +138,8 @@ fn table(failovers: &[Failover]) -> String {
             local_time(began(failover)),
             names::of(failover.died.unwrap_or_default().node_id),
             match failover.cause() {
-                // The JSON output keeps the name of earlier releases.
+                // The table calls this cause "unhealthy". The JSON output still says "sick", for
+                // compatibility with earlier releases.
                 FailoverCause::Sick => "unhealthy".to_owned(),
                 _ => cause_name(failover),
             },
@@ -282,9 +283,9 @@ fn outage(failover: &Failover) -> Option<(u64, &'static str)> {
         && failover.cause() == FailoverCause::Replaced
         && failover.waiting == 0
     {
-        // Here a new SMB service has replaced the old one, so the outage ended when the old one was declared
-        // down. With any other cause that cannot be assumed, because the services that still count as up may
-        // have self-fenced too.
+        // The node has started a new SMB service, which is what caused the old service to be declared down.
+        // The declaration therefore marks the end of the outage. For other causes it does not, because the
+        // remaining nodes may also have stopped serving when the quorum was lost.
         (FailoverStepKind::DeclaredDown, "an SMB service was up again")
     } else {
         return None;
@@ -292,7 +293,7 @@ fn outage(failover: &Failover) -> Option<(u64, &'static str)> {
     Some((after(failover, step(end)?.unix_ms), until))
 }
 
-/// The time since the first step, in ms.
+/// Returns the milliseconds from the failover's first step to `unix_ms`.
 fn after(failover: &Failover, unix_ms: u64) -> u64 {
     unix_ms.saturating_sub(failover.steps.first().map_or(0, |step| step.unix_ms))
 }

@@ -54,7 +54,7 @@ impl Findings {
     }
 }
 
-/// One line per finding, and one for its advice.
+/// Formats each finding as a line of text, followed by a second line if it has advice.
 pub(super) fn text(findings: &[Finding]) -> String {
     let width = findings.iter().map(|finding| finding.what.len()).max().unwrap_or(0);
     let lines = |Finding { what, grade, found, advice }: &Finding| {
@@ -80,7 +80,8 @@ pub(super) enum Severity {
     Unknown = 3,
 }
 
-/// A command succeeded but found a problem. Its exit code is 3, so that scripts can tell it from a failure.
+/// The error for a command that ran successfully but found a problem. It results in exit code 3, so that
+/// scripts can tell this case from a failure.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct NeedsAttention(String);

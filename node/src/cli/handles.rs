@@ -164,12 +164,14 @@ pub(super) struct Clock {
 impl Clock {
     /// Converts cluster time to Unix time in ms. 0 if unknown.
     fn unix_ms(self, at: Timestamp) -> u64 {
-        // A timestamp of 0 comes from older data that had no timestamp.
+        // An origin or timestamp of 0 means unknown, for example in data from a release that did not record
+        // the time.
         if self.unix_origin_ms == 0 || at.0 == 0 { 0 } else { self.unix_origin_ms + at.0 }
     }
 }
 
-/// Decodes one message of a listing, and looks up the names of its users. That may take seconds.
+/// Decodes one batch of opens, and adds the names of their users to `names`. The name lookup may take
+/// seconds.
 pub(super) fn decode(part: HandlesResponse, names: &mut UserNames) -> anyhow::Result<(Clock, Vec<Open>)> {
     let clock = Clock { now: Timestamp(part.now_ms), unix_origin_ms: part.unix_origin_ms };
     let opens: Result<Vec<_>, _> = part.opens.into_iter().map(Open::try_from).collect();
@@ -210,7 +212,7 @@ fn file(open: &Open) -> String {
     format!("{}/{}", open.description.share, open.description.path)
 }
 
-/// The oplock or lease.
+/// Describes the open's oplock or lease, and whether it is being broken.
 fn cache(open: &Open) -> String {
     match open.description.oplock_state {
         OplockState::Held => open.description.oplock.to_string(),

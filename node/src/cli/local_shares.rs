@@ -14,8 +14,8 @@ use support::mounts::{Mount, Mounts};
 /// The mount points at which installers commonly create separate system partitions.
 const SYSTEM_MOUNT_POINTS: [&str; 5] = ["/home", "/tmp", "/usr", "/var", "/var/tmp"];
 
-/// Samba's state directory, which contains the directory of `[print$]`. Samba's package creates that
-/// directory empty, so an empty share below this path still counts as local.
+/// Samba's state directory. An empty share is normally suspected of being an unused mount point. Shares below
+/// this path are exempt, because Samba's package creates an empty directory there for `[print$]`.
 const SAMBA_STATE_DIR: &str = "/var/lib/samba";
 
 /// The VFS modules that access the storage directly, so that a share's path is not a local directory.
@@ -40,7 +40,7 @@ pub(super) struct LocalShares {
 }
 
 impl LocalShares {
-    /// Examines this machine. Blocks.
+    /// Finds the shares in `conf` that are, or may be, on this machine's own disks. This call blocks.
     pub(super) fn find(conf: &SambaConfig, mounts: Mounts) -> Self {
         let disks =
             Disks { mounts, fstab: parse_fstab(&fs::read_to_string("/etc/fstab").unwrap_or_default()) };
@@ -62,7 +62,8 @@ impl LocalShares {
         found
     }
 
-    /// The paragraphs that tell the administrator what was decided.
+    /// Returns a message that tells the administrator which shares were excluded from protection, and which
+    /// stay protected although they may be local.
     pub(super) fn message(&self) -> String {
         let mut text = String::new();
         if !self.certain.is_empty() {
@@ -170,8 +171,8 @@ impl Disks {
         }
     }
 
-    /// Determines where a directory is stored without accessing it, from the entries above and below it in
-    /// the mount table and `/etc/fstab`.
+    /// Determines where a directory is stored without accessing it. Only the mount table and `/etc/fstab` are
+    /// consulted, for mount points that contain the directory or lie inside it.
     fn by_tables(&self, directory: &Path) -> Location {
         let expected = self.fstab.iter().map(|entry| entry.point.as_path()).chain(self.mounts.points());
         let unmounted = expected

@@ -106,8 +106,8 @@ fn drain(Drain { query, dry_run, force, wait, node: id }: &Drain) -> anyhow::Res
         if *wait {
             all_handles_are_durable(node, id, output).await?;
         }
-        // The checks are a separate request, because finding the non-durable opens on a busy node may take
-        // most of the response timeout.
+        // Run the safety checks as a dry run first, and request the drain separately. On a busy node, just
+        // finding the non-durable opens may take most of a request's timeout.
         let checks = DrainNodeRequest { node_id: id, dry_run: !force, force, ..Default::default() };
         let mut checked = request_drain(node, checks).await?;
         if output == Output::Table {
@@ -132,8 +132,8 @@ fn drain(Drain { query, dry_run, force, wait, node: id }: &Drain) -> anyhow::Res
         moved.as_ref().map(|moved| format!("\nNode {id} is drained. {}", timeline(moved, HANDLES_MAX)));
     query.print([drain_json(id, &checked, moved.as_ref())], &text.unwrap_or_default())?;
     match moved {
-        // Count refused handles too. A dirty handle counts as lost only once its client has tried to reclaim
-        // it.
+        // Report a problem if any handle was lost or refused. Checking `lost` alone would miss dirty handles
+        // whose clients have not tried to reclaim them yet.
         Some(moved) if moved.lost + moved.refused > 0 => Err(NeedsAttention::as_printed().into()),
         Some(_) => Ok(()),
         None if dry_run && checked.warnings.is_empty() => Ok(()),

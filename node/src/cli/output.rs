@@ -62,7 +62,7 @@ pub(super) struct Rows<const N: usize> {
 }
 
 impl<const N: usize> Rows<N> {
-    /// `names` is the index of the column that may be truncated.
+    /// Creates a table that is narrowed to fit the terminal by truncating the column with the index `names`.
     pub(super) fn new(header: [&'static str; N], names: usize) -> Self {
         Self { names: Some(names), ..Self::whole(header) }
     }
@@ -100,7 +100,7 @@ impl<const N: usize> Rows<N> {
     }
 }
 
-/// The width of the terminal in columns. `None` if standard output is no terminal.
+/// The width of the terminal in columns, or `None` if standard output is not a terminal.
 pub(super) fn terminal_width() -> Option<usize> {
     let size = tcgetwinsize(std::io::stdout()).ok()?;
     // A terminal that does not know its size reports 0 columns.

@@ -13,8 +13,8 @@ use tonic::Code;
 use super::connect::{Connection, ask};
 use super::query::Query;
 
-/// How long to wait for the node to notice the loss of the quorum, and again for its sidecar to restart. This
-/// is longer than any service lease.
+/// The timeout for each of the two waits in `holdfast quorum force`: for the node to notice that the quorum
+/// is lost, and for its sidecar to restart. It is longer than any service lease.
 const WAIT_MAX: Duration = Duration::from_secs(90);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -79,8 +79,8 @@ fn answer_from(status: &StatusResponse) -> Answer {
         let is_file_server = node.up || node.report.as_ref().is_some_and(|report| report.has_samba);
         is_file_server && node.is_ready && node.drain.is_none()
     };
-    // A peer that has sent no report counts as an alternative. It may well be healthy, because the fault
-    // could be in this node's network.
+    // Assume that a reachable peer could serve the clients even if we have no report from it. The report may
+    // be missing because of a fault in this node's own network.
     let is_unknown = |node: &NodeStatus| node.is_reachable && node.report.is_none() && node.drain.is_none();
     let has_alternative = status.nodes.iter().any(|node| could_serve(node) || is_unknown(node));
     match status.nodes.iter().find(|node| node.node_id == status.node_id) {
@@ -95,8 +95,8 @@ fn answer_from(status: &StatusResponse) -> Answer {
     }
 }
 
-/// Whether a node should report itself as ready, despite any faults, in order to keep its clients. Otherwise
-/// the cluster manager would move them, and that decision is reserved for remediation.
+/// Whether a node that has clients should report itself as ready despite any faults. Reporting "not ready"
+/// would make Pacemaker or keepalived move the clients, but only Holdfast's remediation should decide that.
 fn keeps_its_clients(node: &NodeStatus) -> bool {
     let has_clients = node.report.as_ref().is_some_and(|report| report.clients > 0 || report.has_connections);
     has_clients && node.up && node.votes && node.drain.is_none() && node.remedy() != RemediationStep::Yield

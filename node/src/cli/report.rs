@@ -25,7 +25,8 @@ use super::findings::Findings;
 use super::output::{Output, print, rfc3339, without_controls};
 use super::{events, failovers, status};
 
-/// How long one part may take. Samba's programs hang while its cluster has no quorum.
+/// The timeout for collecting one part of the report. It is needed because Samba's programs hang while the
+/// cluster has no quorum.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The following limits say how many recent events, failovers, journal lines and log bytes a report includes.
@@ -157,8 +158,8 @@ impl Parts {
 
     fn add_document(&mut self, name: &'static str, document: anyhow::Result<Value>) {
         if let Some(mut document) = self.or_missing(name, document) {
-            // Filter twice. The first pass only collects names, because a sentence may mention a name before
-            // the field that defines it.
+            // Filter a copy first, so that the filter learns which names it may keep. In a single pass, it
+            // would redact a name that appears in free text before it appears in a name field.
             self.filter.document("", &mut document.clone());
             self.filter.document("", &mut document);
             self.add(name, format!("{document:#}\n"));

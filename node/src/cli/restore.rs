@@ -92,7 +92,8 @@ impl Plan {
             let name = path.strip_prefix(&manifest.data_dir).ok()?;
             Some((name.display().to_string(), entry.content.clone()?))
         });
-        // The address list needs no check here, because the sidecar checks it on every read.
+        // Validate the files for the data directory. Skip the list of public addresses, which the sidecar
+        // validates whenever it reads the file.
         let cluster_id = state::check(of_state.filter(|(name, _)| name != ADDRESSES).collect())?;
         Ok(Self { manifest, cluster_id, entries })
     }

@@ -61,8 +61,9 @@ fn steps_table(status: &StatusResponse) -> String {
         _ if column == header.len() - 1 => {
             took_over(node).map_or("-".to_owned(), |time| time[..10].to_owned())
         }
-        // Show the age of the last success, unless the step is not OK even though its last attempt succeeded.
-        // That happens if the result differs between nodes, and the age would mislead.
+        // Show how long ago the step last succeeded. The exception is a step that is not OK although its
+        // latest attempt succeeded, which happens if the nodes' results differ. Showing a recent success
+        // would then be misleading.
         Some(proof @ Proof { result, worked_ms_ago: Some(ms), tried_ms_ago, .. })
             if verdict::StepResult::of(proof) == verdict::StepResult::Ok || ms != tried_ms_ago =>
         {

@@ -100,7 +100,7 @@ impl http::Site for Page {
 }
 
 impl Page {
-    /// A page with a new key.
+    /// Creates the web page, with a new random key for its URL.
     pub(super) fn new(node: Connection, target: &Target) -> Self {
         Self { node, key: rand::random(), user_names: Arc::new(Mutex::new(handles::user_names(target))) }
     }
@@ -200,7 +200,7 @@ fn parameter(uri: &Uri, name: &str) -> Option<String> {
     (!value.is_empty()).then_some(value)
 }
 
-/// The page, with a new nonce.
+/// Returns the HTML page, with a fresh nonce for its Content-Security-Policy.
 fn page() -> Answer {
     let nonce = format!("{:032x}", rand::random::<u128>());
     let policy = format!(

@@ -150,15 +150,16 @@ pub fn root(dfs: &DfsConfig, conf: &SambaConfig) -> Result<PathBuf, Vec<String>>
 impl Services {
     /// The part of the replicated state on which the links depend.
     fn in_state(state: &State, dfs: &DfsConfig) -> Self {
-        // A cordoned node normally gets no new clients. Make an exception if it serves a share, because no
-        // other node can admit that share's clients.
+        // Exclude a node that remediation has cordoned, so that new clients are referred elsewhere. A node
+        // that currently serves a share is not excluded, because no other node can admit that share's
+        // clients.
         let is_cordoned = |node| {
             state.step_in_force(node).is_some() && state.shares().all(|(_, serving)| serving.node != node)
         };
         let is_up = |node: &u64| {
             let node = state.node(NodeId(*node)).filter(|_| !is_cordoned(NodeId(*node)));
-            // In observe mode, all nodes count as up, so that declaring a node down does not change the
-            // order.
+            // In observe mode, treat every node as up, so that declaring a node down does not reorder the
+            // targets of the DFS links.
             !state.protects() || node.is_some_and(|node| node.can_serve() && node.drained_at.is_none())
         };
         let serving = |link: &DfsLink| {

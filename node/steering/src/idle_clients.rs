@@ -57,12 +57,13 @@ use self::own_clients::OwnClients;
 /// How often the local addresses and connections are polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The socket table is read again after this time even if the kernel's counters are unchanged, which can
-/// happen when as many sockets open as close. It is not read at every poll, because 10,000 connections take
-/// tens of milliseconds.
+/// The maximum age of the cached TCP socket table. Reading 10,000 connections takes tens of milliseconds, so
+/// the table is normally reread only when the kernel's TCP counters change. This limit covers changes that
+/// cancel each other out in the counters.
 const READ_AGAIN_AFTER: Duration = Duration::from_secs(10);
 
-/// How often an unchanged list is resent, in case the peer has restarted.
+/// How often this node resends its client list to a peer even though the list is unchanged. The peer may have
+/// lost the list in a restart.
 const LIST_AGAIN_AFTER: Duration = Duration::from_secs(10);
 
 /// How long a connection is remembered after its node last listed it, or after its address left the node.
@@ -72,13 +73,13 @@ const REMEMBERED_FOR: Duration = Duration::from_secs(5 * 60);
 /// The client connections of this node's peers.
 #[derive(Debug, Default)]
 pub struct IdleClients {
-    /// Each peer's latest list.
+    /// The latest list of client connections received from each peer.
     lists: Mutex<BTreeMap<NodeId, List>>,
     told: Counter,
     has_own_clients: AtomicBool,
     /// Warns if this process cannot send tickle ACKs. That is checked only once a peer has listed clients.
     warning: HealthWarning,
-    /// Why this process cannot list the channels of its clients.
+    /// Warns if this process cannot inspect the connections of SMB multichannel clients.
     channel_warning: HealthWarning,
 }
 
@@ -91,7 +92,8 @@ struct List {
 }
 
 impl IdleClients {
-    /// Replaces a peer's list. May block for milliseconds.
+    /// Stores the client connections that the peer `of` has reported, replacing its previous list. May block
+    /// for milliseconds.
     ///
     /// # Errors
     ///
@@ -152,7 +154,7 @@ impl IdleClients {
     }
 }
 
-/// The list last sent to each peer, and when.
+/// The client list that was last sent to each peer, with the time at which it was sent.
 type Listed = BTreeMap<NodeId, SentList>;
 
 /// A client list that a peer has acknowledged.
@@ -285,7 +287,7 @@ mod tests {
 
     use super::*;
 
-    /// The connection of a client to this server, from this port.
+    /// Builds a test connection to `server` from a client with the source port `port`.
     pub(crate) fn client_of(server: &str, port: u16) -> Connection {
         let server: SocketAddr = server.parse().expect("an address");
         let client = if server.is_ipv4() { "198.51.100.7" } else { "2001:db8::7" };

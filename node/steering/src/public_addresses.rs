@@ -69,7 +69,8 @@ const LIFETIME_SPARE_SECONDS: u64 = 3;
 /// The lifetime that the kernel treats as infinite.
 const FOREVER: Duration = Duration::from_secs(u32::MAX as u64);
 
-/// How much longer each node in the ranking waits than the previous one before it acquires a free address.
+/// The nodes try to acquire a free address in order of their rank. Each node waits this much longer than the
+/// node ranked before it.
 const NEXT_TAKES_AFTER: Duration = Duration::from_millis(500);
 
 /// How long an address is reserved for its preferred node after the cluster starts, in case that node boots
@@ -89,8 +90,8 @@ const LAST_RESORT_AFTER: Duration = Duration::from_secs(5);
 /// How often this node probes for duplicates of its addresses.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How often this node tries to hand an unused address to a better node. Each attempt reads all TCP
-/// connections.
+/// How often this node tries to hand an address without clients to its preferred node, or to a node with
+/// fewer addresses. An attempt may have to read all TCP connections.
 const SPREAD_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The timeout for a proposal. It is short, because no address is renewed while a proposal is pending.
@@ -116,7 +117,8 @@ struct Machine {
     held: BTreeMap<IpAddr, Held>,
     /// Whether this node's addresses are withdrawn from the interfaces.
     is_withdrawn: bool,
-    /// The free addresses that this node could acquire, and since when.
+    /// The unassigned addresses that this node could acquire, each with the time at which it was first seen
+    /// to be free.
     free: BTreeMap<IpAddr, Instant>,
     /// The addresses that have had an owner at some point since this sidecar started.
     seen: BTreeSet<IpAddr>,
@@ -149,7 +151,7 @@ struct Held {
     /// The interface to which the address was last added. It is needed to clean up after the address is
     /// removed from the list.
     interface: Option<Interface>,
-    /// Since when renewing the address has been failing, and why.
+    /// The current failure to add or renew the address, if any.
     failure: Option<Failure>,
     /// Why the address could not be announced.
     not_announced: Option<String>,
@@ -229,13 +231,14 @@ impl OwnAddresses {
         }
     }
 
-    /// Does the pending work. Returns how long to sleep unless the state or the lease changes.
+    /// Updates the network interfaces, and acquires or releases an address if necessary. Returns how long the
+    /// caller may sleep if neither the replicated state nor the service lease changes.
     async fn do_what_is_due(&self) -> Duration {
         let mut machine = self.machine.lock().await;
         self.update(&mut machine).await;
-        // While the cluster is leaving observe mode, check the interfaces on every call. This node must
-        // acquire the addresses that are already on them before protection begins, or another node would take
-        // them.
+        // While the cluster is leaving observe mode, check the interfaces on every call. If this machine
+        // already has a public address, it must acquire that address before protection begins, or another
+        // node would take it.
         let is_arming = self.replica.read(State::mode) == Mode::Arming;
         let is_due = machine.checked_at.is_none_or(|checked_at| checked_at.elapsed() >= EXTEND_INTERVAL);
         if is_arming || is_due || machine.checked != self.list.get() {
@@ -311,7 +314,8 @@ impl OwnAddresses {
             Self::make_permanent(held).await;
             return;
         }
-        // After a restart during a drain, do not add an address again that was already withdrawn.
+        // A drained node may renew the addresses that it holds, but must not add any. Otherwise a sidecar
+        // that restarts during a drain would bring back addresses that were already withdrawn.
         wanted.retain(|address| !is_drained || held.contains_key(address));
         Self::remove_unwanted(held, &wanted).await;
         let lifetime = self.lifetime();
@@ -392,15 +396,17 @@ impl OwnAddresses {
         lifetime(self.replica.timeouts().now().self_fence_after())
     }
 
-    /// How long a new address is announced: longer than its lifetime on the previous machine.
+    /// How long this node keeps announcing an address that it has acquired. The announcements continue until
+    /// the address must have expired on the previous owner's machine.
     fn announced_for(&self) -> Duration {
         self.lifetime() + 2 * EXTEND_INTERVAL
     }
 
-    /// Hands addresses that have no clients over to better nodes.
+    /// Hands each address that has no clients to its preferred node, or to a node with fewer addresses. This
+    /// happens only if all nodes are active.
     async fn spread(&self, able_to_take_over: impl Fn() -> Vec<NodeId>) -> Infallible {
-        // Remember the offers, so that an address is not moved repeatedly to an incarnation that cannot use
-        // it.
+        // Remember to which incarnations each address has been handed, so that it is not moved repeatedly to
+        // a node that cannot use it.
         let mut offered = BTreeSet::new();
         let mut owners = BTreeMap::<IpAddr, Option<Owner>>::new();
         let read = |state: &State| {
@@ -450,7 +456,8 @@ impl OwnAddresses {
         }
     }
 
-    /// The addresses that have been here for so long that no other machine should have them any more.
+    /// Returns the addresses that this node has held for so long that they should have expired on their
+    /// previous owners.
     async fn settled(&self) -> Vec<IpAddr> {
         let is_settled =
             |held: &Held| held.added_at.is_some_and(|added_at| added_at.elapsed() >= self.announced_for());
@@ -468,8 +475,8 @@ impl OwnAddresses {
                     self.machine.lock().await.held.get(&address).and_then(|held| held.interface.clone());
                 let Some(interface) = interface else { continue };
                 let find = move || other_machines::find(ip, &interface);
-                // An error can be ignored here, because its cause also makes announcing the address fail,
-                // which raises a warning.
+                // Ignore a failed ARP probe. Announcing the address fails for the same reason, and already
+                // raises a warning.
                 let Ok(found) = os::run_blocking(find).await else { continue };
                 let duplicate = found.map(|other| {
                     let other = other_machines::text(other);
@@ -545,8 +552,8 @@ impl OwnAddresses {
             .or_else(|| machine.held.values().find_map(|held| held.not_announced.clone()))
     }
 
-    /// Returns a command that releases one of this node's addresses after it was removed from both the list
-    /// and the interface.
+    /// Looks for an address that is still assigned to this node, although it is no longer configured and has
+    /// been removed from the interface. Returns the command that releases it.
     fn release_of_removed(&self, machine: &Machine) -> Option<Command> {
         let own = self.serving()?;
         let listed = machine.checked.iter().map(|entry| &entry.address);
@@ -559,7 +566,8 @@ impl OwnAddresses {
         })
     }
 
-    /// The next proposal: acquire a free address, or release an unusable one.
+    /// Returns the next command to propose, if any. It either acquires a free address, or releases an address
+    /// that this node cannot use.
     fn next_command(&self, machine: &mut Machine) -> Option<Command> {
         let Some(own) = self.serving().filter(|_| machine.checked_at.is_some()) else {
             machine.free.clear();
@@ -626,7 +634,8 @@ pub async fn keep(list: Arc<[PublicAddressConfig]>, lease: Arc<ServiceLease>) ->
     }
 }
 
-/// The lifetime of an address for a lease of this length.
+/// Returns the lifetime to give an address in the kernel, so that it slightly outlasts a service lease of the
+/// given length.
 fn lifetime(lease: Duration) -> Duration {
     Duration::from_secs(lease.as_secs() + LIFETIME_SPARE_SECONDS)
 }
@@ -652,8 +661,9 @@ fn shares_of(state: &State, owner: Owner, group: &AddressGroup) -> usize {
     state.shares().filter(|(share, serving)| is_served(share, *serving)).count()
 }
 
-/// How long an address of this group must be free before `own` acquires it. `None` if `own` is no candidate.
-/// `is_first` means that no address of the group has had an owner since this sidecar started.
+/// Returns how long the incarnation `own` must wait before it acquires a free address of `group`, or `None`
+/// if it is not eligible. `is_first` means that no address of the group has had an owner since this sidecar
+/// started.
 fn taken_after(state: &State, group: &AddressGroup, own: Owner, is_first: bool) -> Option<Duration> {
     let before = takers(state, group).iter().position(|taker| *taker == own)?;
     let is_left_to = |node| node != own.node && !state.is_drained(node);
@@ -664,9 +674,9 @@ fn taken_after(state: &State, group: &AddressGroup, own: Owner, is_first: bool) 
     Some(left_to_preferred + NEXT_TAKES_AFTER * u32::try_from(before).ok()?)
 }
 
-/// The candidates for a free address of a group, best first. The preferred node comes first, then the node
-/// that serves most of the group's shares, then the node with the fewest addresses. If candidates already own
-/// addresses of the group, only these candidates are returned.
+/// Ranks the nodes that may acquire a free address of `group`. They are ordered by whether they are the
+/// preferred node, then by most shares of the group served, then by fewest addresses. If any of them already
+/// holds an address of the group, the nodes that hold none are left out, so that the group stays together.
 fn takers(state: &State, group: &AddressGroup) -> Vec<Owner> {
     let mut takers = candidates(state);
     let owners: BTreeSet<_> = group.addresses.iter().filter_map(|address| owner_of(state, address)).collect();

@@ -91,7 +91,8 @@ impl Driver for Agents {
         texts
     }
 
-    /// With SCSI reservations, a machine has to be unfenced after each boot.
+    /// Unfences this machine. Agents that use SCSI reservations require this after each boot, before the
+    /// machine can write.
     async fn prepare_attach(&self) -> Result<()> {
         self.unfence_this_machine().await
     }

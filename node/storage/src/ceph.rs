@@ -77,8 +77,9 @@ impl Driver for Ceph {
         ensure!(target.terms.is_identified, "it has not recorded all CephFS sessions of its smbd");
         if let Some(StorageSession { id, .. }) = skipped.iter().find(|skipped| !has_session(&target, skipped))
         {
-            // An unauthenticated session may still be genuine, if it was recorded before the node had the
-            // file servers' key. It could then still write, so report the fence as failed.
+            // The fence has skipped this session because its record is not authenticated. The record may
+            // simply predate the node's authentication key, in which case the session can still write. Report
+            // the fence as failed.
             bail!("its CephFS session {id} is not authenticated, and was left alone");
         }
         let addresses = lasting.join(" ");
@@ -100,7 +101,7 @@ impl Driver for Ceph {
         let mut ceph = Connection::open()?;
         let fsid = ceph.fsid().await?;
         *self.fsid.lock() = Some(fsid.clone());
-        // Test the permission to change the blocklist, with an address that no client has.
+        // Check that we are allowed to change the blocklist, by removing a dummy address that no client has.
         ceph.run(&[blocklist("rm", "192.0.2.0:0/1")]).await?;
         self.update_own_sessions(&mut ceph, &fsid).await?;
         let mut texts = BTreeSet::new();
@@ -217,7 +218,8 @@ impl Ceph {
     async fn fenced_mounts(&self, mounts: &OwnMounts) -> Vec<String> {
         let replica = &self.replica;
         let mut points = mounts.points.clone();
-        // Release 0.2.0 records no sessions, and fences all mounts of the machine.
+        // If no sessions are recorded, the fence may come from release 0.2.0, which fenced all mounts of a
+        // machine. Return all mount points in that case.
         if !replica.authenticator().is_required()
             && replica.read(|state| state.fence_target(replica.id()).is_none())
         {
@@ -228,8 +230,8 @@ impl Ceph {
         };
         let fenced = self.fenced_clients();
         points.retain(|point| has(&fenced, point));
-        // The log entry about the fence may be forged, so leave out any mount that works and still has its
-        // session.
+        // Do not rely on the Raft log alone, because its entry about the fence may be forged. Treat a mount
+        // as fenced only if Ceph has evicted its session or the mount is failing.
         let evicted = self.evicted_clients().await;
         if !points.iter().all(|point| has(&evicted, point)) {
             let failing = mounts.failing().await;
@@ -238,7 +240,8 @@ impl Ceph {
         points
     }
 
-    /// This node's fenced sessions that belong to a mount or a libcephfsd process that still exists.
+    /// Returns this node's fenced CephFS sessions whose client, either a mount or a libcephfsd process, still
+    /// exists.
     fn fenced_clients(&self) -> Vec<StorageSession> {
         let target = self.target(self.replica.id());
         target.sessions_to_end().filter(|session| session.is_shared && !has_ended(session)).cloned().collect()
@@ -271,8 +274,8 @@ impl Ceph {
         let mut others = Connection::open()?.sessions().await?;
         let own = self.target(self.replica.id()).sessions;
         others.retain(|listed| own.iter().all(|session| session.id != listed.id));
-        // Consider only sessions from this host. In containers, the proxies of different nodes often have the
-        // same process id.
+        // Sessions are matched to proxies by process id below, so ignore sessions from other hosts. In
+        // containers, the proxies of different nodes often have the same process id.
         if !receipt.is_empty() {
             let addresses = receipt::read(receipt, self.replica.id(), self.replica.authenticator())?;
             others.retain(|other| addresses.iter().any(|own| own.may_share_host_with(&other.address)));
@@ -415,8 +418,9 @@ fn has_ended(session: &StorageSession) -> bool {
     let parts = session.boot.split('/').zip(os::start_id().split('/'));
     let mut differs = parts.map(|(then, now)| !then.is_empty() && !now.is_empty() && then != now);
     let is_of_earlier_boot = differs.next() == Some(true);
-    // A container restart ends all processes, even if their ids are in use again. It does not end a mount
-    // that belongs to the host.
+    // If the container has restarted since the session was recorded, the session's process is gone, even if
+    // its id has been reused. A session without a known process may belong to a mount on the host, which
+    // survives the restart.
     let is_of_earlier_container = differs.next() == Some(true);
     let has_exited = |process| is_of_earlier_container || is_ending_or_killed(process);
     is_of_earlier_boot || session.process.is_some_and(has_exited)
@@ -432,8 +436,8 @@ fn is_unmounted(session: &StorageSession, unmounted: &[String]) -> bool {
 async fn is_visible(session: &StorageSession, listed: &Listed) -> bool {
     let Some(process) = listed.process else { return false };
     match &listed.mount_point {
-        // Any FUSE process of this mount point will do, because the session's own process may already have
-        // been replaced.
+        // Seeing any FUSE process for this mount point is sufficient. Do not compare process ids, because the
+        // process that opened the session may already have been replaced.
         Some(point) if **point == *session.mount_point => !fuse_clients(point).await.is_empty(),
         Some(point) => fuse_clients(point).await.iter().any(|client| client.pid == process),
         None => proxies().await.contains(&process),
@@ -444,9 +448,9 @@ async fn proxies() -> Vec<u32> {
     os::run_blocking(|| processes::named(|name| name == "libcephfsd").collect()).await
 }
 
-/// Blocklists sessions, and waits until no MDS has them any more. An MDS drops a session once it has the new
-/// blocklist, and makes other clients fetch that list when it passes the session's capabilities to them. Only
-/// then is the fence complete.
+/// Blocklists sessions, and waits until every metadata server (MDS) has dropped them. The wait is what
+/// completes the fence: an MDS that has dropped a session has the new blocklist, and makes other clients
+/// fetch it before they take over the session's capabilities.
 ///
 /// Sessions for which `may_return` is true get a long-lived entry, and their addresses are returned. The
 /// other entries expire after an hour.

@@ -41,7 +41,7 @@ const BYSTANDERS_INTERVAL: Duration = Duration::from_secs(15);
 struct Checked {
     other_hosts: Vec<String>,
     smbd: Option<u32>,
-    /// The ids of this node's sessions that outlive `smbd`.
+    /// The ids of this node's storage sessions that outlive `smbd`, such as the sessions of mounts.
     shared_sessions: BTreeSet<u64>,
 }
 
@@ -214,8 +214,9 @@ impl Storage {
         })
     }
 
-    /// Warns of other programs that use Samba's mounts. There is no warning if a fence hits the whole
-    /// machine, because separate mounts would not protect those programs.
+    /// Warns about other programs that use Samba's mounts, because a fence would discard their unsynced
+    /// writes. The warning advises a separate mount for Samba, so it is omitted if a fence affects the whole
+    /// machine anyway.
     async fn about_bystanders(&self) -> Vec<String> {
         let mut mounts =
             Vec::from_iter(self.shares.lock().iter().flatten().filter_map(|found| found.mount.clone()));
@@ -243,8 +244,8 @@ impl Storage {
         of_driver: &mut Vec<Finding>,
     ) -> Vec<Finding> {
         let Some(config) = &self.config else { return Vec::from_iter(undeclared(shares)) };
-        // Keep the previous list if no share was recognised. Mounts that exist only in the namespace of
-        // `smbd` are invisible while it is not running.
+        // Keep the previous list of shares if no share's storage was recognised this time. The mounts may
+        // exist only in `smbd`'s mount namespace, which we cannot see while `smbd` is stopped.
         if !shares.is_empty() {
             *self.shares.lock() = Some(shares.to_vec());
         }

@@ -118,7 +118,8 @@ impl StorageKind {
     /// The VFS module that gives each file on a mount of this storage the same file id on all nodes.
     pub(crate) fn file_id_module(self) -> &'static str {
         match self {
-            // With `fileid`, the ids would depend on which GlusterFS server the mount names.
+            // The `fileid` module is unsuitable for GlusterFS, because its file ids would depend on the
+            // server from which each node has mounted the volume.
             Self::Glusterfs => "glusterfs_fuse",
             _ => "fileid",
         }
@@ -288,7 +289,8 @@ fn resolved(path: &Path, is_storage: impl Fn(&Path) -> bool) -> PathBuf {
         downwards.take_while(|above| !is_storage(above)).find_map(|above| {
             let target = match above.file_name() {
                 Some(_) => above.parent()?.join(above.read_link().ok()?),
-                // A path has no file name if it ends with `..`.
+                // `file_name` returns `None` for a path that ends with `..`. Resolve it by dropping the `..`
+                // and the component before it.
                 None => above.parent()?.parent()?.to_owned(),
             };
             Some(target.components().chain(path.strip_prefix(above).ok()?.components()).collect())

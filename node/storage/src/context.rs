@@ -48,8 +48,8 @@ pub trait SmbServer: Debug + Send + Sync {
     /// The `smb.conf` sections of the protected shares.
     fn protected_shares(&self) -> Vec<ShareSection>;
 
-    /// Whether all clients have left and all hooks have run for the drain with this
-    /// [`drained_at`](statedb::Node::drained_at).
+    /// Whether a drain is complete, meaning that all clients have left and all hooks have run. The drain is
+    /// identified by its [`drained_at`](statedb::Node::drained_at) value.
     fn has_completed_drain(&self, drained_at: u64) -> bool;
 
     /// Whether the main `smbd` process has exited, but its incarnation has not ended yet.

@@ -32,8 +32,9 @@ pub(crate) trait Driver: Debug + Send + Sync {
         false
     }
 
-    /// Whether a fence only waits for timeouts. Such a fence cannot harm a healthy node, but it relies on the
-    /// fenced node to end its own stuck storage clients.
+    /// Whether this driver fences a node merely by waiting for the storage's timeouts to expire. Such a fence
+    /// cannot harm a healthy node, but it relies on the fenced node to terminate its own stuck storage
+    /// clients.
     fn only_waits(&self) -> bool {
         false
     }
@@ -67,7 +68,7 @@ pub(crate) trait Driver: Debug + Send + Sync {
         Ok(())
     }
 
-    /// Waits until no write of an `smbd` that has exited can reach the storage any more.
+    /// After `smbd` has exited, waits until none of its writes can still reach the storage.
     async fn release(&self, mounts: &OwnMounts, server: &dyn SmbServer) -> Result<()>;
 
     /// Cleans up the sessions or pending writes that this machine's dead processes have left behind. This is

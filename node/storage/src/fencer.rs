@@ -79,9 +79,9 @@ impl<D: Fence> Fencer<D> {
         while let Some(client) =
             self.client(node).filter(|client| client.awaits_fence() && client.incarnation == incarnation)
         {
-            // The fence timeout does not run while the node is reachable, because the node is expected to
-            // release the storage itself. That does not apply if remediation has ended the node's `smbd`,
-            // because such a node has lost access to its storage.
+            // Keep restarting the timeout while the node to be fenced is reachable, because it is expected to
+            // release the storage by itself. The exception is a node whose `smbd` was stopped by remediation:
+            // that node has lost access to its storage.
             let was_ended = replica
                 .read(|state| state.step_in_force(node).is_some_and(|taken| taken.step == Step::EndSmbd));
             let is_releasing = client.state == StorageState::Due && replica.is_reachable(node) && !was_ended;
@@ -95,8 +95,8 @@ impl<D: Fence> Fencer<D> {
             }
             let may_begin = match client.fencer {
                 _ if replica.read(|state| state.is_being_fenced(here)) => false,
-                // If the node that began the attempt is unreachable, wait for the cluster timeout before
-                // taking over. By then that node has noticed that it has no quorum, and has cancelled its
+                // Another node has begun a fence attempt. Take over only once it has been unreachable for
+                // `node_down_after`. By then it has noticed that it has no quorum, and has cancelled its
                 // attempt.
                 Some(_) => fencer_heard_at.elapsed() >= replica.timeouts().now().node_down_after(),
                 None => state == StorageState::Fencing,
@@ -133,8 +133,8 @@ impl<D: Fence> Fencer<D> {
         }
     }
 
-    /// Commits the start of an attempt by this node. The target is asked for objections first, because it can
-    /// no longer release the storage by itself once an attempt has begun.
+    /// Records in the Raft log that this node is starting an attempt to fence `node`. That node first gets a
+    /// chance to object, because it can no longer release the storage by itself once the attempt has begun.
     async fn begin(&self, node: NodeId, client: &StorageClient, within: Duration) {
         let begin = StorageChange::BeginFence { by: self.replica.id() };
         let Some(objections) = &self.objections else { return self.change(node, Some(client), begin).await };

@@ -102,8 +102,9 @@ struct Options<'a>(BTreeMap<&'a str, &'a str>);
 #[async_trait]
 impl Driver for Gluster {
     async fn fence(&self, replica: &Replica, node: NodeId) -> Result<String> {
-        // A frozen node can write later only if it uses a mount, so skip this check otherwise. Samba's VFS
-        // module keeps its buffers inside `smbd`, and the self-fence kills even a frozen `smbd`.
+        // Refuse to fence a frozen node, whose mounts could deliver old writes when it resumes. The check is
+        // unnecessary if all shares use Samba's VFS module, which buffers writes inside `smbd`: the
+        // self-fence kills even a frozen `smbd`.
         let may_be_frozen =
             async || !self.has_no_mounts.load(Ordering::Relaxed) && is_frozen(replica, node).await;
         let wait = sleep(self.known_delay()?);
@@ -138,7 +139,8 @@ impl Driver for Gluster {
     async fn release(&self, mounts: &OwnMounts, _server: &dyn SmbServer) -> Result<()> {
         self.release_dead_processes().await?;
         mounts.sync().await?;
-        // If a mount is missing, its FUSE process may have been killed with a write still in its socket.
+        // If a mount is missing, its FUSE process may have been killed with a write still in its socket. Wait
+        // for such sockets to drain.
         if mounts.is_any_missing().await? {
             self.until_ended_clients_have_sent().await?;
         }
@@ -190,9 +192,9 @@ impl Gluster {
         timeout(self.delay(), until_closed()).await.unwrap_or(Ok(()))
     }
 
-    /// Checks the last known options of each volume. If a volume's server does not answer but the options are
-    /// known from an earlier check, the result is only a warning, because that server may be the node that
-    /// has failed.
+    /// Checks the options of each volume, given the output of `gluster volume info` in `answers`. If that
+    /// command has failed, the options from an earlier check are used. The failure is then only a warning,
+    /// because the server that was asked may be the node that has just died.
     async fn judge(&self, answers: Vec<(&str, Result<String>)>) -> Vec<Finding> {
         let mut findings = Vec::new();
         let mut delay_s = 0;
@@ -220,8 +222,8 @@ impl Gluster {
         let before = self.delay_s.fetch_max(delay_s, Ordering::Relaxed);
         if before < delay_s {
             let file = self.delay_file.clone();
-            // A failed write is safe: a restarted sidecar that cannot learn the delay reports that it cannot
-            // fence.
+            // Save the delay for the next start of the sidecar. Errors can be ignored, because a sidecar that
+            // does not know the delay reports that it cannot fence.
             let _ = support::os::run_blocking(move || fs::write(file, delay_s.to_string())).await;
         } else if before > delay_s {
             let text = format!(
@@ -266,7 +268,7 @@ fn volume_of(found: &Recognised) -> Option<(&str, &str)> {
 async fn info(servers: &str, volume: &str) -> Result<String> {
     let mut first_error = None;
     for server in servers.split([' ', ',']).filter(|server| !server.is_empty()).chain(["localhost"]) {
-        // In `smb.conf`, a server has the form [tcp+]HOST[:PORT].
+        // Extract the host name. In `smb.conf`, a server has the form [tcp+]HOST[:PORT].
         let server = server.trim_start_matches("tcp+").trim_end_matches(":24007").trim_matches(['[', ']']);
         let server = format!("--remote-host={server}");
         match stdout_of(&["gluster", &server, "volume", "info", volume], "", PROGRAM_TIMEOUT).await {
@@ -297,8 +299,9 @@ impl<'a> Options<'a> {
             timeout => timeout.max(idle) + interval,
         };
         match self.number("client.tcp-user-timeout", 0) {
-            // The client retransmits with exponential backoff. After an outage just shorter than the brick's
-            // timeout, the next retransmission can therefore take as long again.
+            // Without a timeout of its own, the client retransmits with exponential backoff. If an outage
+            // ends just before the brick's timeout, the next retransmission can take as long again, so allow
+            // twice that timeout.
             0 => 2 * of_brick,
             timeout => of_brick.max(timeout + 1),
         }

@@ -8,8 +8,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::POLL_INTERVAL;
 
-/// How long a killed `smbd` may take to exit before it counts as stuck. The GlusterFS fence has a margin of
-/// one second for this wait.
+/// How long a killed `smbd` may take to exit before it counts as stuck. This must stay below one second,
+/// which is the time that the GlusterFS fence allows for this wait.
 const LAST_WRITE_TIMEOUT: Duration = Duration::from_millis(800);
 
 const SMB_PORTS: [u16; 2] = [139, 445];

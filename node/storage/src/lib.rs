@@ -64,8 +64,8 @@ use self::objections::Objections;
 /// The timeout for external programs that query or mount the storage.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long to wait for the last writes of `smbd`. After this time, the sidecar reports a problem or, if it
-/// is shutting down, exits anyway.
+/// How long to wait for the last writes of `smbd` to reach the storage. After this time, the sidecar reports
+/// a problem or, if it is shutting down, exits anyway.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The pause before a failed step is retried.
@@ -80,10 +80,11 @@ pub struct Storage {
     config: Option<StorageConfig>,
     fencer: Fencer<AnyDriver>,
     mounts: OwnMounts,
-    /// The protected shares on known storage, as `smbd` sees them. `None` before the first check.
+    /// The protected shares whose kind of storage has been recognised, as `smbd` sees them. `None` until the
+    /// shares have been checked for the first time.
     shares: Mutex<Option<Vec<Recognised>>>,
-    /// The `StorageClient::changed_at` value of the last fence from which this sidecar has recovered. It
-    /// keeps the cleanup from running twice.
+    /// Identifies the last fence from which this sidecar has recovered, by its `StorageClient::changed_at`
+    /// value. It is remembered so that the cleanup after a fence runs only once.
     lifted_fence: AtomicU64,
     /// Whether this sidecar is about to exit, and so must not attach the storage for a new `smbd`.
     is_exiting: AtomicBool,

@@ -32,13 +32,15 @@ const HANGS: &str = "it does not answer";
 
 const NOT_MOUNTED: &str = "it is not mounted";
 
-/// A way to test a mount. Both probes are needed, because neither detects every fault.
+/// A way to test whether a mount works. Every mount is tested in both ways, because neither detects every
+/// fault.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum MountProbe {
-    /// Reads the attributes of the root directory, bypassing the cache. This may wait for other clients.
+    /// Reads the attributes of the root directory, bypassing the cache. The call may have to wait for other
+    /// clients of the storage, even if this mount is healthy.
     Attributes,
-    /// Calls statfs(2), which is never cached and waits for no other client. However, it also succeeds on an
-    /// evicted CephFS client.
+    /// Calls statfs(2), which is never cached and does not wait for other clients of the storage. However, it
+    /// succeeds even after CephFS has evicted this client.
     #[default]
     Statfs,
 }
@@ -74,13 +76,13 @@ pub(crate) struct OwnMounts {
     /// The mount points whose FUSE process was killed. The dead mount stays in place until it is replaced, so
     /// that programs get errors instead of seeing an empty directory.
     killed: Mutex<BTreeSet<String>>,
-    /// When this sidecar started, or last finished replacing a mount. A fault that is found after this time
-    /// was not caused by the sidecar. The value is `None` from ending a mount until the next attempt to mount
-    /// it.
+    /// The time since which this sidecar has left the mounts alone, so that it cannot have caused any later
+    /// fault. The value becomes `None` when the sidecar kills or unmounts a mount, and is set again after its
+    /// next attempt to mount the storage.
     pub(crate) undisturbed_since: Mutex<Option<Instant>>,
     /// The current faults, by mount point and probe.
     faults: Mutex<BTreeMap<(String, MountProbe), Fault>>,
-    /// The start time of the last successful attempt, by mount point and probe.
+    /// When the last successful run of each probe began, keyed by mount point and probe.
     worked_at: Mutex<BTreeMap<(String, MountProbe), Instant>>,
     checks: Arc<Checks>,
 }
@@ -91,7 +93,8 @@ pub(crate) struct Fault {
     pub(crate) point: String,
     pub(crate) text: String,
     /// The result that is reported to remediation. It is `Unspecified` if neither a remount nor a failover
-    /// would help. For example, a request for attributes may hang because of the MDS or another client.
+    /// would help, for example if the probe may be waiting for Ceph's metadata server or for another client
+    /// of the storage.
     result: CheckResult,
 }
 
@@ -188,7 +191,8 @@ impl OwnMounts {
 
     async fn is_missing(&self, point: &str) -> Result<bool> {
         let is_killed = self.killed.lock().contains(point);
-        // A killed mount is no longer missing if an administrator has mounted it again.
+        // A mount whose FUSE process we have killed stays in the mount table, but counts as missing until a
+        // new FUSE process serves it.
         Ok(mount_at(point).await?.is_none() || (is_killed && own_fuse_clients(point).await?.is_empty()))
     }
 
@@ -197,8 +201,8 @@ impl OwnMounts {
         let mut crashed = Vec::new();
         for point in &self.points {
             let is_fuse = mount_at(point).await?.is_some_and(|mount| mount.file_system.starts_with("fuse"));
-            // Confirm with a probe, because the process may be alive in a namespace that this sidecar cannot
-            // see.
+            // Finding no FUSE process does not prove a crash, because the process may run in a namespace that
+            // this sidecar cannot see. So also require that a probe of the mount fails.
             if is_fuse
                 && own_fuse_clients(point).await?.is_empty()
                 && matches!(
@@ -212,7 +216,8 @@ impl OwnMounts {
         Ok(crashed)
     }
 
-    /// Rebuilds the list of killed mounts after a restart of the sidecar.
+    /// Marks each FUSE mount that has lost its process as killed. This rebuilds `self.killed` after a restart
+    /// of the sidecar.
     pub(crate) async fn find_killed(&self) {
         let killed = self.without_client().await.unwrap_or_default();
         self.killed.lock().extend(killed);
@@ -294,7 +299,8 @@ impl OwnMounts {
         }
         unmount(point).await?;
         self.killed.lock().remove(point);
-        // The sidecar runs with a raised priority, which a FUSE process must not inherit.
+        // The sidecar runs with a raised priority, which a FUSE process must not inherit. Compute the
+        // argument for `nice` that restores the normal priority.
         let nicer = (-rustix::process::getpriority_process(None)?).max(0).to_string();
         let words: &[&str] = if is_in_a_unit() {
             &["systemctl", "start", point]
@@ -321,8 +327,8 @@ impl OwnMounts {
         self.note_check(point);
     }
 
-    /// Combines the two probes of a mount into one result for remediation. If both have succeeded, the result
-    /// has the time of the older success.
+    /// Combines the results of a mount's two probes, and records the outcome for remediation. The worse fault
+    /// wins. If both probes have succeeded, the time of the earlier success is recorded.
     fn note_check(&self, point: &str) {
         let probe = Probe::Mount(point.to_owned());
         let faults = self.faults.lock();
@@ -336,8 +342,9 @@ impl OwnMounts {
         {
             self.checks.note(probe.clone(), at, CheckResult::Works, "");
         }
-        // Mark the probe as having worked before, because remediation ignores probes that never have. A fault
-        // in a configured mount must count even if the mount was already dead when this sidecar started.
+        // Remediation ignores a probe that has never succeeded, so mark this probe as having succeeded
+        // before. A configured mount must count as faulty even if it was already dead when this sidecar
+        // started.
         self.checks.note_has_worked(&probe, 0);
     }
 }
@@ -360,8 +367,8 @@ async fn unmount(point: &str) -> Result<()> {
 /// Makes the directory underneath a mount immutable, so that not even root can write to the system disk while
 /// the storage is not mounted. The flag persists across reboots.
 pub(crate) async fn seal(point: &str) -> Result<()> {
-    // Require the parent to be on a local disk. Otherwise the directory underneath the mount may itself be
-    // part of the storage.
+    // Proceed only if the parent of the mount point is on a local disk. Otherwise the directory that we make
+    // immutable could itself be part of the shared storage.
     let mounts = os::run_blocking(Mounts::read).await?;
     let above = Path::new(point).ancestors().skip(1).find_map(|above| mounts.at(above));
     ensure!(above.is_some_and(Mount::is_local_disk), "it is not on a local disk");
@@ -377,9 +384,9 @@ pub(crate) async fn seal(point: &str) -> Result<()> {
     Ok(())
 }
 
-/// The command prefix that runs a program outside `holdfast.service`. The unit has its own mount namespace,
-/// so an unmount inside it would not affect the machine. `oneshot` is used instead of `--wait`, which needs
-/// D-Bus.
+/// The command prefix that runs a program outside `holdfast.service`. That unit has its own mount namespace,
+/// so an unmount inside it would not affect the rest of the machine. The service type `oneshot` makes
+/// `systemd-run` wait for the program; `--wait` would do the same, but needs D-Bus.
 const OUTSIDE_THE_UNIT: [&str; 4] = ["systemd-run", "--quiet", "--collect", "--service-type=oneshot"];
 
 pub(crate) fn is_in_a_unit() -> bool {

@@ -2,9 +2,9 @@
 //! machine, or if the machine agrees because its storage has failed.
 //!
 //! The Raft log cannot prove either condition: a hostile voter can forge a node's death, the order to fence
-//! it, and its address in the membership. The target is therefore asked directly, at an address that it has
-//! authenticated itself. Asking starts as soon as its heartbeats stop, so that the answer is ready when the
-//! fence is due.
+//! it, and its address in the membership. We therefore ask the node to be fenced directly, at an address from
+//! its own authenticated record. We start asking as soon as its heartbeats stop, so that the answer is ready
+//! when the fence is due.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -20,8 +20,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::POLL_INTERVAL;
 
-/// The bounds for the time that a node gets to respond. Bounds are needed because the time is derived from
-/// the cluster timeout, which a hostile leader could set to any value.
+/// The lower and upper limits on how long a node may take to say whether it objects to being fenced. That
+/// time is derived from the setting `node_down_after`, which a hostile leader could set to any value.
 const RESPONSE_TIMEOUT_MIN: Duration = Duration::from_millis(400);
 const RESPONSE_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 
@@ -39,7 +39,8 @@ pub(crate) enum Grounds {
 }
 
 impl Grounds {
-    /// Evaluates the responses, in which `Some(true)` is an objection and `None` means no response.
+    /// Decides from the responses whether there are grounds to fence the target node. In each response,
+    /// `Some(true)` is an objection, `Some(false)` is agreement, and `None` means that nobody answered.
     ///
     /// `own` has the target's response at each of its addresses. `of_machine` is the response of whichever
     /// node now runs on the target's machine; it can prevent a fence, but cannot justify one. `is_heard` says
@@ -54,7 +55,7 @@ impl Grounds {
     }
 }
 
-/// The result of asking a node that may be fenced.
+/// The evidence that a node may be fenced, obtained by asking that node whether it objects.
 #[derive(Clone, Debug)]
 pub(crate) struct Evidence {
     pub(crate) grounds: Grounds,
@@ -62,7 +63,7 @@ pub(crate) struct Evidence {
     asked: FencedMachine,
 }
 
-/// Asks the other nodes whether they object to their fence.
+/// Asks the other nodes whether they object to being fenced.
 #[derive(Debug)]
 pub struct Objections {
     evidence: watch::Sender<BTreeMap<NodeId, Evidence>>,
@@ -83,8 +84,9 @@ impl Objections {
             nodes.retain(|node| *node != replica.id());
             let found = join_all(nodes.iter().map(|node| ask(replica, *node, self.hits_machine))).await;
             self.evidence.send_modify(|all| {
-                // Keep old evidence once a fence has begun. A node that returns at that point can no longer
-                // release the storage, so its fence has to be completed.
+                // Discard the evidence from the previous round, except for nodes whose fence has already
+                // begun. Such a node can no longer release the storage by itself, so its fence must be
+                // completed even if it comes back and objects.
                 all.retain(|node, _| has_fence_begun(replica, *node));
                 all.extend(nodes.iter().zip(found).filter_map(|(node, found)| Some((*node, found?))));
             });
@@ -145,7 +147,7 @@ async fn ask(replica: &Replica, node: NodeId, hits_machine: bool) -> Option<Evid
         _ => return None,
     }
     let machine = machine_of(replica, node).ok()?;
-    // Also try the address in the membership, because the recorded address may be outdated.
+    // Ask the node at its address in the Raft membership as well, because `machine.address` may be outdated.
     let members = replica.members();
     let mut addresses = BTreeSet::from_iter(members.get(node.0).map(|member| &*member.address));
     addresses.insert(&machine.address);

@@ -1,7 +1,7 @@
 //! Attaches, releases and replaces this node's storage client.
 //!
-//! Each [`StorageState`] has one step. The step is retried until it succeeds, and is cancelled if another
-//! node changes the state.
+//! For each [`StorageState`] there is one action, or *step*, that this node has to perform. The step is
+//! retried until it succeeds, and is cancelled if another node changes the state.
 //!
 //! This module ends a mount only when the replicated state calls for it. The one exception is
 //! [`Storage::end_client_without_lease`].
@@ -26,7 +26,8 @@ use crate::fencer::LAST_TIMEOUT;
 use crate::in_flight::{has_stuck_smbd, until_no_smbd_is_dying};
 use crate::{POLL_INTERVAL, RELEASE_TIMEOUT, RETRY_INTERVAL, Storage, host_name};
 
-/// How long a new `smbd` waits for all mounts before it serves the shares on those that work.
+/// How long a new `smbd` waits for all mounts to work. After this time, it serves the shares on the working
+/// mounts.
 const MOUNTS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whether fencing is enabled. It is disabled in observe mode, and until all nodes support it.
@@ -40,15 +41,15 @@ fn may_have_clients(state: &State, node: NodeId) -> bool {
 }
 
 impl Storage {
-    /// Whether this node objects to being fenced, because it sees no reason for it. See
-    /// [`crate::objections`].
+    /// Whether this node objects to being fenced. It objects unless it has itself seen a reason for the
+    /// fence. See [`crate::objections`].
     pub fn objects_to_fence(&self) -> bool {
         !self.agrees_to_fence.load(Ordering::Relaxed)
     }
 
-    /// Whether a local probe shows a fault that justifies fencing this node while it is alive. Faults that
-    /// the sidecar has caused by ending a mount do not count, because the order to end it may have been
-    /// forged.
+    /// Whether a local probe shows a storage fault that justifies fencing this node although it is alive. A
+    /// fault does not count if the sidecar may have caused it by killing or unmounting a mount, because the
+    /// order to do so may have been forged.
     fn has_lost_storage(&self) -> bool {
         let Some(undisturbed_since) = *self.mounts.undisturbed_since.lock() else { return false };
         self.context.checks.report(Instant::now(), |_| Demand::InUse).iter().any(|check| {
@@ -78,8 +79,9 @@ impl Storage {
     /// because only a fence can then save the handles.
     async fn release_or_agree(&self, driver: &dyn Driver, own: &StorageClient) -> Result<()> {
         let lease = &self.context.lease;
-        // Do not agree to a fence while `smbd` still runs. The log entry that declared it down may be forged,
-        // and the sync can then time out simply because `smbd` is still writing.
+        // Check whether `smbd` is in fact still running, because the log entry that declared it down may be
+        // forged. In that case the release can time out simply because `smbd` keeps writing, which is no
+        // reason to agree to a fence.
         let is_running =
             lease.runs() && lease.owner().borrow().is_some_and(|owner| owner.incarnation == own.incarnation);
         let released = self.release(driver).await;
@@ -96,7 +98,8 @@ impl Storage {
         let replica = &self.context.replica;
         let survey = &self.context.survey;
         let id = self.context.replica.id();
-        // A fenced node has to get its mounts back even if the cluster has since switched to observe mode.
+        // This loop normally pauses in observe mode. Keep it running after a fence, however, because the node
+        // still has to get its mounts back.
         let is_fenced =
             |own: &StorageClient| matches!(own.state, StorageState::Fenced | StorageState::Unfenced);
         let is_active = |state: &State| is_active(state) || state.storage(id).is_some_and(is_fenced);
@@ -170,7 +173,8 @@ impl Storage {
         }))
     }
 
-    /// Returns when a drain has emptied this node. Meanwhile, mounts the storage that is still missing.
+    /// Waits until this node has been drained of its clients. Meanwhile, mounts any storage that is still
+    /// missing.
     async fn stay_attached_until_drained(&self) {
         if !self.context.replica.read(|state| state.is_drained(self.context.replica.id())) {
             self.context.survey.set(Topic::StorageClient, None.into());
@@ -190,12 +194,13 @@ impl Storage {
         }
     }
 
-    /// Releases the storage or ends the mounts while another node fences this node. The call is usually
-    /// cancelled when the fence finishes; otherwise it eventually abandons the fence.
+    /// Does this node's part while another node fences it: releases the storage if that is still possible,
+    /// and otherwise shuts down the affected mounts. The future is normally dropped when the fence finishes.
+    /// If the fence takes too long, it returns `AbandonFence`.
     async fn undergo_fence(&self, driver: &dyn Driver, own: &StorageClient) -> StorageChange {
-        // If no attempt has begun yet, try to avoid the fence by releasing the storage. Skip this if the
-        // fence only waits for timeouts, because such a fence relies on this node to end its stuck storage
-        // clients at once.
+        // If the fence has been ordered but no node has started it, try to avoid it by releasing the storage.
+        // Do not try if the fence consists only of waiting for a timeout, because such a fence relies on this
+        // node shutting down its stuck mounts at once.
         if own.is_only_ordered && !driver.only_waits() {
             match self.release_or_agree(driver, own).await {
                 Ok(()) => return StorageChange::Release,
@@ -215,15 +220,16 @@ impl Storage {
     /// Replaces the storage clients that the fence has affected. This runs after both successful and failed
     /// fences.
     async fn recover_from_fence(&self, driver: &dyn Driver, own: &StorageClient) -> Result<()> {
-        // End the clients only once for each fence, so that a retry does not end the new mounts.
+        // This function is retried after an error. Shut down the fenced mounts only once per fence, so that a
+        // retry does not hit the mounts that have replaced them.
         if self.lifted_fence.load(Ordering::Relaxed) != own.changed_at {
             self.end_fenced_clients(driver, own).await?;
             self.lifted_fence.store(own.changed_at, Ordering::Relaxed);
         }
         let mounted = self.mounts.mount_missing().await;
         let replica = &self.context.replica;
-        // A node that may have SMB clients goes on even if some mounts have failed. The next step retries
-        // them.
+        // Ignore a failed mount if this node is about to serve SMB clients, because attaching the storage
+        // retries the mount. Otherwise return the error, so that this function is called again.
         if !replica.read(|state| is_active(state) && may_have_clients(state, replica.id())) {
             mounted?;
         }
@@ -245,8 +251,8 @@ impl Storage {
             if self.mounts.fault().is_none() {
                 break;
             }
-            // Give the probes time to catch up, because a hook or the boot process may just have mounted the
-            // storage.
+            // A probe reports a fault, but a hook or the boot process may just have mounted the storage. Wait
+            // a while for the probes to succeed.
             let is_mended = async {
                 while self.mounts.fault().is_some() {
                     sleep(POLL_INTERVAL).await;
@@ -285,7 +291,7 @@ impl Storage {
         Ok(())
     }
 
-    /// Returns when a drain has emptied this node.
+    /// Waits until this node has been drained of its clients.
     async fn until_drained(&self) {
         let replica = &self.context.replica;
         let drain = || replica.read(|state| state.node(replica.id())?.drained_at);
@@ -294,7 +300,8 @@ impl Storage {
         }
     }
 
-    /// Completes the self-fence on storage whose fence only waits, such as GlusterFS.
+    /// Shuts down this node's stuck mounts after it has lost both its quorum and its service lease. This
+    /// applies only to storage, such as GlusterFS, whose fence consists of waiting for a timeout.
     ///
     /// A node without a quorum cannot learn that it is being fenced. Once the fence may have begun, the node
     /// therefore ends its own mounts if they still hold a request from the killed `smbd`.
@@ -316,7 +323,8 @@ impl Storage {
                 && connected_at.elapsed() >= Duration::from_millis(grace.0)
                 && replica.read(is_active)
                 && has_stuck_smbd().await
-                // Check the quorum again, because a leader may have been elected during the wait.
+                // Check the quorum again, because a leader may have been elected while `has_stuck_smbd` was
+                // waiting.
                 && !replica.has_quorum()
                 && let Err(error) = self.mounts.end_clients(&self.mounts.points).await
             {
@@ -325,7 +333,7 @@ impl Storage {
         }
     }
 
-    /// Notes which mounts the clients of this node use.
+    /// Removes each mount from the list of unused mounts as soon as an SMB client of this node uses it.
     pub(crate) async fn follow_demand(&self) {
         let mut demands = self.context.server.demands();
         while let Some(demand) = demands.next().await {
@@ -341,7 +349,8 @@ impl Storage {
             let in_force = record.in_force.as_ref().filter(|in_force| in_force.step == Step::Remount)?;
             Some((Probe::named(&in_force.probe)?, record.last_step))
         };
-        // Ignore an order from before this sidecar started. The leader repeats it if it is still needed.
+        // Treat the current remount order as already handled, because it was given before this sidecar
+        // started. The leader repeats the order if it is still needed.
         let mut known = replica.read(ordered);
         while let Some(driver) = self.driver() {
             replica.changed(&known, ordered).await;

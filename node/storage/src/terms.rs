@@ -65,8 +65,8 @@ impl Storage {
             true => config.grace(replica.timeouts().now().node_down_after()),
             false => Duration::ZERO,
         };
-        // After a restart of the sidecar, keep the recorded `is_identified` until `smbd` has reported its
-        // sessions again.
+        // `is_identified` depends on the storage sessions that `smbd` reports. A restarted sidecar has no
+        // such reports yet, so it keeps the value that the cluster has recorded.
         let has_reports = !storage_ids.borrow().is_empty();
         let is_identified =
             if has_reports { self.why_unidentified().is_none() } else { recorded.is_identified };
@@ -97,16 +97,16 @@ impl Storage {
     /// Prepares for the exit of this sidecar, so that the other nodes do not fence its machine.
     ///
     /// If the sidecar is being stopped, it ends `smbd` and releases the storage. If it is being restarted,
-    /// `smbd` keeps running. Only systemd can tell the two cases apart; without systemd, the sidecar records
-    /// in its fence terms that the coming silence is intended.
+    /// `smbd` keeps running. Only systemd can tell the two cases apart. Without systemd, the sidecar sets
+    /// `is_stopped` in its fence terms, which tells the other nodes that it has exited on purpose.
     pub async fn release_at_exit(&self) {
         let Context { replica, lease, server, .. } = &self.context;
         if self.driver().is_none() || !replica.has_quorum() || !replica.read(is_active) {
             return;
         }
         self.is_exiting.store(true, Ordering::Relaxed);
-        // Use a short timeout. If this is a restart, the next sidecar needs most of the remaining service
-        // lease to start up.
+        // Allow only a short time for asking systemd why we are exiting. If this is a restart, the next
+        // sidecar has to be running before the service lease expires.
         let within = replica.timeouts().now().node_down_after() / 8;
         let exit = why_exiting(within).await;
         let owner = *lease.owner().borrow();

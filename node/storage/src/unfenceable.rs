@@ -18,10 +18,10 @@ pub(crate) fn may_mount() -> bool {
 /// the roots of the shares, finds out whether all nodes see the same disk.
 pub(crate) fn why(mount: &Mount, declared: Option<StorageKind>, may_mount: bool) -> Option<String> {
     let rest = match kind_of(mount) {
-        // If the sidecar may not mount, as in a container, no value of `[storage] kind` helps. Other
-        // containers may share the storage client, and a fenced mount could not be replaced. `self-fencing`
-        // would be wrong too, because a container engine does not fence the machine before Holdfast moves the
-        // handles.
+        // If the sidecar is not allowed to mount, as in a container, it could not replace a fenced mount, and
+        // other containers may share that mount. Report this regardless of `[storage] kind`. Even
+        // `self-fencing` does not help, because a container engine does not fence the machine before Holdfast
+        // moves the handles.
         Some(kind) if kind.needs_fence() && !may_mount => {
             let advice = kind.alternative_to_mounting();
             format!("it may not mount here, as in an unprivileged container: {advice}")

@@ -19,11 +19,12 @@ const FAILING_SHARES_MAX: usize = 8;
 /// a program's output, and is stored in the Raft log.
 const REASON_LEN_MAX: usize = 400;
 
-/// The shorter pause between attempts while the cluster determines whether a new fault affects only one node.
+/// The shortened pause between two runs of a probe that has just begun to fail on some node. It lets the
+/// cluster find out quickly whether other nodes have the same fault.
 pub const HURRIED_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The longest pause between two attempts that still counts as continuous observation. A longer one may hide
-/// a fault.
+/// The longest gap between two runs of a probe that still counts as continuous observation. A fault could go
+/// unnoticed during a longer gap.
 const PAUSE_MAX: Duration = Duration::from_secs(3);
 
 /// A health test that every file server runs in the same way, so that the results can be compared. Each
@@ -100,7 +101,7 @@ impl Check {
         is_outage(self.result)
     }
 
-    /// The time from the first to the last attempt with this result.
+    /// How long the probe has been giving its current result, measured up to its latest run.
     pub fn has_lasted(&self) -> Duration {
         self.changed_ago.saturating_sub(self.tried_ago)
     }
@@ -152,8 +153,8 @@ fn bounded(reason: &str) -> String {
     reason[..reason.floor_char_boundary(REASON_LEN_MAX)].to_owned()
 }
 
-/// The probes that fail on some node, or that have kept a node out of service. Every node runs and reports
-/// them, so that the results can be compared.
+/// The probes that currently fail on some node, or whose failure has kept a node out of service. Every node
+/// runs and reports these probes, so that the nodes' results can be compared.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Suspects {
     /// All suspect probes.
@@ -185,8 +186,8 @@ struct Noted {
 }
 
 impl Checks {
-    /// Records the result of an attempt that began at `tried_at`. While an attempt hangs, the caller records
-    /// it repeatedly, passing the current time as `tried_at`.
+    /// Records the result of a probe run that began at `tried_at`. While a run hangs, the caller calls this
+    /// repeatedly, passing the current time as `tried_at`.
     pub fn note(&self, probe: Probe, tried_at: Instant, result: CheckResult, reason: &str) {
         let mut results = self.results.lock();
         let before = results.get(&probe);
@@ -194,8 +195,8 @@ impl Checks {
         // them.
         let continued = before
             .filter(|before| before.result == result || (is_outage(before.result) && is_outage(result)));
-        // An attempt may hang and then succeed. Date the new result from the last time that the hang was
-        // noted, not from the start of the attempt.
+        // Work out since when a changed result has applied. If this run of the probe hung before it
+        // succeeded, use the last time at which the hang was recorded, not the start of the run.
         let new_since = before.map_or(tried_at, |before| before.tried_at.max(tried_at));
         let worked_as = before.and_then(|before| before.worked_as);
         let noted = Noted {
@@ -241,8 +242,9 @@ impl Checks {
         let _ = timeout(usual.saturating_sub(HURRIED_INTERVAL), is_new).await;
     }
 
-    /// Selects the checks for this node's report. There may be thousands of shares, so only a few are
-    /// included: the suspects, the most important failing shares, and one share that serves clients.
+    /// Selects the probe results for this node's report. There may be thousands of shares, so only a few
+    /// share probes are included: those in `self.suspects`, the most important failing shares, and one
+    /// working share that has clients.
     pub fn report(&self, now: Instant, demand: impl Fn(&Probe) -> Demand) -> Vec<Check> {
         let suspects = self.suspects.borrow();
         let results = self.results.lock();

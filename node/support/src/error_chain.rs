@@ -11,7 +11,7 @@ pub fn chain(error: &dyn Error) -> impl fmt::Display {
         let mut source = error.source();
         while let Some(cause) = source {
             let text = cause.to_string();
-            // Some errors already include their cause in their message.
+            // Skip a cause whose text is already at the end of the previous message.
             if !last.ends_with(&text) {
                 write!(f, ": {text}")?;
                 last = text;

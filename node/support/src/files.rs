@@ -66,7 +66,8 @@ impl Temporary {
     }
 
     fn remove(&self) {
-        // The caller returns the original error, which matters more than a failed cleanup.
+        // Ignore a failure to remove the temporary file. The caller is already returning a more important
+        // error.
         let _ = fs::remove_file(&self.path);
     }
 }

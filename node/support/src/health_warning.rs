@@ -1,4 +1,4 @@
-//! What a part of this sidecar contributes to the verdict: warnings, findings and facts.
+//! The types with which the sidecar's components report their health: warnings, findings and facts.
 
 use std::fmt::Display;
 
@@ -50,7 +50,7 @@ topics! {
     Slow "slow" Unspecified;
     Commit "commit" Commit;
     Quorum "quorum" Unspecified;
-    // What the administrator has set up around Samba.
+    // Findings about the setup around Samba, which the administrator controls.
     Observing "observing" Unspecified;
     Drained "drained" Unspecified;
     Hook "hook" Unspecified;
@@ -79,7 +79,7 @@ topics! {
     Space "samba-space" Reclaim;
     Reclaim "reclaim" Reclaim;
     Fence "fence" Fence;
-    // The consequences for handles and clients.
+    // Findings about how the problems above affect handles and clients.
     Unverified "unverified" Unspecified;
     Untried "untried" Unspecified;
     Handle "handle" Unspecified;
@@ -124,7 +124,8 @@ pub struct Kind {
     pub advice: &'static str,
     /// How severe it is if the nodes differ.
     pub cost: Cost,
-    /// Whether every node must have a value for every subject. If so, a missing value counts as a difference.
+    /// Whether every node must report a value for every subject, such as a share or a user. If so, a missing
+    /// value counts as a difference between the nodes.
     pub is_complete: bool,
 }
 

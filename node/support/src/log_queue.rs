@@ -17,11 +17,11 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::registry::Registry;
 use tracing::error;
 
-/// The size of the queue. The death of a node with 20,000 opens logs about this much.
+/// The capacity of the log queue, in bytes. About this much is logged when a node with 20,000 opens dies.
 const QUEUED_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// How long an exiting process waits for its last log lines to be written. The wait is short, because it
-/// delays the next sidecar, for which `smbd` is waiting.
+/// How long an exiting process waits for its last log lines to be written. The timeout is short because,
+/// during a restart, `smbd` has to wait until the next sidecar is running.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The log queue of this process. It is global because standard error is.

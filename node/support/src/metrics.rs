@@ -41,7 +41,8 @@ pub async fn register_process(registry: &mut Registry, started_at: Instant) {
     if let Ok((limit, _)) = getrlimit(Resource::RLIMIT_NOFILE) {
         registry.register("max_fds", "Maximum number of open file descriptors", gauge(limit));
     }
-    // Count the descriptors on a blocking thread. With two for each client, there can be thousands.
+    // Count the file descriptors on a blocking thread. The sidecar has two for each SMB client, so there can
+    // be thousands.
     let read = || (fs::read_dir("/proc/self/fd").map(Iterator::count), resident_bytes());
     let (descriptors, resident) = os::run_blocking(read).await;
     if let Ok(descriptors) = descriptors {

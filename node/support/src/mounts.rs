@@ -57,8 +57,8 @@ const LOCAL_FILE_SYSTEMS: &[&str] = &[
 /// How often the mount table is checked for changes while no client is waiting for it.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a client waits for the mount table to be reread after a change. The client's own `root preexec`
-/// may cause such a change. Reading ten thousand mounts takes tens of milliseconds.
+/// How long a client waits for the mount table to be reread after a change, such as a mount made by the
+/// share's `root preexec` script. This is ample: reading ten thousand mounts takes tens of milliseconds.
 const READ_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// A cached copy of the kernel's mount table, which is refreshed after each change.
@@ -68,7 +68,7 @@ pub struct MountTable {
     watched: File,
     /// How many changes to the mount table have been noticed.
     changes: AtomicU64,
-    /// The newest copy, and the number of changes that it includes.
+    /// The latest copy of the mount table, and the number of changes that it reflects.
     copy: watch::Sender<CachedMounts>,
     is_wanted: Notify,
 }
@@ -76,7 +76,7 @@ pub struct MountTable {
 /// The result of one read of the kernel's mount table.
 #[derive(Clone, Debug)]
 struct CachedMounts {
-    /// How many changes had been noticed before the read.
+    /// The value of `MountTable::changes` just before the table was read.
     changes: u64,
     mounts: Arc<Mounts>,
 }
@@ -275,7 +275,8 @@ impl Mounts {
                 at_point.range(way.as_str()..).take_while(|(point, _)| point.starts_with(way.as_str()));
             let inside = below.flat_map(|(_, mounts)| mounts).filter(|mount| way.contains(&mount.point));
             let inside = inside.map(|mount| (mount.device, mount.root.clone()));
-            // The last of several mounts at one point hides the others.
+            // Find the mount that contains `way`. If several mounts share a mount point, take the last,
+            // because it hides the earlier mounts.
             let own = upwards(&way).find_map(|point| at_point.get(point)?.last());
             for (device, path) in inside.chain(own.map(|mount| (mount.device, mount.seen_at_root(&way)))) {
                 if !parts.insert((device, path.clone())) {

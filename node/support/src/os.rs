@@ -60,9 +60,9 @@ pub fn boot_id() -> &'static str {
     ID.trim()
 }
 
-/// Identifies this start of the machine or container. Process ids are meaningful only within one start. The
-/// value is the [`boot_id`], a slash, and the start time of process 1. The inode of the PID namespace is
-/// unsuitable, because the kernel reuses it.
+/// Returns a string that changes whenever the machine or container restarts, which makes earlier process ids
+/// meaningless. It consists of the [`boot_id`], a slash, and the start time of process 1. The inode of the
+/// PID namespace would not do, because the kernel reuses it.
 pub fn start_id() -> &'static str {
     static ID: LazyLock<String> = LazyLock::new(|| {
         let first_process = ProcStat::of(1).ok().flatten();

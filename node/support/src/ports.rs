@@ -13,7 +13,7 @@ use std::os::fd::{AsFd, FromRawFd};
 use sd_notify::NotifyState;
 use tracing::warn;
 
-/// The prefix of the names under which this program stores sockets.
+/// The prefix of the names under which the sidecar keeps its sockets in systemd's file descriptor store.
 const STORED: &str = "stored-";
 
 /// The sockets that the service manager has passed to this process, with their names.

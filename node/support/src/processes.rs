@@ -23,8 +23,8 @@ pub fn signal(pid: u32, started_at: u64, signal: Signal) -> io::Result<()> {
     Ok(pidfd_send_signal(&pidfd, signal)?)
 }
 
-/// Lists the processes whose name `is_wanted` and that have a thread in this network namespace. This excludes
-/// processes in other containers, and zombies whose threads have all exited. The call blocks.
+/// Lists the processes whose name satisfies `is_wanted` and that have a thread in this network namespace.
+/// This excludes processes in other containers, and zombies whose threads have all exited. The call blocks.
 pub fn named(is_wanted: impl Fn(&str) -> bool) -> impl Iterator<Item = u32> {
     // Identify the network namespace by the inode of `net/dev`, which differs in each namespace. The link
     // `ns/net` would not do: for a process that has changed its uid, reading it requires CAP_SYS_PTRACE,

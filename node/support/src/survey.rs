@@ -19,7 +19,8 @@ use crate::{os, tasks};
 /// A probe that has run for this long is reported as hung.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The pause after a probe is at least this multiple of its run time, up to [`PAUSE_MAX`].
+/// To limit the load from a slow probe, the pause after each run is at least this many times as long as the
+/// run took, up to [`PAUSE_MAX`].
 const PAUSE_FACTOR: u32 = 10;
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
@@ -30,9 +31,9 @@ pub struct Found {
     pub findings: Vec<Finding>,
     /// The values that must be equal on all nodes.
     pub facts: Vec<Facts>,
-    /// How many parts of the probe failed in a way that prevented trying the later takeover steps.
+    /// The number of failures that kept the probe from trying the later steps of a takeover.
     pub faults: u32,
-    /// When the probe's input was read, if the probe used input from an earlier time.
+    /// If the probe worked on data that had been read earlier, the time at which they were read.
     pub read_at: Option<Instant>,
 }
 
@@ -81,8 +82,8 @@ impl Survey {
                 let is_urgent;
                 (probe, is_urgent) = os::run_detached(move || {
                     let found = probe();
-                    // Skip the backoff if a finding prevents service. Recovery must be noticed quickly,
-                    // before a cluster manager moves the clients away.
+                    // If a finding keeps this node from serving clients, do not lengthen the pause before the
+                    // next run. We must notice a recovery before a cluster manager moves the clients away.
                     let is_urgent = found.findings.iter().any(|finding| finding.cost() == Cost::Service);
                     survey.prove(what, started_at, found);
                     (probe, is_urgent)
@@ -95,7 +96,7 @@ impl Survey {
         tasks::spawn_until(stop, "probe", repeat);
     }
 
-    /// Replaces one result, and logs its new findings.
+    /// Replaces the probe result for the topic `what`, and logs any findings that are new.
     pub fn set(&self, what: Topic, found: Found) {
         self.prove(what, Instant::now(), found);
     }
@@ -146,7 +147,7 @@ impl Survey {
         }
     }
 
-    /// The age of the input behind a probe's result: see [`Found::read_at`].
+    /// How long ago the data were read on which a probe's result is based. See [`Found::read_at`].
     pub fn input_age(&self, what: Topic) -> Option<Duration> {
         Some(self.0.lock().probes.get(&what)?.found.as_ref()?.read_at?.elapsed())
     }

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-/// The first failure in this process.
+/// The error message of the first task that has failed in this process.
 static FAILURE: LazyLock<watch::Sender<Option<String>>> = LazyLock::new(watch::Sender::default);
 
 /// Waits until a task fails. Drop this future before shutting down, because the end of a long-running task

@@ -20,7 +20,8 @@ fn output(command: Command) -> String {
     ended.stdout
 }
 
-/// Starts a file server whose configuration lists an address, and waits until the cluster has a list.
+/// Starts a file server with one public address in its configuration file, and waits until it has saved the
+/// cluster's list of public addresses.
 fn start_with_initial_list(site: &Site) -> Sidecar {
     let run = site.run();
     let config = fs::read_to_string(site.config()).unwrap();

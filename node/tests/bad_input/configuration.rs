@@ -129,7 +129,8 @@ fn a_value_of_the_wrong_type_and_a_missing_section_are_reported() {
     assert_says(&refused_config("\u{0}\u{1}[["), &["line 1"]);
 }
 
-/// systemd restarts a failed sidecar at once, so the sidecar itself has to wait before it exits.
+/// systemd restarts a failed sidecar at once. To avoid flooding the journal, a sidecar that cannot start must
+/// therefore pause before it exits.
 #[test]
 fn a_sidecar_that_cannot_start_does_not_fill_the_log_of_systemd() {
     let started_at = Instant::now();

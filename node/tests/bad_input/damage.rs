@@ -56,9 +56,10 @@ fn with_damage(file: &Path, offset: usize, look: impl FnOnce()) {
     handle.write_all_at(&byte, offset).expect("it is ours");
 }
 
-/// The node must never come up with a different state, but it need not report every change. The Raft log is
-/// undamaged, so any data that sled drops because of a wrong checksum is applied again from the log. Some
-/// bytes do not matter at all, such as the checksum of sled's own parameters.
+/// After one byte of its stored state is corrupted, the node must either refuse to start or come up with the
+/// correct state. Not every corruption causes a refusal: if sled drops data because of a wrong checksum, the
+/// node applies them again from the undamaged Raft log. Some bytes do not matter at all, such as the checksum
+/// of sled's own parameters.
 #[test(Libtdb, Long)]
 fn a_changed_byte_of_the_stored_state_is_reported_or_has_no_effect() {
     let mut site = Site::with_scripted_samba();
@@ -72,7 +73,7 @@ fn a_changed_byte_of_the_stored_state_is_reported_or_has_no_effect() {
     wait::blocking_until!(site.data_dir.join("applied").exists(), "the checkpoint with the settings");
     sidecar.stop();
 
-    // Samba is not needed to load the state.
+    // Run the node without Samba from here on, because loading the stored state does not need it.
     site.smbd = None;
     let mut refused = 0;
     for file in files_under(&site.data_dir.join("applied")) {

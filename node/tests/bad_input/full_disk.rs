@@ -13,7 +13,7 @@ use shim_protocol::Reply;
 use crate::sidecar::{Sidecar, Site, assert_says, refused};
 use crate::smbd::Smbd;
 
-/// More entries than fit on the small disks of these tests.
+/// An upper bound on the number of log entries needed to fill the small disks of these tests.
 const ENTRIES_MAX: usize = 100_000;
 
 /// A node with a full disk must report it and end within this time.
@@ -59,7 +59,7 @@ fn a_full_disk_ends_the_node_and_loses_no_acknowledged_entry() {
     mount_small_disk(&site.data_dir);
 
     let sidecar = site.start();
-    // The SMB service registers first, so that the disk gets full during the later entries.
+    // Connect once before filling the disk, so that the SMB service can still register with the cluster.
     assert_eq!(Smbd::welcome(&site.run_dir).tree_connect("first").expect("an answer"), Some(Reply::Proceed));
     let ballast = site.data_dir.join("ballast");
     fs::write(&ballast, vec![0; 16 << 20]).expect_err("it is as large as the disk");
@@ -68,7 +68,7 @@ fn a_full_disk_ends_the_node_and_loses_no_acknowledged_entry() {
     assert_says_full(&site, &sidecar.wait_for_failure(), "No space left on device");
     assert!(began.elapsed() < EXIT_TIMEOUT, "it took {:?}", began.elapsed());
 
-    // The disk is still full, so the node reports it at the start.
+    // The disk is still full, so a restart must fail with an error that says so.
     let error = refused(site.run());
     let data_dir = site.data_dir.display().to_string();
     assert_says(&error, &["cannot start on", &data_dir, "make space there", "No space left on device"]);

@@ -14,13 +14,15 @@ use shim_protocol::{Database, Intent, Record, Reply, Request, TdbError};
 use crate::sidecar::{Sidecar, Site, assert_says};
 use crate::smbd::{Smbd, encoded, hello, hello_of, store_open};
 
-/// The environment variable with the run directory for the child of [`other_users_are_refused`].
+/// The environment variable that passes the run directory to the child process of
+/// [`other_users_are_refused`].
 const STRANGER_RUN_DIR: &str = "HOLDFAST_TEST_STRANGER_RUN_DIR";
 
 /// The environment variable that tells the child process which result to expect.
 const STRANGER_EXPECTS: &str = "HOLDFAST_TEST_STRANGER_EXPECTS";
 
-/// A correct process must be served within this time, even if many other connections are silent.
+/// A well-behaved `smbd` process must be served within this time, even if many other connections send
+/// nothing.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Asserts that a connection is closed without an answer.
@@ -160,7 +162,8 @@ fn an_open_whose_record_cannot_be_decoded_is_not_durable() {
         let reply = smbd.ask(&store_open(Intent::New, 1, value.clone())).expect("an answer");
         assert_eq!(reply, Some(Reply::NotDurable), "{} bytes", value.len());
     }
-    // No protected open has records with these keys, so any value is allowed.
+    // The sidecar must allow these garbage records to be stored and deleted, because their keys belong to no
+    // protected open.
     for database in [Database::Locking, Database::Brlock, Database::Leases] {
         for key in [vec![], vec![0xff; 24], vec![0xff; 32], vec![0; 1000]] {
             let store = Request::Store { database, key: key.clone(), value: vec![0xff; 7] };
@@ -172,8 +175,8 @@ fn an_open_whose_record_cannot_be_decoded_is_not_durable() {
     assert_serves(&mut sidecar, &site);
 }
 
-/// `smbd` may still find the records of a purged open, if a surviving node has just placed them in Samba's
-/// databases. The claim must be refused anyway.
+/// A client must not be able to reclaim an open that the cluster has purged. `smbd` can still attempt such a
+/// reclaim if the sidecar wrote the open's records into Samba's databases just before the purge.
 #[test(Libtdb)]
 fn a_claim_of_a_purged_open_is_refused() {
     let site = Site::with_scripted_samba();
@@ -279,7 +282,8 @@ fn another_user_cannot_connect() {
 fn another_user_who_can_connect_is_not_answered() {
     let run_dir = run_dir_of_stranger();
     let mut smbd = Smbd::connect(&run_dir).expect("the socket was opened to everybody");
-    // The sidecar may close the connection before or after the hello.
+    // Accept an I/O error as well as an end of file, because the sidecar may close the connection before the
+    // hello is sent.
     assert!(!matches!(smbd.ask(&hello(PROTOCOL)), Ok(Some(_))), "it was answered");
     let page = fs::read(run_dir.join(shim_protocol::PAGE_FILE));
     assert_eq!(page.expect_err("it shows a part of the instance").kind(), io::ErrorKind::PermissionDenied);
@@ -296,7 +300,7 @@ fn silent_connections_do_not_block_others() {
     while silent.len() < 1200 {
         match Smbd::connect(&site.run_dir) {
             Ok(connection) => silent.push(connection),
-            // The backlog is full until earlier connections are accepted.
+            // The socket's listen backlog is full. Retry until the sidecar has accepted earlier connections.
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => std::thread::yield_now(),
             Err(error) => panic!("{error} after {} connections", silent.len()),
         }

@@ -118,7 +118,7 @@ async fn connections_with_another_protocol_are_closed() {
         ("a huge HTTP/2 frame", huge_frame),
     ] {
         let mut stream = node.connect();
-        // The node may close the connection before everything is sent.
+        // Ignore a write error, because the node may close the connection before everything is sent.
         let _ = stream.write_all(&bytes);
         // Close the sending side. Otherwise the node would wait for more data if the bytes look like the
         // beginning of a known protocol.
@@ -191,7 +191,8 @@ async fn errors_for_invalid_messages_name_the_field() {
     let headless = peer.install_snapshot(tokio_stream::iter([records])).await;
     assert_refused(headless, Code::InvalidArgument, &["head"]);
 
-    // This request has no vote. Its sender must be faulty, so the node closes the stream without an answer.
+    // Send an `AppendRequest` without the required `vote` field. Only a faulty peer would do that, so the
+    // node must close the stream without an answer.
     let mut entries = node.peer_stream(pb::PeerStream::Entries);
     entries.say(&pb::AppendRequest::default());
     assert_eq!(entries.hear::<pb::AppendResponse>(), None);
@@ -397,10 +398,10 @@ async fn an_invalid_frame_only_ends_its_peer_stream() {
 fn a_node_survives_and_reports_a_lack_of_file_descriptors() {
     let site = Site::alone();
     let mut sidecar = Sidecar::spawn_until(site.run_after("ulimit -n 128"), "a new cluster is formed");
-    // Wait for the election first, because it needs file descriptors.
+    // Wait for the election before using up the node's file descriptors, because the election needs some.
     wait::blocking_until!(site.status()["role"] == "leader", "its election");
-    // Connect without pausing, because the node closes a silent connection after a few seconds. All
-    // connections fit into the backlog.
+    // Use up the node's file descriptors with idle connections. Open them all at once, because the node
+    // closes an idle connection after a few seconds. Those that it cannot accept wait in the listen backlog.
     let silent = [(); 128].map(|()| TcpStream::connect(site.address()).expect("it listens"));
     sidecar.wait_for_log("cannot accept a connection from a peer or an operator error=Too many open files");
     sidecar.assert_lives();

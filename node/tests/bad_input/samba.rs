@@ -10,8 +10,8 @@ use shim_protocol::Database;
 use crate::sidecar::{Sidecar, Site, assert_says, holdfast};
 use crate::smbd::Smbd;
 
-/// Starts a sidecar, and waits until its status has a warning with these texts. The sidecar has to keep
-/// voting.
+/// Starts a sidecar, and waits until the warnings in its status contain all of `texts`. Asserts that the
+/// sidecar is still running.
 fn assert_warns(site: &Site, command: Command, texts: &[&str]) -> Sidecar {
     let mut sidecar = Sidecar::spawn(command);
     let shown = || site.try_status().map_or_else(|error| error, |status| status["warnings"].to_string());

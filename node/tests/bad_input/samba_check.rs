@@ -10,7 +10,8 @@ use serde_json::Value;
 use crate::sidecar::{Ended, Sidecar, Site, assert_says, end, holdfast};
 use crate::smbd::Smbd;
 
-/// A node beside the real Samba of this machine. `shares` is the part of `smb.conf` with the shares.
+/// Sets up a test node that uses the Samba installed on this machine. `shares` holds the share sections for
+/// its `smb.conf`.
 fn site(shares: &str) -> Site {
     let site = Site::with_real_samba();
     let directories = ["lock", "private", "state", "cache", "pid"].map(|name| {
@@ -139,8 +140,9 @@ fn an_unprotected_smbd_is_reported() {
     assert_says(&found(), &["ok", "none"]);
 }
 
-/// On a node that has never been protected, `smbd` may keep running without the shim. Once the node has been
-/// protected, the sidecar ends such an `smbd`, unless `end_unprotected_smbd` is false.
+/// If a node has never had an `smbd` with the shim, the sidecar only warns about an `smbd` that runs without
+/// it. Once an `smbd` with the shim has connected, the sidecar terminates any `smbd` without it, unless
+/// `end_unprotected_smbd` is false.
 #[test(Samba, Ci)]
 fn an_unprotected_smbd_is_ended_only_if_the_node_was_protected_before() {
     let mut site = sound_site();

@@ -16,9 +16,9 @@ use tonic::transport::{Channel, Endpoint};
 /// The name of the cluster in every test.
 pub(crate) const CLUSTER: &str = "bad-input";
 
-/// The timeouts for a node without peers. It is elected at once, and its SMB service is never declared down,
-/// even on a busy machine. That matters because the sidecar would then kill `smbd`, which is the test process
-/// itself.
+/// The timeouts for a test node without peers. They let the node elect itself at once, and keep its SMB
+/// service from being declared down even on a busy machine. If the service were declared down, the sidecar
+/// would kill the test process, which poses as `smbd`.
 const TIMING: &str = "heartbeat_interval_ms = 20\nleader_lease_ms = 120\n\
                       self_fence_after_ms = 10000\nnode_down_after_ms = 20000\n";
 
@@ -46,7 +46,7 @@ impl Site {
     /// A node of a cluster with this many nodes. The others do not run.
     pub(crate) fn with_members(members: usize) -> Self {
         let dir = tempfile::Builder::new().prefix("holdfast-bad-input-").tempdir().expect("a directory");
-        // Other users must be able to reach the socket.
+        // Open the directory to other users, because one test connects to the sidecar's socket as `nobody`.
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).expect("it is ours");
         let data_dir = dir.path().join("data");
         let run_dir = dir.path().join("run");
@@ -211,7 +211,7 @@ pub(crate) fn holdfast(arguments: impl IntoIterator<Item = impl AsRef<OsStr>>) -
     command
 }
 
-/// Runs a command that must end.
+/// Runs a command to completion, and returns its exit status and output.
 pub(crate) fn end(command: Command) -> Ended {
     Sidecar::spawn(command).wait_for_end()
 }
@@ -344,7 +344,8 @@ impl Drop for Sidecar {
 /// A free port on a loopback address that only this process uses.
 pub(crate) fn free_endpoint() -> SocketAddr {
     static NEXT_PORT: AtomicU16 = AtomicU16::new(7400);
-    // 127.128.0.0 plus the process id, which has at most 22 bits.
+    // Make the address unique by adding the process id to 127.128.0.0. A process id has at most 22 bits, so
+    // the result is still a loopback address.
     let address = Ipv4Addr::from(u32::from_be_bytes([127, 128, 0, 0]) | (process::id() & 0x3f_ffff));
     SocketAddr::new(IpAddr::V4(address), NEXT_PORT.fetch_add(1, Ordering::Relaxed))
 }

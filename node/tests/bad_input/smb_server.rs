@@ -1,4 +1,4 @@
-//! An SMB server without a shim sends invalid requests, and other programs connect to its socket.
+//! Tests the gRPC API for SMB servers other than Samba with invalid requests and unexpected connections.
 
 use std::io::{Read, Write};
 use std::os::unix::fs::PermissionsExt;
@@ -18,7 +18,8 @@ pub(crate) fn attach(start: u8) -> pb::AttachRequest {
     pb::AttachRequest { instance: vec![start; 16] }
 }
 
-/// Attaches, and returns the incarnation and the stream that keeps the server attached.
+/// Attaches to the sidecar as an SMB server. Returns the server's incarnation and its event stream. Dropping
+/// the stream detaches the server.
 pub(crate) async fn attached(
     client: &mut HandleServiceClient<Channel>,
     request: pb::AttachRequest,
@@ -150,7 +151,7 @@ async fn some_errors_end_the_stream_with_the_reason() {
         assert_eq!(status.code(), code, "{what}: {status}");
         assert_says(status.message(), &[expected]);
     }
-    // The server is still attached.
+    // The errors above have ended only their own streams, so the SMB server must still be attached.
     ask(&mut client, incarnation, Request::Close(1)).await.expect("an answer");
     sidecar.assert_lives();
 }
@@ -191,7 +192,7 @@ async fn the_unix_socket_only_serves_smb_servers_and_survives_garbage() {
     for bytes in [b"GET / HTTP/1.1\r\n\r\n".to_vec(), vec![0xff; 64 * 1024]] {
         let mut stream = UnixStream::connect(&path).expect("it listens");
         stream.set_read_timeout(Some(wait::LIMIT)).expect("a socket");
-        // The sidecar may close the connection before everything is sent.
+        // Ignore a write error, because the sidecar may close the connection before everything is sent.
         let _ = stream.write_all(&bytes);
         let _ = stream.shutdown(std::net::Shutdown::Write);
         let mut answer = Vec::new();

@@ -115,12 +115,12 @@ pub(crate) fn encoded(request: &Request, request_id: u32) -> Vec<u8> {
     bytes
 }
 
-/// The hello of this process, as the main process of [`INSTANCE`].
+/// Builds a `Hello` request in which the test process poses as the main `smbd` process of [`INSTANCE`].
 pub(crate) fn hello(protocol: u16) -> Request {
     hello_of(protocol, std::process::id(), std::process::id(), "4.17.12")
 }
 
-/// The hello of any process of [`INSTANCE`].
+/// Builds a `Hello` request for [`INSTANCE`] with the given process ids and versions.
 pub(crate) fn hello_of(protocol: u16, main_pid: u32, pid: u32, samba_version: &str) -> Request {
     Request::Hello {
         protocol,

@@ -1,8 +1,8 @@
 //! Compares the facts that must be equal on the nodes.
 //!
-//! Reports describe each kind of fact themselves, including how severe a difference is and how to fix it. To
-//! add a kind, define a [`Kind`] in the module that collects the values; no change is needed here. Nodes that
-//! do not report a kind are left out when it is compared.
+//! A node's report carries the description of each kind of fact, including how severe a difference is and how
+//! to fix it. To add a kind, define a [`Kind`] in the module that collects the values; no change is needed
+//! here. Each kind is compared only among the nodes that report it.
 //!
 //! [`Kind`]: support::health_warning::Kind
 
@@ -18,14 +18,16 @@ const PASSWORD_LINE: &str = "password checksum";
 /// A fact that is not equal on the nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Difference {
-    /// The kind of fact, as `Facts.what` names it. It is empty in the finding about shares on local disks.
+    /// The kind of fact that differs, taken from `Facts.what`. It is empty if this value instead reports
+    /// shares that are on local disks.
     pub kind: String,
     /// The nodes that were compared.
     pub(crate) nodes: BTreeSet<u64>,
-    /// The finding names the fact, two differing nodes with their values, and the remedy. It concerns the
-    /// nodes in the minority, or all nodes if there is a tie.
+    /// The finding to show. Its text names the fact, two nodes with different values, and how to fix the
+    /// difference. Its `node_ids` are the nodes in the minority, or all nodes if there is a tie.
     pub finding: Finding,
-    /// The name of the share, if its root is an empty directory on all nodes that the finding concerns.
+    /// The name of a share whose storage seems to be missing, because its root is an empty directory on every
+    /// node in `finding.node_ids`.
     pub(crate) absent: Option<String>,
     /// All subjects, such as shares or users, that differ on the same nodes.
     pub subjects: Vec<String>,
@@ -45,8 +47,8 @@ pub fn compare<'a>(nodes: impl IntoIterator<Item = (u64, &'a [Facts])>) -> Vec<D
 }
 
 fn compare_kind(of_nodes: &BTreeMap<u64, &Facts>) -> Vec<Difference> {
-    // Take the description of the kind from a node that sends an `id`. Older releases send no `id`, and do
-    // not know which differences are harmless.
+    // Every node sends its own description of this kind of fact. Prefer a description with an `id`: the
+    // others come from older releases, which do not know which differences are harmless.
     let Some(kind) = of_nodes.values().max_by_key(|facts| &facts.id) else { return Vec::new() };
     let subjects: BTreeSet<_> = of_nodes.values().flat_map(|facts| facts.values.keys()).collect();
     let mut absences = Vec::new();
@@ -57,7 +59,8 @@ fn compare_kind(of_nodes: &BTreeMap<u64, &Facts>) -> Vec<Difference> {
     for subject in shared {
         let groups = groups_by_value(of_nodes, subject, kind.is_complete);
         let [reference, runner_up, ..] = &groups[..] else { continue };
-        // In a tie, blame all groups, because nothing shows which value is right.
+        // Blame the nodes that disagree with the group of the highest weight. In a tie, blame all nodes,
+        // because nothing shows which value is right.
         let blamed = if reference.weight() == runner_up.weight() { &groups[..] } else { &groups[1..] };
         for (are_empty, found) in [(true, &mut absences), (false, &mut others)] {
             let blamed = || blamed.iter().filter(|group| group.is_empty == are_empty);
@@ -138,9 +141,9 @@ fn is_local(of_nodes: &BTreeMap<u64, &Facts>, share: &str) -> bool {
         return false;
     };
     let directories = BTreeSet::from_iter(all.iter().map(|directory| directory.id)).len();
-    // Some nodes may be containers on one machine that share a directory, while other nodes have their own.
-    // That normally shows up as a difference between the share roots. But disks in different machines can
-    // have the same device and inode numbers, so catch that case here.
+    // If some nodes share a directory, as containers on one machine can, we normally leave it to the
+    // comparison of the share roots to report the remaining nodes. That comparison finds nothing if different
+    // disks happen to have the same device and inode numbers, so count the share as local in that case.
     let look_equal =
         BTreeSet::from_iter(of_nodes.values().filter_map(|facts| facts.values.get(share))).len() == 1;
     directories > 1
@@ -155,7 +158,8 @@ fn about_local_shares(
     shares: &[&String],
     are_all: bool,
 ) -> Option<Difference> {
-    /// The maximum number of shares in the message. The others appear once these have been dealt with.
+    /// The maximum number of shares that the message names. Further shares are named once the administrator
+    /// has fixed the first ones.
     const NAMED_MAX: usize = 8;
 
     shares.first()?;

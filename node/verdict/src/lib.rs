@@ -29,12 +29,12 @@ use self::draft::Draft;
 use self::facts::Difference;
 pub use self::steps::StepResult;
 
-/// Warning threshold for free space in the data directory. The log takes about 300 MiB while a peer lags, and
-/// the stored copies of a large state 128 MiB.
+/// The status warns if the data directory has less free space than this. The Raft log can take about 300 MiB
+/// while a peer lags behind, and the stored copies of a large replicated state take another 128 MiB.
 const DISK_FREE_MIN: u64 = 512 * 1024 * 1024;
 
-/// Maximum lag in entries for a healthy node. A node that is catching up cannot help to commit. Under load,
-/// the applied indexes in the reports of healthy nodes differ by less than this.
+/// A node that is more than this many log entries behind counts as catching up, and so as unable to help with
+/// commits. Healthy nodes stay within this limit even under load.
 const BEHIND_MAX: u64 = 10_000;
 
 /// A node whose median response time reaches this value is reported as slow. Normal times are 1 to 5 ms.
@@ -60,11 +60,12 @@ pub struct Evidence<'a> {
     pub observes: bool,
     /// Whether the nodes share their opens. Such a cluster has no standby.
     pub are_all_active: bool,
-    /// The longest sync that the timeouts allow for.
+    /// The longest time that a disk sync may take under the cluster's configured timeouts.
     pub disk_sync_max: Duration,
     /// The result of [`facts::compare`] for these reports.
     pub differences: &'a [Difference],
-    /// Whether the shares may differ only because the nodes have read `smb.conf` at different times.
+    /// Whether some nodes have yet to reread `smb.conf`, so that differences between the nodes' shares may be
+    /// temporary.
     pub awaits_readings: bool,
     /// The public addresses that are not assigned to any node.
     pub free_addresses: Vec<String>,
@@ -81,7 +82,7 @@ pub struct Verdict {
     pub condition: Condition,
     /// See `StatusResponse.failure_tolerance`.
     pub failure_tolerance: u32,
-    /// The shares without write-through. A failover loses their handles that have unsynced changes.
+    /// The shares in `relaxed` mode. In these shares, a failover loses any handle with unsynced changes.
     pub relaxed_shares: BTreeSet<String>,
     /// All findings, sorted so that a cause comes before its consequences.
     pub findings: Vec<Finding>,
@@ -99,9 +100,9 @@ impl Verdict {
         let Evidence { has_quorum, observes, .. } = evidence;
         let moves_addresses =
             !evidence.free_addresses.is_empty() || nodes.iter().any(|node| !node.public_addresses.is_empty());
-        // A node without a running `smbd` cannot take over if Holdfast moves the addresses, if all nodes are
-        // active, or if no `smbd` runs anywhere. Otherwise a cluster manager such as Pacemaker may start
-        // `smbd` on a standby.
+        // Decide whether a node needs a running `smbd` to count as able to take over. It does not if a
+        // cluster manager such as Pacemaker may start `smbd` during the failover. We rule that out if
+        // Holdfast moves the addresses itself, if all nodes are active, or if no `smbd` runs anywhere.
         let needs_smbd = moves_addresses || evidence.are_all_active || !nodes.iter().any(|node| node.up);
         let mut all = draft::merged(gather(&mut nodes, &evidence, needs_smbd));
         for node in &mut nodes {
@@ -157,8 +158,8 @@ impl Verdict {
         verdict
     }
 
-    /// Whether a node could serve clients. The result ignores whether the node is drained, and ignores the
-    /// probes that remediation evaluates itself.
+    /// Whether a node could serve clients, regardless of whether it is drained. Findings about reachability,
+    /// winbindd and shares are ignored, because remediation evaluates those probes itself.
     pub fn could_serve(&self, node: &NodeStatus) -> bool {
         let is_obstacle = |found: &Finding| {
             let is_compared =
@@ -183,7 +184,8 @@ impl Verdict {
         !node.up || node.is_sick || is_worse || self.has(node, Topic::Unverified)
     }
 
-    /// The nodes that can accept clients, and that can also fence the node which currently serves them.
+    /// Returns the nodes that are fit to take over clients, which includes being able to fence the clients'
+    /// current node.
     pub fn able(&self) -> impl Iterator<Item = u64> {
         let is_able = |node: &&NodeStatus| {
             node.is_ready
@@ -279,9 +281,9 @@ pub fn condition_name(condition: Condition) -> String {
     condition.as_str_name().trim_start_matches("CONDITION_").to_lowercase().replace('_', "-")
 }
 
-/// Whether a node has no clients, and will get none because it is drained or cordoned. An unhealthy node
-/// qualifies only if Holdfast moves the addresses, because remediation cannot keep clients away otherwise.
-/// After a manual drain, the operator is trusted to keep them away.
+/// Whether a node has no clients and will get no new ones. For an unhealthy node, this is true only if
+/// Holdfast moves the public addresses, because it has no other way to keep clients away. For a manually
+/// drained node, we trust the operator to keep them away.
 fn is_out_of_service(node: &NodeStatus, moves_addresses: bool) -> bool {
     let is_empty = node.opens == 0 && (node.drain.is_some() || node.public_addresses.is_empty());
     is_empty && if node.is_sick { moves_addresses } else { node.drain.is_some() }
@@ -308,7 +310,8 @@ fn finish_node(node: &mut NodeStatus, all: &[Finding], observes: bool) {
     node.is_ready = (node.is_ready && !node.is_sick) || (observes && has_reported(node));
 }
 
-/// Collects all findings, and fills in the steps of each node.
+/// Collects the findings for the whole cluster, and stores the result of each takeover step in each node's
+/// `steps`.
 fn gather(nodes: &mut [NodeStatus], evidence: &Evidence<'_>, needs_smbd: bool) -> Vec<Draft> {
     let mut all = Vec::from_iter((!evidence.has_quorum).then(|| Draft::complete(without_quorum(nodes))));
     let newest =
@@ -328,8 +331,8 @@ fn gather(nodes: &mut [NodeStatus], evidence: &Evidence<'_>, needs_smbd: bool) -
         all.extend(why_drained(node).map(|found| Draft::naming(node.node_id, found)));
         all.extend(about_remediation(node));
     }
-    // If every file server is a standby, it is possible that no node has the storage. Warn about this even
-    // after a recent drill.
+    // If every file server is a standby, it is possible that no node has the storage. In that case raise all
+    // standby findings to warnings, even those that a recent successful takeover had reduced to notes.
     let standbys = Vec::from_iter(all.iter_mut().filter(|draft| Topic::Standby.is_of(&draft.finding)));
     if standbys.len() == nodes.iter().filter(|node| is_file_server(node)).count() {
         standbys.into_iter().for_each(|draft| draft.finding.set_cost(Cost::Attention));
@@ -398,7 +401,8 @@ fn tolerance(nodes: &[NodeStatus], findings: &mut Vec<Finding>) -> u32 {
             let id = alone.node_id;
             let text =
                 format!("no node can take over from node {id}: if it fails, its clients lose their handles");
-            // Warn only if no drain and no other finding already explains the missing spare.
+            // The lack of a spare node deserves a warning only if nothing else explains it. If a node is
+            // drained, cannot vote or has no running `smbd`, add just a note.
             let is_plain = nodes
                 .iter()
                 .all(|node| node.votes && node.drain.is_none() && is_file_server(node) == node.up);
@@ -419,8 +423,8 @@ fn without_quorum(nodes: &[NodeStatus]) -> Finding {
     Topic::Quorum.finding(Cost::Service, text)
 }
 
-/// Explains why a takeover step is unverified on a file server. If the node is a standby, `standby` says
-/// which storage it lacks.
+/// Returns a finding that explains why some takeover step has not been verified on `node`, if one is needed.
+/// If the node lacks the storage of a share, `standby` is the message that says so.
 fn why_unproved(
     node: &NodeStatus,
     standby: Option<String>,

@@ -7,7 +7,8 @@ use crate::draft::Draft;
 use crate::facts::Difference;
 use crate::{Evidence, concerns, cost};
 
-/// A step that was not tried for this long is unverified. The slowest probe runs once a minute.
+/// How long the result of trying a takeover step stays valid. After this time, the step counts as unverified.
+/// Even the least frequent probe runs once a minute.
 const COUNTS_FOR_MS: u64 = 180_000;
 
 /// Whether one step of a takeover works on a node.
@@ -50,7 +51,8 @@ pub(crate) fn results(node: &NodeStatus, drafts: &[Draft]) -> Vec<Proof> {
     let has_samba = node.report.as_ref().is_some_and(|report| report.has_samba);
     let own = || drafts.iter().map(|draft| &draft.finding).filter(|found| concerns(found, node));
     let is_standby = own().any(|found| Topic::Standby.is_of(found));
-    // The steps depend on each other. Once one is blocked, old successes of the later steps no longer count.
+    // Each takeover step depends on the steps before it. `is_blocked` is set once a step cannot be passed,
+    // and from then on past successes of the later steps no longer count.
     let mut is_blocked = !node.up;
     let result = |step: Step| {
         let is_rehearsed = has_samba && step != Step::Logon && step <= Step::Reclaim;
@@ -95,8 +97,8 @@ pub(crate) fn add_unreached(nodes: &[NodeStatus], all: &mut Vec<Draft>) {
     }
 }
 
-/// Turns differences into findings. If the storage moves between the nodes, a node that sees only an empty
-/// directory is reported as a standby rather than as faulty.
+/// Adds a finding for each difference between the nodes. If the storage is mounted on one node at a time, a
+/// node that sees only an empty directory is reported as a standby rather than as faulty.
 pub(crate) fn add_differences(nodes: &[NodeStatus], evidence: &Evidence<'_>, all: &mut Vec<Draft>) {
     for difference in evidence.differences.iter().filter(|found| cost(&found.finding) != Cost::Nothing) {
         let mut finding = difference.finding.clone();

@@ -222,7 +222,8 @@ fn a_cause_comes_before_its_consequences_whichever_node_has_it() {
     }
 }
 
-/// A node with a failure in each of these topics. The number is the value of `Proof.faults`.
+/// Builds a node that reports a failure for each topic in `faults`. The number paired with a topic becomes
+/// the `Proof.faults` of its takeover step.
 fn failing(node_id: u64, faults: &[(Topic, u32)]) -> NodeStatus {
     let mut report = node(node_id).report.expect("it has one");
     for (topic, faults) in faults {

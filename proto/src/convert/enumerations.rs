@@ -73,8 +73,8 @@ pub fn remediation_step(step: pb::RemediationStep) -> Option<Step> {
     <Step as Field<i32>>::decode(step.into(), ("NodeStatus", "remedy")).ok()
 }
 
-/// The obsolete arbiter value with which, in release 0.1.0, an SMB server let the cluster decide its
-/// conflicts.
+/// An obsolete value of the `Arbiter` enumeration. In release 0.1.0, it meant that the cluster, rather than
+/// the SMB server, decided conflicts between opens.
 pub(super) const ARBITER_CLUSTER: i32 = 1;
 
 impl Field<i32> for Arbiter {
@@ -87,8 +87,8 @@ impl Field<i32> for Arbiter {
 
     fn decode(value: i32, at: At) -> Result<Self, WireError> {
         match pb::Arbiter::try_from(value) {
-            // A message without an arbiter was written before this field existed, when all SMB servers were
-            // separate.
+            // `Unspecified` means that the message was written before the arbiter field existed. At that time
+            // each SMB server decided its own conflicts, so decode it as `SmbServer`.
             Ok(pb::Arbiter::Unspecified | pb::Arbiter::SmbServer) => Ok(Self::SmbServer),
             Ok(pb::Arbiter::SmbCluster) => Ok(Self::SmbCluster),
             Err(_) if value == ARBITER_CLUSTER => Err(invalid(at, format!("is the cluster; {ABOUT_0_1_0}"))),

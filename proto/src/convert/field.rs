@@ -16,7 +16,7 @@ pub(super) use crate::WireError;
 /// The location of an error: the name of the message and the name of the field.
 pub(super) type At = (&'static str, &'static str);
 
-/// A checked type that is represented as a `P` in protobuf messages.
+/// Converts between a validated Rust type and `P`, the type that represents it in a protobuf field.
 pub(super) trait Field<P>: Sized {
     fn encode(&self) -> P;
 

@@ -21,7 +21,8 @@ impl TryFrom<pb::HandleRequest> for Request {
     }
 }
 
-/// The response to a decided request. `now` is cluster time at this node.
+/// Builds the response that tells an SMB server the outcome of its request. `now` is the current cluster time
+/// on this node.
 #[must_use]
 pub fn final_response(outcome: &Outcome, now: Timestamp) -> pb::FinalResponse {
     let (ntstatus, reason) = match outcome {

@@ -7,8 +7,9 @@ use crate::pb::smb::v1 as pb;
 use pb::outcome::Outcome as PbOutcome;
 use pb::rejection::Rejection as PbRejection;
 
-/// The largest accepted `first_sequence`. The receiver counts upwards from that value, and this limit ensures
-/// that its counter cannot overflow. Real values are a log index times a few thousand.
+/// The largest `first_sequence` that is accepted in `Outcome::Registered`. A node numbers its requests
+/// upwards from that value, and this limit keeps the counter from overflowing. Legitimate values are far
+/// smaller: a log index multiplied by a few thousand.
 const FIRST_SEQUENCE_MAX: u64 = u64::MAX / 2;
 
 oneofs! {

@@ -135,13 +135,15 @@ fn an_error_names_the_message_and_the_field() {
     assert_eq!(empty, WireError::missing("Command", "command"));
 }
 
-/// A newer release may have added the unknown field or command. A replica that skipped it would diverge.
+/// Unknown fields and commands may come from a newer release. Decoding must fail on them, because a replica
+/// that skipped them would diverge from the other replicas.
 #[test]
 fn stored_data_with_an_unknown_field_or_command_is_refused() {
     const UNKNOWN_FIELD: [u8; 3] = [0xf8, 0x7f, 1];
     let sound = storage::RegisterNode { node_id: 1, instance: vec![7; 16], arbiter: 0 }.encode_to_vec();
     let newer = [&sound[..], &UNKNOWN_FIELD].concat();
-    // Field 1 of `Command` is the registration.
+    // Wrap the payload in a `Command` by hand. 0x0a is the protobuf tag of field 1, which holds a
+    // `RegisterNode`.
     let command =
         |payload: &[u8]| [&[0x0a, u8::try_from(payload.len()).expect("short")][..], payload].concat();
     let decode = |bytes: &[u8]| decode::<storage::Command, Command>("Command", bytes);

@@ -12,7 +12,8 @@ use samba::tdb::Tdb;
 
 use crate::{Paths, persistent, transfer};
 
-/// The directory with the current copy. `None` before the first import or start.
+/// Returns the directory that holds this node's current copy of the persistent databases, or `None` before
+/// the first import or start.
 ///
 /// # Errors
 ///
@@ -25,7 +26,8 @@ pub fn current(paths: &Paths) -> anyhow::Result<Option<PathBuf>> {
     }
 }
 
-/// Writes the current copy into a new directory. Each database is consistent, even while Samba changes it.
+/// Copies this node's persistent databases into the new directory `to`. The copy of each database is
+/// consistent, even if Samba is changing that database.
 ///
 /// # Errors
 ///

@@ -1,5 +1,5 @@
-//! A connection to which the event loop writes without waiting. A process that does not read must not stop
-//! the node.
+//! A connection with a send queue, so that the event loop never blocks on a write. Otherwise a process that
+//! stopped reading could stall the whole node.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -65,7 +65,8 @@ impl Connection {
             }
             events.send(event(id, None)).await.ok()
         };
-        // Keep reading after a failed write, because a process may send a message and exit at once.
+        // Run the writer and the reader until both have ended. Reading must continue after a failed write,
+        // because the other process may have sent a last message just before it exited.
         let task = tokio::spawn(futures::future::join(queue.forward(sink), read).map(drop));
         Self { id, outgoing, queued, _task: AbortOnDropHandle::new(task) }
     }

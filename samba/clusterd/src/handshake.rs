@@ -19,11 +19,11 @@ use crate::connection::{FRAME_MAX, Frames, Stream, codec};
 use crate::key::Key;
 use crate::numbering::Numbering;
 
-/// The time limit for a connection and its two hellos.
+/// The time limit for connecting to a peer and exchanging `Hello` messages with it.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The padding of a hello, in bytes. It exceeds a jumbo frame, so that the handshake fails on a network that
-/// drops large packets.
+/// The number of padding bytes in a `Hello` message. They make the message larger than a jumbo frame, so that
+/// a network that drops large packets is detected during the handshake.
 const PADDING_LEN: usize = 10_000;
 
 type Dial = dyn Fn(NodeId, String) -> BoxFuture<'static, io::Result<Box<dyn Stream>>> + Send;

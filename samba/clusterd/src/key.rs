@@ -1,8 +1,8 @@
 //! The key that the file servers share. A node that only votes does not have it.
 //!
-//! The key is changed by appending to its file. Each *version* of the key is derived from the file as it was
-//! after one append, so the older versions remain available to decrypt older rows. The ids of rows always
-//! come from the first version.
+//! The key is rotated by appending random bytes to the key file. Each *version* of the key is derived from a
+//! prefix of the file, so older versions remain available to decrypt older database rows. Row ids are always
+//! computed with the first version, so that they do not change.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -82,8 +82,9 @@ impl Key {
         Some(Self { current: self.ids().iter().position(|known| known == id)?, ..self })
     }
 
-    /// The secret with which the sidecar authenticates its records. It comes from the first version, because
-    /// an open may outlive any change of the key.
+    /// Returns the secret with which the sidecar authenticates its records, such as those of opens. It is
+    /// derived from the first version of the key, so that existing records stay valid when the key is
+    /// rotated.
     #[must_use]
     pub fn secret_for_tags(&self) -> Vec<u8> {
         self.versions[0].sign(b"tags")

@@ -43,7 +43,8 @@ pub use handshake::Network;
 pub use key::Key;
 pub use server::Server;
 
-/// The highest node id. Samba's node number follows from the id, and higher numbers are reserved.
+/// The highest allowed node id. Samba's node number is derived from the id, and CTDB's protocol reserves
+/// higher numbers for special destinations.
 pub const NODE_ID_MAX: u64 = 0xEFFF_FFFF;
 
 /// Returns the free space that a transaction may need in a database of `database_len` bytes. The estimate is
@@ -56,7 +57,7 @@ fn space_for(database_len: u64) -> u64 {
 /// Where a `clusterd` keeps its files.
 #[derive(Clone, Debug)]
 pub struct Paths {
-    /// The run directory of the sidecar, in memory.
+    /// The sidecar's run directory, which is on an in-memory file system.
     pub run_dir: PathBuf,
     /// The directory for this node's copies of the persistent databases, on a local disk.
     pub data_dir: PathBuf,

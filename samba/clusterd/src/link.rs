@@ -16,7 +16,7 @@ pub(crate) struct Link {
     pub(crate) revision: u64,
     /// Whether the next batch is sent even without messages.
     pub(crate) is_heartbeat_due: bool,
-    /// The revision and the idle flag of the last sent batch.
+    /// The values of `revision` and `is_idle` in the last batch that was sent to the peer.
     sent_revision: u64,
     sent_idle: bool,
     is_peer_idle: bool,
@@ -39,8 +39,9 @@ impl Link {
         self.is_heartbeat_due = true;
     }
 
-    /// Returns the next batch, if one is due. `revision` is the revision in this member's files, and
-    /// `is_idle` says that this member has no transaction in progress.
+    /// Returns the next batch to send to the peer, if one is due. `revision` is the revision of the
+    /// persistent databases in this member's files, and `is_idle` says that this member has no transaction in
+    /// progress.
     ///
     /// A new revision triggers a batch only if the peer has a transaction in progress, because only then is
     /// the peer waiting for the revision. Otherwise each transaction would cost a batch for every pair of

@@ -10,7 +10,7 @@ use statedb::NodeId;
 /// The key of the record in `holdfast_restored.tdb` that selects [`Numbering::FromZero`].
 const NOTE: &[u8] = b"node numbers begin at 0";
 
-/// How a node's number follows from its id.
+/// How Samba's node number (PNN) is derived from Holdfast's node id.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Numbering {
     /// The number is the node id minus one, because CTDB counts from 0.
@@ -22,7 +22,7 @@ pub(crate) enum Numbering {
 }
 
 impl Numbering {
-    /// The record that stands for [`Self::FromZero`].
+    /// Builds the record whose presence in `holdfast_restored.tdb` selects [`Self::FromZero`].
     pub(crate) fn note() -> RawRecord {
         RawRecord { key: NOTE.into(), value: vec![1] }
     }

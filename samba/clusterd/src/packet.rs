@@ -23,10 +23,10 @@ const REQ_MESSAGE: u32 = 5;
 const REQ_CONTROL: u32 = 7;
 const REPLY_CONTROL: u32 = 8;
 
-/// The status of a control that has failed, or that says "no".
+/// The reply status for a CTDB control that has failed, or whose answer is negative.
 pub(crate) const FAILED: i32 = -1;
 
-/// The flag of a control to which no reply may be sent.
+/// The flag with which the sender of a CTDB control says that it expects no reply.
 const NO_REPLY: u32 = 1;
 
 /// The longest name of a database, in bytes.
@@ -62,9 +62,9 @@ pub(crate) struct Packet<'a> {
 
 /// The kind of a call, which determines what the reply contains.
 ///
-/// Every call brings the record to this node, even a read. This is necessary because `smbd` trusts its cached
-/// locks until the local database file changes. With the record here, another node has to pull it before
-/// changing it, and that pull changes the local file.
+/// Every call fetches the record into this node's database file, even if Samba only reads it. The reason is
+/// that `smbd` caches byte-range locks until that file changes. Once the record is here, another node must
+/// take it from us before changing it, which modifies our file and so invalidates the cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Call {
     Migrate,
@@ -177,7 +177,7 @@ fn control(opcode: u32, srvid: u64, mut data: &[u8]) -> anyhow::Result<Request<'
         // This control is Holdfast's extension of the protocol.
         0x4846_0001 => Request::ChangeKey(data),
         128 => {
-            // Skip the padding and the record's header between the two fields.
+            // Skip the padding and the record header that lie between the database id and the key length.
             let [database, .., key_len] = numbers::<9>(&mut data)?;
             Request::ScheduleForDeletion { database, key: take(&mut data, key_len)? }
         }

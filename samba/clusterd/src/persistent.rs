@@ -29,12 +29,14 @@ use crate::numbering::Numbering;
 /// The key of the record that counts the transactions of a database.
 const SEQUENCE_KEY: &[u8] = b"__db_sequence_number__\0";
 
-/// The database that records from which copies the cluster's initial contents were taken. Each key consists
-/// of a copy's origin and a database name, and the value is the sequence number of that database in that
-/// copy. One more record stores the [`Numbering`].
+/// The name of an internal database that records which local copies the cluster's databases were initialised
+/// from. It lets a node tell whether its own copy has changes that the cluster lacks. Each key names a copy
+/// (by its origin) and a database, and the value is the sequence number that the database had in that copy.
+/// One more record stores the [`Numbering`].
 pub(crate) const RESTORED: &str = "holdfast_restored.tdb";
 
-/// The prefix of a directory with changes that the cluster lacks.
+/// The name prefix of the directories in which database files are saved if they have changes that the cluster
+/// lacks.
 const NEWER: &str = "newer-";
 
 /// Samba 4.25 backs up the volatile records of persistent handles in persistent databases. If `name` is such
@@ -92,8 +94,9 @@ impl Contents {
         Ok((name.to_owned(), contents))
     }
 
-    /// Decrypts rows, and skips any row that was not encrypted with the file servers' key. Such a row must
-    /// not be an error: any node can commit one, and it would then make every start fail.
+    /// Decrypts rows, and skips any row that was not encrypted with the file servers' key. Even a node
+    /// without the key can commit a row, so failing here would let such a node keep `clusterd` from ever
+    /// starting.
     fn open(database: &str, sequence: u64, rows: &[pb::SealedRow], key: &Key) -> Self {
         Self { sequence, records: rows.iter().filter_map(|row| key.open(database, &row.sealed)).collect() }
     }
@@ -127,8 +130,8 @@ fn restored_key(directory: &Path, database: &str) -> Vec<u8> {
     format!("{}/{database}", directory.file_prefix().unwrap_or_default().display()).into()
 }
 
-/// Reads this node's current copy for use as the cluster's initial contents, and records its sequence numbers
-/// in [`RESTORED`].
+/// Reads this node's copy of the persistent databases, in order to initialise the cluster from it. The result
+/// also records each database's sequence number in the database [`RESTORED`].
 pub(crate) fn initial_contents(libtdb: &Tdb, paths: &Paths) -> anyhow::Result<BTreeMap<String, Contents>> {
     let mut databases = read_current(libtdb, paths)?;
     let current = paths.current().read_link().unwrap_or_default();
@@ -143,8 +146,8 @@ pub(crate) fn initial_contents(libtdb: &Tdb, paths: &Paths) -> anyhow::Result<BT
     Ok(databases)
 }
 
-/// Saves each file of the current copy that has transactions which the cluster lacks. `new` is the cluster's
-/// data, which have just been written to `directory`.
+/// Before this node's copy of the databases is replaced, saves each file that contains transactions which the
+/// cluster lacks. `new` holds the cluster's databases, which have just been written to `directory`.
 pub(crate) fn keep_if_newer(
     libtdb: &Tdb,
     paths: &Paths,
@@ -189,8 +192,8 @@ pub(crate) fn newer_copy(paths: &Paths) -> Option<String> {
     )
 }
 
-/// The directory in which the instance `own` keeps its copy of the databases. The name begins with the
-/// `origin` of the cluster's contents.
+/// The directory in which the `clusterd` instance `own` keeps its copy of the persistent databases. The name
+/// begins with `origin`, the instance that initialised the cluster's databases.
 pub(crate) fn directory(paths: &Paths, origin: Instance, own: Instance) -> PathBuf {
     let [origin, own] = [origin, own].map(|instance| u128::from_le_bytes(instance.0) as u64);
     paths.data_dir.join(format!("{origin:016x}.{own:016x}"))
@@ -202,8 +205,8 @@ pub(crate) fn create(paths: &Paths, directory: &Path) -> std::io::Result<()> {
     DirBuilder::new().mode(0o700).create(directory)
 }
 
-/// Reads the numbering from this node's copy, because `ctdb` needs node numbers even on a node that cannot
-/// join.
+/// Reads the node numbering from this node's copy of the databases. The local copy is used because the `ctdb`
+/// tool needs node numbers even if this node cannot join the cluster.
 pub(crate) fn numbering(libtdb: &Tdb, paths: &Paths) -> Numbering {
     if paths.has_never_served() {
         return Numbering::FromZero;
@@ -221,7 +224,8 @@ pub(crate) fn lock_current(paths: &Paths) -> std::io::Result<File> {
     directory.lock().map(|()| directory)
 }
 
-/// Makes a complete [`directory`] the current one, and removes the others with the same origin.
+/// Points the `current` link at a fully written [`directory`], and removes the other directories whose names
+/// begin with the same origin.
 pub(crate) fn make_current(paths: &Paths, directory: &Path) -> std::io::Result<()> {
     let link = directory.with_added_extension("link");
     symlink(directory.file_name().unwrap_or_default(), &link)?;
@@ -246,7 +250,8 @@ fn remove_all_but_current(paths: &Paths, directory: &Path) -> std::io::Result<()
 pub(crate) fn kill_blocking_reader() {
     let locks = fs::read_to_string("/proc/locks").unwrap_or_default();
     let own = std::process::id().to_string();
-    // Each lock is followed by its waiters: see proc_locks(5).
+    // In `/proc/locks`, the line for a lock's holder is followed by a line with `->` for each waiter (see
+    // proc_locks(5)). So remember the last holder while looking for our own pid among the waiters.
     let mut holder = None;
     for line in locks.lines() {
         match line.split_whitespace().collect::<Vec<_>>()[..] {
@@ -266,7 +271,8 @@ pub(crate) fn kill_blocking_reader() {
 pub(crate) struct LocalCopy {
     pub(crate) file: TdbFile,
     path: PathBuf,
-    /// The stamp after this process's last write. `None` once another program has changed the file.
+    /// The file's inode and write time after this process last wrote to it. `None` once another program has
+    /// changed the file.
     stamp: Option<Stamp>,
 }
 
@@ -295,14 +301,14 @@ fn stamp(path: &Path) -> Option<Stamp> {
     Some(Stamp { inode: file.ino(), write_time_seconds: file.mtime(), write_time_nanos: file.mtime_nsec() })
 }
 
-/// A committed change that is not in its file yet.
+/// A committed transaction that has yet to be written to this node's database file.
 pub(crate) struct Write {
     pub(crate) file: Arc<Mutex<LocalCopy>>,
     pub(crate) transaction: pb::Transaction,
     pub(crate) replaces_all: bool,
 }
 
-/// A change that is in its file.
+/// A committed transaction that has been written to this node's database file.
 pub(crate) struct Written {
     pub(crate) database: String,
     pub(crate) contents: Contents,
@@ -312,7 +318,8 @@ pub(crate) struct Written {
 }
 
 impl Write {
-    /// Blocks until the file's readers are done, and the disk has the change.
+    /// Writes the transaction to the database file. Blocks until other processes have finished reading the
+    /// file and the write is complete.
     pub(crate) fn run(self, key: &Key) -> anyhow::Result<Written> {
         let Self { file, transaction: pb::Transaction { database, sequence, rows, .. }, replaces_all } = self;
         let contents = Contents::open(&database, sequence, &rows, key);

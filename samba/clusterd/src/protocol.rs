@@ -47,7 +47,7 @@ pub(crate) struct Record<V> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Role {
     Copy,
-    /// The copy is current, and there is no owner.
+    /// This member has an up-to-date, read-only copy, and no member owns the record.
     Reader,
     /// This member owns the record, and no other member has a copy.
     SoleOwner,
@@ -64,9 +64,11 @@ pub(crate) enum Request {
     /// Asks the peer to give up its ownership and return its copy. Competing pulls are ordered by view, then
     /// clock, then member id.
     Pull { view: u64, clock: u64, is_shared: bool },
-    /// The first round of vacuuming: empty a copy that is older than this number.
+    /// The first round of vacuuming: the peer empties its copy if the copy's sequence number is lower than
+    /// the given number.
     Clear(u64),
-    /// The second round of vacuuming: delete a copy that is older than this sequence number.
+    /// The second round of vacuuming: the peer deletes its copy if the copy's sequence number is lower than
+    /// the given number.
     Delete(u64),
 }
 
@@ -77,7 +79,8 @@ pub(crate) enum Message<V> {
         round: u64,
         request: Request,
     },
-    /// For a pull, `copy` has the sequence number and the value of the sender's copy.
+    /// The response to a request. If the request was a pull, `copy` holds the sequence number and value of
+    /// the responder's copy of the record, if it has one.
     Done {
         round: u64,
         copy: Option<(u64, V)>,
@@ -94,17 +97,18 @@ pub(crate) enum Message<V> {
 pub(crate) enum Input<V> {
     /// A local process needs this member to own the record.
     Want,
-    /// A local process only needs to read the record. If a [`Self::Want`] arrives during the resulting pull,
-    /// the caller must repeat it after the pull.
+    /// A local process only needs to read the record, which may start a shared pull. A [`Self::Want`] is
+    /// ignored while that pull is in progress, so the caller must pass it again afterwards.
     Read,
-    /// Remove the record from all members, if it is owned and empty.
+    /// Deletes the record from all members, provided that this member owns it and it is empty.
     Vacuum,
-    /// The view has changed, or the record has been used after a pull.
+    /// Lets the state machine resume pending work. The caller passes this when the view has changed, and when
+    /// a local process has finished using a pulled record.
     Poll,
     Receive(MemberId, Message<V>),
 }
 
-/// What one step reads and changes.
+/// The context that the state machine reads and modifies while it handles one input.
 pub(crate) struct Step<'a, V> {
     pub(crate) view: &'a View,
     /// The member's logical clock, which all its records share.
@@ -117,8 +121,8 @@ pub(crate) struct Step<'a, V> {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Machine<V> {
     round: Option<Round<V>>,
-    /// The peers' pulls that are ordered after this member's own pull. They are answered when that pull has
-    /// completed.
+    /// Pull requests from peers that have lower priority than this member's own pull. They are answered once
+    /// this member's pull has completed.
     deferred: Vec<DeferredPull>,
 }
 
@@ -186,7 +190,8 @@ impl<V: Clone + Default + PartialEq> Machine<V> {
         self.finish(step)
     }
 
-    /// The view and the clock of this member's pull.
+    /// If this member is pulling the record, returns the view number and logical clock that determine the
+    /// priority of its pull.
     fn pull(&self) -> Option<(u64, u64)> {
         match self.round.as_ref()?.request {
             Request::Pull { view, clock, .. } => Some((view, clock)),
@@ -241,8 +246,9 @@ impl<V: Clone + Default + PartialEq> Machine<V> {
                 Request::Pull { is_shared, .. } => {
                     let own = step.record.take().filter(|own| own.rsn > newest.0);
                     let (newest, value) = own.map_or(newest, |own| (own.rsn, own.value));
-                    // The new sequence number includes the view, so it is higher than any number that a dead
-                    // member has assigned. It skips one number, which `replace_older` uses for the copies.
+                    // Choose the record's new sequence number. Its high bits hold the view number, so it
+                    // exceeds any number that a removed member has assigned. We add 2 because `replace_older`
+                    // gives the number in between to the other members' copies.
                     *step.clock = newest.max(*step.clock).max(step.view.number << CLOCK_BITS) + 2;
                     let may_have_readers = is_shared && role == Role::SharingOwner && value != V::default();
                     let role = if may_have_readers { Role::Reader } else { role };
@@ -273,9 +279,9 @@ impl<V: Clone + Default + PartialEq> Step<'_, V> {
         self.outgoing.push((peer, Message::Done { round, copy }));
     }
 
-    /// Replaces or deletes a copy that is older than the owner's record. The copy gets a lower sequence
-    /// number than the owner's record, because Samba may change the owner's record again under the same
-    /// number.
+    /// Sets this member's copy to `value`, or deletes it, if the copy is older than the owner's sequence
+    /// number `rsn`. The copy is numbered `rsn - 1` so that the owner's record still counts as newer: Samba
+    /// may change that record again without raising its number.
     fn replace_older(&mut self, rsn: u64, value: Option<V>) {
         *self.clock = rsn.max(*self.clock);
         if self.record.as_ref().is_some_and(|record| !record.is_owned() && record.rsn < rsn) {

@@ -1,8 +1,8 @@
 //! The volatile databases: runs the [`protocol`](crate::protocol) for each record, under its chain lock.
 //!
 //! A process may hold a chain lock while it waits for another record, so this module never waits for a chain
-//! lock. The inputs of a record queue up instead, each with the view in which it arrived. To the protocol,
-//! that is the same as a slow member.
+//! lock. While a record is locked, its protocol inputs are queued, each with the view in which it arrived.
+//! This is safe because, to the other members, this member merely appears slow.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -31,8 +31,9 @@ const VACUUM_BACKLOG_MAX: usize = 30_000;
 /// delayed for long.
 const STEP_LEN: usize = 256;
 
-/// The longest time for which a record is held for a process. The limit matters if the process hangs, or has
-/// no shim to release the hold. If the record leaves too early, the process requests it again.
+/// The longest time for which a pulled record is kept on this node so that the requesting process can use it.
+/// The limit matters if the process hangs, or has no shim to release the record. If another node takes the
+/// record too early, the process requests it again.
 const HOLD_MAX: Duration = Duration::from_millis(10);
 
 pub(crate) type RecordKey = (DatabaseId, Arc<[u8]>);
@@ -40,12 +41,13 @@ pub(crate) type RecordKey = (DatabaseId, Arc<[u8]>);
 /// The part of a record that moves between members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Value {
-    /// [`CtdbFlags::PERSISTENT`] and [`CtdbFlags::IN_PROGRESS`]. 0 if `bytes` is empty.
+    /// The record's header flags, limited to [`CtdbFlags::PERSISTENT`] and [`CtdbFlags::IN_PROGRESS`]. The
+    /// value is 0 if `bytes` is empty.
     pub(crate) flags: u32,
     pub(crate) bytes: Vec<u8>,
 }
 
-/// A call that waits for its record.
+/// A request from a Samba process that is waiting for a record to arrive on this node.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Waiter {
     pub(crate) client: u64,
@@ -84,7 +86,7 @@ pub(crate) enum Output {
 pub(crate) enum Purpose {
     /// The given member has requested a traverse, under the given request id.
     Traverse(MemberId, u64),
-    /// A member was removed.
+    /// A member has been removed, so the records that it may have owned or locked need to be cleaned up.
     Departure,
 }
 
@@ -99,12 +101,14 @@ pub(crate) struct Records {
     view: Arc<View>,
     members: Vec<DatabaseMember>,
     files: HashMap<DatabaseId, File>,
-    /// The committed values of the records of persistent handles.
+    /// The backups that Samba has committed for the volatile records of persistent handles.
     backups: HashMap<RecordKey, Vec<u8>>,
     active: HashMap<RecordKey, Active>,
-    /// The active records that are locked or held.
+    /// The records whose queued inputs must be retried, because a local process has the chain lock or has yet
+    /// to use the record.
     blocked: HashSet<RecordKey>,
-    /// The inputs that are handled [`VACUUM_AFTER`] after they were queued.
+    /// Delayed inputs, mostly requests to vacuum a record. Each is handled once it has waited for
+    /// [`VACUUM_AFTER`].
     later: VecDeque<DelayedInput>,
     /// The latest failure to store a record. It is logged at the next tick, which limits the rate of log
     /// lines.
@@ -112,7 +116,7 @@ pub(crate) struct Records {
     scans: VecDeque<Scan>,
 }
 
-/// A scan in progress, with the keys that are left.
+/// A scan of a database that is in progress, with the keys of the records that it has yet to read.
 struct Scan {
     database: DatabaseId,
     purpose: Purpose,
@@ -125,7 +129,7 @@ struct DelayedInput {
     input: Input<Value>,
 }
 
-/// An input that waits until its record is neither locked nor held.
+/// A protocol input that waits until no local process has its record locked or reserved by a hold.
 struct QueuedInput {
     /// The view in which the input arrived.
     view: Arc<View>,
@@ -136,7 +140,8 @@ struct QueuedInput {
 /// A [`Hold`] that is in effect.
 struct ActiveHold {
     until: Instant,
-    /// For [`Hold::UntilChanged`], the value that was pulled. Any other value ends the hold.
+    /// For [`Hold::UntilChanged`], the value that the record had when it was pulled. The hold ends as soon as
+    /// the record has a different value.
     value: Option<Value>,
 }
 
@@ -145,7 +150,7 @@ struct File {
     /// The keys of all records. The set is complete, because only `clusterd` creates and removes records. So
     /// a scan does not need libtdb's traverse, which could block.
     keys: HashSet<Arc<[u8]>>,
-    /// The copies for which the file system had no space.
+    /// The records that are kept in memory because the file system had no space to store them in `tdb`.
     unstored: HashMap<Arc<[u8]>, Record<Value>>,
 }
 
@@ -157,8 +162,9 @@ struct Active {
     /// Keeps the record on this node until the requesting process has used it. Without a hold, two members
     /// could take the record from each other for ever, and neither's process would get to use it.
     hold: Option<ActiveHold>,
-    /// The sequence number of the pulled copy, while the record is marked as being written to its backup. If
-    /// the writer's member is removed, `restore` needs this number to repair the record.
+    /// Set while the record has the `IN_PROGRESS` flag, which means that a process is writing the record's
+    /// backup. It holds the sequence number of the copy that was pulled, which `restore` needs to repair the
+    /// record if the writer's node leaves the cluster.
     in_progress: Option<u64>,
 }
 
@@ -224,7 +230,8 @@ impl Records {
         backups.map(|((_, key), value)| (&**key, &**value))
     }
 
-    /// Queues an input, and handles it now if the record is free. [`Input::Want`] needs an attached database.
+    /// Queues a protocol input for a record, and handles it at once unless a local process is using the
+    /// record. For [`Input::Want`], the record's database must be attached.
     pub(crate) fn input(
         &mut self,
         key: RecordKey,
@@ -330,7 +337,8 @@ impl Records {
         Ok(())
     }
 
-    /// Forgets what has expired. Call it several times a second.
+    /// Does the periodic work: runs a background step, logs any failure to store a record, and ends expired
+    /// holds. Call it several times a second.
     pub(crate) fn tick(&mut self) -> Result<(), LibtdbError> {
         self.background_step()?;
         if let Some(error) = self.store_error.take() {
@@ -392,16 +400,16 @@ impl Records {
                 file.keys.insert(Arc::clone(&key.1));
                 let Err(error) = lock.store(&encode(&record, self.pnn)) else { return Ok(()) };
                 self.store_error = Some(error);
-                // Give up the record. The protocol tolerates that: the effect is the same as if another
-                // member had pulled the record and then died.
+                // The record could not be stored, so give up ownership of it. The protocol tolerates that:
+                // the effect is the same as if another member had pulled the record and then died.
                 lock.delete()?;
                 drop(lock);
                 file.tdb.invalidate_caches();
                 let is_empty = record.value.bytes.is_empty();
                 for output in self.outputs.range_mut(outputs..) {
-                    // Replace the replies that reported a successful migration. After an error reply, `smbd`
-                    // continues as if the file had no locks and no leases, which is safe only if the record
-                    // is empty. Otherwise the process must be ended.
+                    // `take_steps` may have queued replies that report a successful migration, which is no
+                    // longer true. If the record is empty, send an error instead. Otherwise end the process,
+                    // because after an error `smbd` would carry on as if the file had no locks or leases.
                     if let Output::Reply(waiter @ Waiter { call: Call::Migrate, .. }, _) = *output {
                         *output =
                             if is_empty { Output::Reply(waiter, None) } else { Output::NoSpace(waiter) };
@@ -417,8 +425,8 @@ impl Records {
         Ok(())
     }
 
-    /// Feeds the queued inputs of a record to the protocol until a hold begins, and replies to the calls that
-    /// can now be served.
+    /// Feeds a record's queued inputs to the state machine, and replies to the requests that can now be
+    /// served. Stops early if the record has to be held on this node until a process has used it.
     fn take_steps(&mut self, key: &RecordKey, active: &mut Active, record: &mut Option<Record<Value>>) {
         let now = Instant::now();
         let mut outgoing = Vec::new();
@@ -443,8 +451,8 @@ impl Records {
             }
             if pulled.is_some() {
                 self.pulls += 1;
-                // Schedule the vacuuming here, because Samba requests it only for records that Samba itself
-                // has emptied.
+                // If the pulled record is empty, schedule its deletion. Samba requests deletion only for
+                // records that it has emptied itself.
                 if current.value.bytes.is_empty() {
                     self.input_later(key.clone(), Input::Vacuum);
                 }
@@ -472,9 +480,9 @@ impl Records {
             .extend(outgoing.into_iter().map(|(peer, message)| Output::Send(peer, key.clone(), message)));
     }
 
-    /// Makes a pulled record agree with its backup. `newest` is the sequence number of the pulled copy. The
-    /// backup replaces only an empty value: any other value is up to date, because changes to persistent
-    /// handles are mirrored.
+    /// Reconciles a pulled record with the backup that Samba keeps for persistent handles. `newest` is the
+    /// sequence number of the pulled copy. Only an empty value is replaced by the backup. Any other value is
+    /// up to date, because changes to persistent handles are mirrored to the other nodes.
     fn restore(&self, key: &RecordKey, newest: u64, value: &mut Value) {
         let writer = value.bytes.first_chunk().filter(|_| value.is_in_progress());
         let writer = writer.map(|id| self.numbering.node(ServerId::from_bytes(*id).vnn).0);
@@ -488,8 +496,8 @@ impl Records {
         let backup = self.backups.get(key);
         let bytes = match (value.without_writer(), backup) {
             ([], Some(backup)) => backup,
-            // Pretend that Samba has already copied the backups into this database. If Samba did so itself,
-            // it would overwrite records that are in use.
+            // Make up the marker record which tells Samba that the backups have already been copied into this
+            // database. Without it, Samba would copy them itself and overwrite records that are in use.
             ([], None) if *key.1 == *MIGRATION_MARKER => &b"never\0"[..],
             (bytes, _) => bytes,
         };
@@ -508,7 +516,8 @@ impl Value {
         CtdbFlags(self.flags).has(CtdbFlags::IN_PROGRESS)
     }
 
-    /// The value without the server id that precedes it while it is [in progress](CtdbFlags::IN_PROGRESS).
+    /// Returns the record's data without the writer's server id, which Samba prepends while the record has
+    /// the flag [`CtdbFlags::IN_PROGRESS`].
     pub(crate) fn without_writer(&self) -> &[u8] {
         self.bytes
             .get(CtdbFlags(self.flags).value_offset() - shim_protocol::CTDB_HEADER_LEN..)

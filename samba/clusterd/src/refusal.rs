@@ -23,7 +23,7 @@ pub(crate) fn peer(stream: &UnixStream) -> Option<Pid> {
     Pid::from_raw(stream.peer_cred().ok()?.pid()?)
 }
 
-/// A file of a process in `/proc`. Empty if the process has ended.
+/// Reads the file `/proc/PID/NAME`. Returns an empty string if the process has exited.
 pub(crate) fn proc_file(pid: Pid, name: &str) -> String {
     let bytes = fs::read(format!("/proc/{}/{name}", pid.as_raw_nonzero()));
     String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned()

@@ -40,8 +40,9 @@ use crate::packet::{DatabaseId, check_name, database_id};
 use crate::persistent::{self, LocalCopy, Written};
 use crate::records::Records;
 
-/// The interval of heartbeats and of status reports. Silence is counted in ticks, so a pause of this process
-/// is not taken for the silence of its peers.
+/// The interval between heartbeats, and between status reports. A peer's silence is measured by counting
+/// these ticks rather than by the clock, so that peers do not appear silent when this process itself has been
+/// paused.
 const TICK: Duration = Duration::from_millis(100);
 
 /// The pause before a locked record is tried again.
@@ -53,7 +54,7 @@ const EVENTS_MAX: usize = 256;
 /// The status warns unless there is space for a transaction of this many bytes.
 const USUAL_TRANSACTION_LEN: u64 = 1 << 20;
 
-/// A `clusterd`. It routes each event to the parts that own the state.
+/// The state of the `clusterd` daemon. Its event loop dispatches each event to the responsible component.
 pub struct Server {
     version: &'static str,
     started_at: SystemTime,
@@ -66,7 +67,8 @@ pub struct Server {
     members: Members,
     questions: BTreeMap<u64, PendingQuestion>,
     sidecar: sidecar::Sidecar,
-    /// The transactions that wait for a chain lock before they are proposed.
+    /// The encrypted transactions that have not been proposed yet, because `clusterd` first needs the chain
+    /// lock of their transaction lock's record in `g_lock.tdb`.
     sealed: Vec<SealedTransaction>,
 }
 
@@ -100,7 +102,8 @@ struct Databases {
     libtdb: Tdb,
     jobs: std::sync::mpsc::Sender<Job>,
     attached: BTreeMap<DatabaseId, Database>,
-    /// Where the persistent databases are. `None` until the cluster has its initial contents.
+    /// The directory with this node's files of the persistent databases. `None` until the cluster's databases
+    /// have been initialised.
     directory: Option<PathBuf>,
 }
 
@@ -121,8 +124,8 @@ impl Databases {
         if !self.attached.contains_key(&id) {
             let (directory, flags) = match (is_persistent, persistent::backed_up(name)) {
                 (false, _) => (self.paths.volatile(), OpenFlags::volatile(&self.libtdb)),
-                // The backups of persistent handles are kept in memory, because a handle must not outlive the
-                // replicated state.
+                // Put the backups of persistent handles into the volatile directory instead of on disk,
+                // because a handle must not outlive the replicated state.
                 (true, Some(_)) => (self.paths.volatile(), OpenFlags::UNSYNCED),
                 (true, None) => {
                     (self.directory.clone().context("there are no contents yet")?, OpenFlags::PERSISTENT)
@@ -203,18 +206,19 @@ impl Database {
     }
 }
 
-/// Where the reply to a control goes.
+/// Identifies the Samba process and the request to which the reply to a CTDB control must be sent.
 #[derive(Clone, Copy, Debug)]
 struct Caller {
     client: u64,
     pid: u32,
     request: Option<u32>,
-    /// The database whose transaction lock is pinned for this caller. `clusterd` holds the chain lock of the
-    /// lock's record until the commit has ended, so that no other process can take the transaction lock.
+    /// The database to which this caller is committing, if `clusterd` has locked the `g_lock.tdb` record of
+    /// that database's transaction lock. The record stays locked until the commit ends, so that no other
+    /// process can take the transaction lock.
     locked: Option<DatabaseId>,
 }
 
-/// Where the records of a traverse go.
+/// Identifies the Samba process and the request to which the records of a database traverse must be sent.
 struct Traversal {
     client: u64,
     id: u32,
@@ -245,7 +249,7 @@ enum Event {
     Client(u64, Option<BytesMut>),
     Sidecar(u64, Option<BytesMut>),
     Peer(u64, Option<BytesMut>),
-    /// The transactions of an update are in the files.
+    /// The worker thread has written the transactions in an update from the sidecar to the database files.
     Updated(Box<pb::Update>, DatabaseCluster, Vec<Written>),
     Decided(pb::Decision),
     Sealed(Caller, Result<Transaction>),

@@ -12,7 +12,8 @@ use crate::refusal::{self, proc_file};
 const WORKING: &str = "status nodestatus ping pnn leader runstate uptime getpid process-exists ip ipinfo ifaces \
                        getdbmap getdbstatus catdb cattdb backupdb tfetch tstore";
 
-/// Commands that fail, and the advice for them.
+/// The unsupported `ctdb` commands, as groups of space-separated names, each with advice on what to use
+/// instead.
 const REPLACED: [(&str, &str); 14] = [
     ("disable stop ban", "use `holdfast nodes drain NODE`"),
     ("enable continue unban", "use `holdfast nodes undrain NODE`"),
@@ -30,7 +31,7 @@ const REPLACED: [(&str, &str); 14] = [
     ("shutdown", "use `systemctl stop smbd holdfast-clusterd holdfast`"),
 ];
 
-/// The advice for all other commands.
+/// The advice for an unsupported `ctdb` command that is not listed in `REPLACED`.
 pub(crate) const SEE_GUIDE: &str = "see /usr/share/doc/holdfast/docs/operating/from-ctdb.md";
 
 /// Whether a process is `ctdb`.
@@ -38,12 +39,13 @@ pub(crate) fn is_ctdb(pid: Pid) -> bool {
     proc_file(pid, "comm") == "ctdb\n"
 }
 
-/// The message of a command that fails.
+/// Builds the error message for an unsupported `ctdb` command.
 pub(crate) fn failure(advice: &str) -> String {
     format!("this ctdb command has failed, because Holdfast has replaced ctdbd: {advice}")
 }
 
-/// Why the command of a `ctdb` process must fail. Returns `None` if it works.
+/// Returns the error message if the `ctdb` process `pid` is running an unsupported command, and otherwise
+/// `None`.
 pub(crate) fn why_refused(pid: Pid) -> Option<String> {
     advice(proc_file(pid, "cmdline").split('\0')).map(failure)
 }

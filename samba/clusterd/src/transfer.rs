@@ -18,7 +18,8 @@ use samba::tdb::{OpenFlags, RawRecord, Tdb, TdbFile};
 use crate::persistent::{self, Contents};
 use crate::{Paths, packet};
 
-/// The timeout of one transaction. It may have to wait for the expulsion of a member.
+/// How long to wait for one transaction. The timeout is long because a transaction may be blocked until an
+/// unresponsive member has been expelled.
 const TIMEOUT: Duration = Duration::from_secs(150);
 
 /// How long an import waits for a `clusterd` that is starting, and the pause between two attempts.
@@ -138,8 +139,8 @@ fn read(sources: &[PathBuf]) -> anyhow::Result<Databases> {
     Ok(databases)
 }
 
-/// Stores imported databases as this node's local copy. The copy's origin is a hash of its contents, so that
-/// the node can warn if the cluster was initialised from a different import.
+/// Stores imported databases as this node's local copy. The directory name includes a hash of the contents,
+/// so that the node can warn later if the cluster was initialised from a different import.
 fn write_first_copy(libtdb: &Tdb, paths: &Paths, new: Databases, replaces: bool) -> anyhow::Result<()> {
     let mut databases = persistent::read_current(libtdb, paths)?;
     let mut hash = digest::Context::new(&digest::SHA256);
@@ -212,8 +213,8 @@ pub(crate) fn files_in(source: &Path) -> std::io::Result<Vec<PathBuf>> {
     }
     let mut files = source.read_dir()?.map(|file| Ok(file?.path())).collect::<std::io::Result<Vec<_>>>()?;
     files.retain(|file| match numbered(file) {
-        // A numbered file comes from a cluster, so its database is shared. Only internal databases are left
-        // out.
+        // A file whose name ends in a node number comes from a cluster, so its database is shared between
+        // nodes. Import it, unless it is internal to CTDB or Holdfast, or is a backup of persistent handles.
         Some((name, _)) => {
             !["ctdb.tdb", persistent::RESTORED].contains(&name) && persistent::backed_up(name).is_none()
         }
@@ -222,7 +223,8 @@ pub(crate) fn files_in(source: &Path) -> std::io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// Whether this node's `clusterd` has joined. If not, its copies may lack changes. Blocks for up to 2 s.
+/// Whether this node's `clusterd` has joined the cluster. If not, the node's copies of the databases may be
+/// out of date. Blocks for up to 2 s.
 #[must_use]
 pub fn has_joined(paths: &Paths) -> bool {
     Connection::open(&paths.samba_socket(), Duration::from_secs(2)).is_ok()

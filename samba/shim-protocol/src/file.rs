@@ -7,7 +7,7 @@
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Appended<T>(pub Option<T>);
 
-/// The metadata that distinguish two states of a file.
+/// The size and timestamps of a file, which are compared to detect whether the file has changed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FileStamp {
     /// `st_size`, in bytes.
@@ -21,7 +21,7 @@ pub struct FileStamp {
 /// Describes which versions of a file the client may have seen through its open.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FileState {
-    /// The newest state that is known to be on stable storage.
+    /// The file's size and timestamps as of the latest version that is known to be on stable storage.
     pub synced: FileStamp,
     /// The time until which `smbd` has announced that it may change the file. It is 0 if no change has been
     /// announced since `synced`.
@@ -82,7 +82,7 @@ impl Refusal {
     ];
 }
 
-/// A file that a dead process should have deleted.
+/// A request to delete a file on behalf of an `smbd` process that died before it could do so.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Deletion {
     /// The name of the share.
@@ -155,7 +155,7 @@ pub struct Rehearsal {
     pub groups: Appended<Vec<u8>>,
 }
 
-/// The [`Rehearsed::failure`] for a share that `smbd` does not have.
+/// The text in [`Rehearsed::failure`] if `smbd` does not offer the requested share.
 pub const NOT_OFFERED: &str = "smbd does not offer it: check its section and \"available\" with `testparm`";
 
 /// The prefix of the line in [`Rehearsed::root`] that contains the device number.
@@ -171,8 +171,8 @@ pub struct Rehearsed {
     pub root: Vec<u8>,
     /// Whether the root is missing or has no entries, as if its storage were not mounted.
     pub is_empty: bool,
-    /// Whether the root is read-only or unreadable. This is a fault only if the root is not restricted on the
-    /// other nodes.
+    /// Whether the share's root is read-only or unreadable. This counts as a fault only if other nodes have
+    /// full access to the root.
     pub is_restricted: bool,
     /// The processor time that the rehearsal has taken, in ns.
     pub cpu_ns: u64,
@@ -180,7 +180,8 @@ pub struct Rehearsed {
     pub details: Appended<RootDetails>,
 }
 
-/// What the sidecar needs to tell a fault of the storage from a mistake in the configuration.
+/// Details about a share's root, which let the sidecar distinguish a storage fault from a configuration
+/// mistake.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RootDetails {
     /// The `errno` if the root could not be entered or listed, and otherwise 0.

@@ -50,8 +50,8 @@ pub const PROTOCOL: u16 = 11;
 /// The oldest version that the sidecar serves: that of release 0.2.0. It lacks the [`Appended`] fields.
 pub const PROTOCOL_MIN: u16 = 10;
 
-/// A wildcard key that no real file has. The shared page marks this key as due for deletion while any file is
-/// waiting to be deleted.
+/// A wildcard file key that no real file has. While any file is waiting to be deleted, the page that the
+/// sidecar shares with `smbd` marks this key as due for deletion too.
 pub const ANY_FILE: [u8; 24] = [0; 24];
 
 /// Bytes before the payload.
@@ -96,7 +96,8 @@ pub enum Intent {
     Grant = 2,
     /// The process changes an open that it already owns.
     Change = 3,
-    /// The process gives an open up and leaves it reclaimable: its client is lost, or its reclaim has failed.
+    /// The process marks an open as disconnected, so that it can be reclaimed later. This happens when the
+    /// client's connection is lost, or when a reclaim has failed.
     Disconnect = 4,
 }
 
@@ -125,11 +126,13 @@ pub enum Request {
         samba_version: Vec<u8>,
         /// The address of the client that this process serves, 4 or 16 bytes. Empty if it serves none.
         client: Vec<u8>,
-        /// The absolute path of its `smb.conf`; empty if it is unknown.
+        /// The absolute path of the `smb.conf` that the process uses. Empty if it is unknown.
         smb_conf: Vec<u8>,
-        /// The shim's interposed functions that Samba bypasses, as a list for operators. Usually empty.
+        /// A human-readable list of the functions that the shim should intercept, but that Samba calls
+        /// directly. Usually empty.
         unbound_hooks: Vec<u8>,
-        /// How Samba's structures differ from those of its version, as a list for operators. Usually empty.
+        /// A human-readable list of the ways in which Samba's structures differ from what the shim expects
+        /// for this Samba version. Usually empty.
         differences: Vec<u8>,
     },
     /// Asks for permission to store a record that is not the record of an open. `smbd` stores it only after
@@ -145,7 +148,7 @@ pub enum Request {
     /// Asks whether the record of this open may be stored. The fields after `value` carry information that
     /// Samba's records do not contain.
     StoreOpen {
-        /// The open: the low half of its persistent id.
+        /// Identifies the open by the low 32 bits of its persistent id.
         open: u32,
         /// Why `smbd` stores the record. This matters only for a durable open.
         intent: Intent,
@@ -173,10 +176,10 @@ pub enum Request {
         /// Whether the client speaks SMB1.
         is_smb1: bool,
     },
-    /// Asks whether a client may enter the share of this tree connect. `smbd` has found the directory of the
-    /// share. The client gets its response after [`Reply::Proceed`]. After [`Reply::Retry`], the process
-    /// checks the directory and retries. The request is repeated for each directory that a wide link leads
-    /// to.
+    /// Asks whether a client may enter the share of this tree connect, now that `smbd` has resolved the
+    /// share's directory. The client gets its response after [`Reply::Proceed`]. After [`Reply::Retry`], the
+    /// process checks the directory and asks again. The request is also sent for each directory outside the
+    /// share that a client reaches through a symbolic link (`wide links`).
     EnterShare {
         /// The TreeId.
         tree_id: u32,
@@ -200,8 +203,9 @@ pub enum Request {
         /// The TreeId.
         tree_id: u32,
     },
-    /// Asks whether the byte-range locks of a file may change in this way. They change only after
-    /// [`Reply::Proceed`]. This replaces `Store` and `Delete` for `brlock.tdb`, except under CTDB.
+    /// Asks for permission to release and take the given byte-range locks on a file. `smbd` makes the change
+    /// only after [`Reply::Proceed`]. For `brlock.tdb`, this request is sent instead of `Store` and `Delete`,
+    /// except under CTDB.
     Locks {
         /// The key of the file's record.
         key: Vec<u8>,
@@ -246,20 +250,21 @@ pub enum Request {
     /// Reports what a client has set on a durable handle, before the client gets its response. `smbd` keeps
     /// the new state regardless of the reply.
     Handle {
-        /// The open: the low half of its persistent id.
+        /// Identifies the open by the low 32 bits of its persistent id.
         open: u32,
         /// The new state.
         state: HandleState,
     },
-    /// Reports changes of an open's share modes, lease and locks that the process has stored without asking.
-    /// The changed records are sent ahead of the request. The sidecar uses only the parts that describe this
-    /// open.
+    /// Reports changes to an open's share modes, lease and locks that the process has already stored without
+    /// asking the sidecar. The changed records are sent in a `Records` message before this request. The
+    /// sidecar uses only the parts that describe this open.
     CatchUp {
         /// The open.
         open: u32,
     },
-    /// Announces changes of a tracked file. `smbd` makes the changes regardless of the reply. Unless the
-    /// reply is [`Reply::Proceed`], `smbd` syncs each change before acknowledging it.
+    /// Announces that `smbd` is about to change a file that the sidecar tracks. `smbd` makes the changes
+    /// regardless of the reply. After any reply other than [`Reply::Proceed`], it syncs each change before
+    /// acknowledging it to the client.
     Changing {
         /// The key of the file in `locking.tdb`.
         file: [u8; 24],
@@ -280,7 +285,7 @@ pub enum Request {
         opens: Vec<u32>,
         /// The `until_ns` of the process's last [`Request::Changing`] for this file.
         until_ns: i64,
-        /// The file as it is on stable storage.
+        /// The file's size and timestamps as they are on stable storage.
         synced: FileStamp,
     },
     /// Reports that `smbd` has refused a reclaim, and has stored the open as disconnected again.
@@ -305,7 +310,7 @@ pub enum Request {
         lease: [u8; 32],
         /// The key of the file in `locking.tdb`.
         file: [u8; 24],
-        /// The path by which the client opens it.
+        /// The path by which the client tried to open the file.
         path: Vec<u8>,
     },
     /// Asks whether a client may open a file that is possibly due for deletion
@@ -316,11 +321,12 @@ pub enum Request {
         file: [u8; 24],
         /// The path by which the client opens the file, or the name of the share if `file` is [`ANY_FILE`].
         path: Vec<u8>,
-        /// Whether the client may change its data.
+        /// Whether the client may change the file's data.
         may_write: bool,
     },
-    /// Asks for a file to delete: [`Reply::Delete`], or [`Reply::Proceed`] if there is none. Only a deleter
-    /// process sends this request ([`crate::PageWriter::want_deleter`]).
+    /// Asks for the next file to delete on behalf of a dead process. The reply is [`Reply::Delete`], or
+    /// [`Reply::Proceed`] if there is no such file. Only a deleter process sends this request (see
+    /// [`crate::PageWriter::want_deleter`]).
     NextDeletion,
     /// Reports the result of a deletion.
     Deleted {
@@ -331,10 +337,11 @@ pub enum Request {
         /// The NTSTATUS with which Samba has refused, or 0.
         status: u32,
     },
-    /// Reports the result of a rehearsal, or asks for the next one: [`Reply::Rehearse`], [`Reply::Retry`], or
-    /// [`Reply::Proceed`] if there is none.
+    /// Reports the result of a rehearsal (a dry run of a takeover), or asks for the next rehearsal. The reply
+    /// is [`Reply::Rehearse`] or [`Reply::Retry`], or [`Reply::Proceed`] if there is nothing to rehearse.
     Rehearse {
-        /// The port of the process's client: see [`crate::PageWriter::set_rehearsal_port`].
+        /// The TCP source port of the client that this process serves. See
+        /// [`crate::PageWriter::set_rehearsal_port`].
         port: u16,
         /// The result of the last rehearsal, or `None` to ask for the next rehearsal.
         result: Option<Rehearsed>,
@@ -362,8 +369,9 @@ pub enum Request {
         /// The key of the file in `locking.tdb`.
         file: [u8; 24],
     },
-    /// Reports a change of this record that is too large for a frame or for the available memory. The opens
-    /// in the record lose their protection. Then the sidecar replies, and `smbd` makes the change.
+    /// Reports that a change to this record cannot be sent, because it is too large for a frame or for the
+    /// available memory. The sidecar stops protecting the opens in the record before it replies, and `smbd`
+    /// then makes the change.
     Unreported {
         /// The database.
         database: Database,
@@ -409,8 +417,9 @@ pub enum Reply {
     Stranger,
     /// Perform the operation. The cluster has committed everything that the operation requires.
     Proceed,
-    /// Do not call libtdb. The operation fails, and `tdb_error()` returns this error. If Samba may have
-    /// changed something for its request already, the process exits instead, as after [`Reply::SelfFence`].
+    /// The shim must fail the operation without calling libtdb, and make `tdb_error()` return the given
+    /// error. If Samba may already have changed something for the current SMB request, the process exits
+    /// instead, as after [`Reply::SelfFence`].
     Refuse {
         /// The error that `smbd` gets.
         tdb_error: TdbError,
@@ -427,9 +436,9 @@ pub enum Reply {
         /// The keys of the records.
         keys: Vec<RecordKey>,
     },
-    /// The process must exit at once, without another store or response. Either a newer instance of `smbd`
-    /// has replaced its own, or there is no correct response that it could give its client. The client
-    /// reconnects.
+    /// The process must exit at once, without storing another record or responding to its client, which will
+    /// reconnect. This is sent if a newer instance of `smbd` has replaced the one to which the process
+    /// belongs, or if no correct response to the client is possible.
     SelfFence,
     /// The process should repeat its request, which may succeed now. For example, the storage of a share may
     /// have been mounted in the meantime.
@@ -440,7 +449,8 @@ pub enum Reply {
         /// Whether another living node serves the share.
         is_served_elsewhere: bool,
     },
-    /// The open now belongs to the process, which stores the record and compares the file.
+    /// The cluster has assigned the reclaimed open to the process. The process now stores the open's record,
+    /// and compares the file with `known` to detect unexpected changes.
     Claimed {
         /// The states of the file that the client may have seen. `None` for a persistent handle, whose file
         /// other clients may have changed.
@@ -452,8 +462,8 @@ pub enum Reply {
         /// The keys of the leases in `leases.tdb`, 32 bytes each.
         leases: Vec<u8>,
     },
-    /// The receiver of a [`Request::Break`] is disconnected, so send the break to this other open of the same
-    /// lease.
+    /// The open at which a [`Request::Break`] was aimed is disconnected. The process must send the break to
+    /// the open given here, which shares the same lease.
     Redirect {
         /// The process that has the other open, as a server id in Samba's format.
         receiver: [u8; 24],
@@ -787,8 +797,8 @@ fields!(structures:
     RootDetails { errno, resolved, has_other_path }
 );
 
-/// Encodes a length or count. The fallback value is never sent, because a frame with such a large count would
-/// be rejected as too long.
+/// Encodes a length or count as a `u32`. A larger count is clamped to `u32::MAX`, but is never sent, because
+/// its frame is rejected as too long.
 fn encode_count(count: usize, put: &mut dyn FnMut(&[u8])) {
     u32::try_from(count).unwrap_or(u32::MAX).encode(put);
 }

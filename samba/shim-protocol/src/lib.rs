@@ -73,9 +73,9 @@ pub const OBSERVE_LINK: &str = "observe";
 /// The name of the shim's thread in `ps -T`. An `smbd` with this thread is controlled by a sidecar.
 pub const THREAD_NAME: &std::ffi::CStr = c"holdfast-fence";
 
-/// The delay between the end of the service lease and the self-fence timer killing a stopped or hung
-/// listening process. A hung listener affects only new clients, so it gets as much time as remediation allows
-/// for failing connection attempts.
+/// How long after the end of the service lease the self-fence timer kills the listening `smbd` process, if
+/// that process is stopped or hung. A hung listener affects only new clients, so the delay is as long as the
+/// time for which remediation tolerates failing connection attempts.
 pub const LISTENER_TIMER_DELAY: std::time::Duration = std::time::Duration::from_secs(60);
 
 /// The name of the threads in `smbd` that run the syncs for which no client waits.
@@ -90,7 +90,7 @@ pub const SOCKET_FILE: &str = "private/shim.sock";
 /// The shared page in the run directory.
 pub const PAGE_FILE: &str = "private/page";
 
-/// The file mode (`st_ex_mode`) that the sidecar writes into an orphan's record when it places the orphan. No
-/// real file has this mode, so Samba refuses the reclaim unless the shim has verified the file and replaced
-/// the value.
+/// A placeholder file mode (`st_ex_mode`), which the sidecar uses when it writes the record of an orphaned
+/// open into Samba's databases. No real file has this mode, so Samba refuses to give the open back to its
+/// client unless the shim has verified the file and replaced the placeholder with the real mode.
 pub const MODE_TO_BE_READ: u64 = u64::from_le_bytes(*b"HOLDFAST");

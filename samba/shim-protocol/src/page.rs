@@ -16,7 +16,7 @@
 //!      44        4  node_slot                    0 ..= 7: this node uses ids ≡ slot (mod 8); 0xFF none
 //!      48        4  in_use_version               odd while in_use_record is being changed
 //!      52        4  in_use_len                   bytes used of in_use_record
-//!      56        4  look_at_all                  1: ask before reading the record of any open
+//!      56        4  look_at_all                  flags: the kinds of access before which smbd must ask
 //!      60        4  locking_prelude              fixed_len, then item_len, 16 bits each; 0 until it is known
 //!      64     1024  in_use_record                an open_global value of an open "in use"
 //!    1088        8  incarnation                  of the bound instance, for a restarted sidecar
@@ -65,19 +65,20 @@ use std::{fmt, io, mem, ptr};
 /// The version of the layout above.
 pub const LAYOUT_VERSION: u32 = 6;
 
-/// The bytes before the filter.
+/// The length in bytes of the page's header, which precedes the Bloom filter.
 const HEADER_LEN: usize = mem::size_of::<PageLayout>();
 
 /// The maximum length of the record for [`PageWriter::set_allocator`]. An `open_global` record that is not
 /// durable has about 260 bytes in all supported versions of Samba.
 pub const IN_USE_RECORD_MAX: usize = 1024;
 
-/// The flags in `look_at_all`.
+/// The bits of the page's `look_at_all` field. Each bit makes `smbd` ask the sidecar before one kind of
+/// operation: reading an open's record, locking a tracked file's share modes, or opening a file.
 const ALL_OPENS: u32 = 1;
 const ALL_FILES: u32 = 2;
 const NEW_OPENS: u32 = 4;
 
-/// The flags in `storage`.
+/// The bits of the page's `storage` field, one for each field of `StorageTraits`.
 const IS_FENCED: u32 = 1;
 const HAS_SESSIONS: u32 = 2;
 const HAS_LATE_WRITES: u32 = 4;
@@ -88,8 +89,9 @@ pub const NODE_SLOTS: u32 = 8;
 const MAGIC: u64 = u64::from_le_bytes(*b"HOLDFAST");
 const NO_SLOT: u32 = 0xFF;
 
-/// The filter has one word for each open that the cluster allows, within these bounds. An open has up to four
-/// keys, so the false positive rate is 1.4 % at the maximum number of opens.
+/// The bounds on the size of the Bloom filter, in 64-bit words. Within these bounds, the filter has one word
+/// for each open that the cluster allows. An open adds up to four keys, so the false positive rate is 1.4 %
+/// at the maximum number of opens.
 const FILTER_WORDS_MIN: usize = 1 << 12;
 const FILTER_WORDS_MAX: usize = 1 << 22;
 
@@ -150,7 +152,7 @@ impl PageLayout {
     }
 }
 
-/// What `smbd` has to know about the declared kind of storage.
+/// The properties of the shared storage that affect how `smbd` has to behave.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StorageTraits {
     /// Whether a storage fence can discard data that this machine has buffered.
@@ -170,13 +172,14 @@ pub struct Limits {
     pub opens_max: usize,
 }
 
-/// The first part of a value in `locking.tdb`. It lists the processes that wait for the record or hold its
-/// lock, so it is not replicated. The prelude begins with the number of items in that list, as a u32.
+/// The format of the prelude, which is the first part of each value in `locking.tdb`. The prelude lists the
+/// processes that wait for the record or hold its lock, so it is not replicated. It begins with the number of
+/// items in that list, as a u32.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Prelude {
-    /// Length without items, including the count.
+    /// The length in bytes of a prelude whose list is empty. It includes the item count.
     pub fixed_len: u16,
-    /// Length of one item.
+    /// The length in bytes of each item in the prelude's list of processes.
     pub item_len: u16,
 }
 
@@ -228,8 +231,8 @@ pub fn now_ns() -> u64 {
     here_ns.saturating_add_signed(-clock_offset_ns())
 }
 
-/// Converts a time of [`now_ns`] to this process's [`CLOCK`], for a timer. The result is never 0, which would
-/// disarm the timer.
+/// Converts a time returned by [`now_ns`] to a time on this process's [`CLOCK`], by adding the offset of the
+/// time namespace. The result is used to set a timer, so it is never 0, which would disarm the timer.
 pub fn on_own_clock(time_ns: u64) -> u64 {
     time_ns.saturating_add_signed(clock_offset_ns()).max(1)
 }
@@ -251,15 +254,16 @@ fn boot_offset_in(offsets: &str) -> Option<i64> {
     })
 }
 
-/// The tag of an instance in the page. It is never 0, which means "none".
+/// Shortens the id of an `smbd` instance to the 8-byte tag that is stored in the page. The tag is never 0,
+/// because 0 means that no instance may serve.
 fn instance_tag(instance: &[u8; 16]) -> u64 {
     let [a, b, c, d, e, f, g, h, ..] = *instance;
     u64::from_le_bytes([a, b, c, d, e, f, g, h]).max(1)
 }
 
-/// The hash that selects the bit of a file id or lease key: 64-bit FNV-1a. Both sides compute it, so it is
-/// part of the layout. A client that chooses colliding lease keys only causes unnecessary requests for its
-/// own stores.
+/// Hashes a key for the Bloom filter, with 64-bit FNV-1a. The shim and the sidecar must compute the same
+/// hash, so the algorithm is part of the page layout. It need not resist collisions: a client that chooses
+/// colliding lease keys only makes its own `smbd` send unnecessary requests to the sidecar.
 pub fn key_hash(key: &[u8]) -> u64 {
     const OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
     const PRIME: u64 = 0x0000_0100_0000_01b3;
@@ -272,8 +276,8 @@ pub enum FilterKey<'a> {
     /// A tracked persistent id. Processes ask the sidecar before they store or delete the record with this
     /// id, and never allocate the id for a new open.
     Open(u32),
-    /// An open that may belong to another node, now or earlier. Under CTDB, processes ask before they read
-    /// its record ([`PageReader::must_ask_before_read`]).
+    /// The id of an open that may belong, or may have belonged, to another node. Under CTDB, processes ask
+    /// the sidecar before they read the open's record ([`PageReader::must_ask_before_read`]).
     RemoteOpen(u32),
     /// A tracked file id: processes ask before they change its `locking` and `brlock` records.
     File(&'a [u8]),
@@ -300,8 +304,8 @@ impl FilterKey<'_> {
     }
 }
 
-/// The kind of a [`FilterKey`], followed by the key of a record. It has room for the longest key, which is
-/// the 32-byte key of a lease.
+/// An encoded [`FilterKey`]: one byte that identifies the variant, followed by the key of a record. The array
+/// has room for the longest record key, which is the 32-byte key of a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Key([u8; 33]);
 
@@ -347,13 +351,15 @@ impl std::error::Error for PageError {
 pub struct PageWriter {
     mapping: Arc<Mapping>,
     keys: HashSet<Key>,
-    /// For each bit, the number of `keys` that share it; never zero.
+    /// Maps the index of a bit in the Bloom filter to the number of `keys` that have set it. An entry is
+    /// removed when its count drops to zero.
     keys_of_bit: HashMap<usize, u32>,
 }
 
 impl PageWriter {
-    /// Opens the page, or creates one if there is none with this layout. An existing page keeps its contents,
-    /// which remain valid for running processes. Its bits stay set until [`Self::clear_stale_bits`].
+    /// Opens the page, or creates it if the file is missing or has a different layout. An existing page keeps
+    /// its contents, because running `smbd` processes still rely on them. The bits that an earlier sidecar
+    /// set in the Bloom filter stay set until [`Self::clear_stale_bits`] is called.
     ///
     /// # Errors
     ///
@@ -367,15 +373,17 @@ impl PageWriter {
         Ok(Self { mapping: Arc::new(mapping), keys: HashSet::new(), keys_of_bit: HashMap::new() })
     }
 
-    /// A writer of the service lease in this page, for another thread.
+    /// Returns a separate handle through which another thread can update the service lease in this page.
     pub fn lease(&self) -> LeaseWriter {
         LeaseWriter { mapping: Arc::clone(&self.mapping) }
     }
 
-    /// Sets the slot of this node. `in_use_record` is the value that the shim returns to Samba's allocator
-    /// for an id that this node must not use. The installed Samba must be able to decode it as the record of
-    /// an open in use. (Samba 4.17 dereferences a null pointer if a client asks for an id whose record is
-    /// invalid.)
+    /// Restricts Samba to allocating the persistent ids in `slot`.
+    ///
+    /// When Samba's allocator looks up an id that this node must not use, the shim returns `in_use_record`,
+    /// so that the id appears to be taken. The installed Samba must be able to decode these bytes as the
+    /// record of an open in use. (Samba 4.17 dereferences a null pointer if a client asks for an id whose
+    /// record is invalid.)
     ///
     /// # Panics
     ///
@@ -399,13 +407,14 @@ impl PageWriter {
         layout.node_slot.store(u32::from(slot.get()), Ordering::SeqCst);
     }
 
-    /// Makes the main process of `smbd` fork a process that asks for files to delete.
+    /// Makes the main process of `smbd` fork a deleter: a helper that finishes the file deletions that dead
+    /// processes have left pending.
     pub fn want_deleter(&mut self) {
         self.mapping.layout().deleters_wanted.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Sets the source port of the sidecar's SMB connection. The `smbd` process that accepts a local
-    /// connection from this port asks the sidecar for rehearsals to run.
+    /// Publishes the source port from which the sidecar connects to `smbd` to rehearse a takeover. The `smbd`
+    /// process that accepts a local connection from this port then asks the sidecar which rehearsals to run.
     pub fn set_rehearsal_port(&mut self, port: u16) {
         self.mapping.layout().rehearsal_port.store(port.into(), Ordering::SeqCst);
     }
@@ -416,8 +425,9 @@ impl PageWriter {
         self.mapping.layout().expected_until_ns.store(deadline_ns, Ordering::SeqCst);
     }
 
-    /// Sets the form of the prelude in `locking.tdb`, so that processes need not ask about stores that only
-    /// change the prelude.
+    /// Publishes the format of the prelude of a `locking.tdb` record, which lists the processes that lock or
+    /// wait for the record. With it, `smbd` can recognise a store that changes only the prelude, and need not
+    /// ask the sidecar about that store.
     pub fn set_locking_prelude(&mut self, prelude: Prelude) {
         let packed = u32::from(prelude.fixed_len) | u32::from(prelude.item_len) << 16;
         self.mapping.layout().locking_prelude.store(packed, Ordering::SeqCst);
@@ -429,8 +439,9 @@ impl PageWriter {
         self.mapping.layout().lock_len.store(lock_len, Ordering::SeqCst);
     }
 
-    /// Sets the minimum length of an `open_global` value of a durable open, in bytes. Shorter values are
-    /// stored without a request, unless their id is tracked. In a new page it is 0.
+    /// Publishes the minimum length in bytes of a durable open's `open_global` record. A shorter record
+    /// cannot belong to a durable open, so `smbd` stores it without asking the sidecar, unless the sidecar
+    /// tracks its id. In a new page, the minimum is 0.
     pub fn set_open_global_durable_min_len(&mut self, len: u32) {
         self.mapping.layout().open_global_durable_min_len.store(len, Ordering::SeqCst);
     }
@@ -441,8 +452,8 @@ impl PageWriter {
         self.set_look_at(ALL_OPENS, look_at_all);
     }
 
-    /// Sets whether processes must ask before they lock the share modes of a tracked file. This is needed
-    /// while some orphans may not have been placed in the share modes yet.
+    /// Sets whether `smbd` must ask the sidecar before it locks the share modes of a tracked file. This is
+    /// needed while orphaned opens may still be missing from Samba's share-mode records.
     pub fn set_ask_before_share_modes(&mut self, asks: bool) {
         self.set_look_at(ALL_FILES, asks);
     }
@@ -468,7 +479,8 @@ impl PageWriter {
         flags.store(if is_set { others | flag } else { others }, Ordering::SeqCst);
     }
 
-    /// Clears the bits that an earlier sidecar has left, except those of the keys that this writer tracks.
+    /// Clears every bit of the Bloom filter that does not belong to one of this writer's keys. Such bits are
+    /// left over from an earlier run of the sidecar.
     pub fn clear_stale_bits(&mut self) {
         let mut wanted = vec![0_u64; self.mapping.filter().len()];
         self.keys_of_bit.keys().for_each(|bit| wanted[bit / 64] |= 1 << (bit % 64));
@@ -507,9 +519,9 @@ impl PageWriter {
 /// What a restarted sidecar needs to know about the running instance of the SMB service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BoundService {
-    /// The instance.
+    /// The random id that identifies this run of `smbd`.
     pub instance: [u8; 16],
-    /// Its incarnation in the cluster.
+    /// The number that the cluster has assigned to this run of `smbd`.
     pub incarnation: u64,
     /// The process id of its main process.
     pub main_process: u32,
@@ -518,8 +530,8 @@ pub struct BoundService {
     pub main_process_started_at: u64,
 }
 
-/// The service lease as it is recorded in the page. The instance id is missing, because the page contains
-/// only part of it.
+/// The service lease as it is recorded in the page. Unlike `BoundService`, this type has no instance id,
+/// because the page stores only the first 8 bytes of that id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PageLease {
     /// See [`BoundService::incarnation`].
@@ -576,7 +588,8 @@ impl LeaseWriter {
         let layout = self.mapping.layout();
         let tag = instance_tag(&service.instance);
         if layout.instance_tag.load(Ordering::SeqCst) != tag {
-            // Processes of the previous instance must not mistake the new deadline for theirs.
+            // The lease passes to a different `smbd` instance. Revoke it first, so that the processes of the
+            // previous instance cannot mistake the new deadline for their own.
             self.unbind();
         }
         layout.incarnation.store(service.incarnation, Ordering::SeqCst);
@@ -591,7 +604,8 @@ impl LeaseWriter {
         self.mapping.layout().instance_tag.store(0, Ordering::SeqCst);
     }
 
-    /// Sets the deadline of the lease. It may be earlier than before; 0 kills the processes at once.
+    /// Sets the deadline of the service lease. Despite its name, this method can also shorten the lease. A
+    /// deadline of 0 kills the `smbd` processes at once.
     pub fn extend(&self, deadline_ns: u64) {
         self.mapping.layout().lease_deadline_ns.store(deadline_ns, Ordering::SeqCst);
     }
@@ -659,15 +673,18 @@ impl PageReader {
     pub fn serving_until(&self, instance: &[u8; 16]) -> Option<u64> {
         let layout = self.mapping.layout();
         let bound = || layout.instance_tag.load(Ordering::SeqCst) == instance_tag(instance);
-        // The tag is read twice. The writer sets it after the deadline, so the first read rules out a stale
-        // deadline. The writer clears it before it writes another instance's deadline, so the second read
-        // rules out a foreign deadline.
+        // Check the instance tag both before and after reading the deadline, because the sidecar may be
+        // passing the lease to another instance. The sidecar sets the tag after the deadline, so the first
+        // check ensures that we do not read an earlier instance's deadline. It clears the tag before it
+        // writes the next instance's deadline, so the second check ensures that we did not read a later
+        // instance's deadline.
         let before = bound();
         let lease_deadline_ns = layout.lease_deadline_ns.load(Ordering::SeqCst);
         (before && bound()).then_some(lease_deadline_ns)
     }
 
-    /// See [`PageWriter::expect_lease_until`].
+    /// The time until which an `smbd` without a service lease keeps its clients waiting. See
+    /// [`PageWriter::expect_lease_until`].
     pub fn lease_expected_until(&self) -> u64 {
         self.mapping.layout().expected_until_ns.load(Ordering::SeqCst)
     }
@@ -687,7 +704,8 @@ impl PageReader {
         self.mapping.layout().fence_tick_ns.load(Ordering::SeqCst)
     }
 
-    /// The form of the prelude in `locking.tdb`, if it is known.
+    /// The format of the prelude with which each `locking.tdb` record begins. Returns `None` until the
+    /// sidecar has published it.
     pub fn locking_prelude(&self) -> Option<Prelude> {
         let packed = self.mapping.layout().locking_prelude.load(Ordering::SeqCst);
         let prelude = Prelude { fixed_len: packed as u16, item_len: (packed >> 16) as u16 };
@@ -705,7 +723,8 @@ impl PageReader {
         self.mapping.layout().open_global_durable_min_len.load(Ordering::SeqCst) as usize
     }
 
-    /// The slot of this node, if it is known.
+    /// The slot that determines which persistent ids this node may allocate. Returns `None` until the sidecar
+    /// has published it.
     pub fn node_slot(&self) -> Option<NodeSlot> {
         let slot = self.mapping.layout().node_slot.load(Ordering::SeqCst);
         u8::try_from(slot).ok().and_then(NodeSlot::new)
@@ -732,16 +751,17 @@ impl PageReader {
         self.may_have(FilterKey::Open(persistent_id))
     }
 
-    /// Whether this open may belong, or may have belonged, to another node. The answer can be a false
-    /// positive, but never a false negative.
+    /// Whether a process must ask the sidecar before it reads this open's record, because the open may
+    /// belong, or may have belonged, to another node. The answer can be a false positive, but never a false
+    /// negative.
     pub fn must_ask_before_read(&self, persistent_id: u32) -> bool {
         let layout = self.mapping.layout();
         self.may_have(FilterKey::RemoteOpen(persistent_id))
             || layout.look_at_all.load(Ordering::SeqCst) & ALL_OPENS != 0
     }
 
-    /// Whether a process must ask the sidecar before it locks this file's share modes, because orphans may
-    /// not have been placed in them yet.
+    /// Whether a process must ask the sidecar before it locks this file's share-mode record, because orphaned
+    /// opens may still be missing from that record.
     pub fn must_ask_before_share_modes(&self, file_id: &[u8]) -> bool {
         self.mapping.layout().look_at_all.load(Ordering::SeqCst) & ALL_FILES != 0
             && self.may_track_file(file_id)
@@ -773,8 +793,8 @@ impl PageReader {
         self.may_have(FilterKey::SharedFile(file_id))
     }
 
-    /// Whether this file may have to be deleted for a dead process. The answer can be a false positive, but
-    /// never a false negative.
+    /// Whether a dead process may have left a pending deletion of this file. The answer can be a false
+    /// positive, but never a false negative.
     pub fn may_delete_file(&self, file_id: &[u8]) -> bool {
         self.may_track_file(file_id) && self.may_have(FilterKey::DeletedFile(file_id))
     }
@@ -916,7 +936,8 @@ impl Mapping {
 
     /// The words of the Bloom filter. The slice is never empty.
     fn filter(&self) -> &[AtomicU64] {
-        // SAFETY: as above, for the rest of the mapping.
+        // SAFETY: the filter occupies the rest of the mapping after the header, is aligned, and lives as long
+        // as `self`. Its words are atomic, so writes by another process are not a data race.
         unsafe { std::slice::from_raw_parts(self.layout.add(1).cast().as_ptr(), (self.len - HEADER_LEN) / 8) }
     }
 }
@@ -1142,7 +1163,7 @@ mod tests {
         std::fs::remove_file(dir.page()).expect("remove");
         let _writer = dir.writer();
         assert!(!reader.is_current(&path));
-        // The old mapping remains usable, and still grants nothing.
+        // The reader can still access its mapping of the deleted file, and finds no service lease there.
         assert_eq!(reader.serving_until(&[0; 16]), None);
     }
 }

@@ -26,7 +26,8 @@ impl RelativePath {
     }
 }
 
-/// The `path` of a share on this node, and the values of the variables that are known without a client.
+/// A share's `path` option on this node, together with the values of those `%` variables that can be
+/// determined without a connected client.
 #[derive(Clone, Copy, Debug)]
 pub struct ConfiguredPath<'a> {
     /// The path as it is written in `smb.conf`, including its variables.
@@ -44,9 +45,9 @@ pub struct ConfiguredPath<'a> {
 pub struct ShareRoot(CString);
 
 impl ShareRoot {
-    /// Returns `None` unless the configured path expands to `recorded` for some client. Samba records a root
-    /// with its symbolic links resolved, so this function may have to resolve the configured path too, which
-    /// can block.
+    /// Validates `recorded`, a share root taken from Samba's records. Returns `None` unless this node's
+    /// configured path could expand to that directory for some client. Samba records a root with its symbolic
+    /// links resolved, so this function may have to resolve the configured path too, which can block.
     #[must_use]
     pub fn new(recorded: &[u8], configured: ConfiguredPath<'_>) -> Option<Self> {
         let root = path(recorded);

@@ -73,13 +73,13 @@ pub struct CtdbFlags(pub u32);
 impl CtdbFlags {
     /// Samba also keeps the record in a persistent database, for a persistent handle (since Samba 4.25).
     pub const PERSISTENT: u32 = 1;
-    /// A process is writing the record to the persistent database. While this flag is set, the server id of
-    /// that process is stored between the header and the value.
+    /// A process is copying the record to Samba's persistent database. While this flag is set, the server id
+    /// of that process is stored between the header and the value.
     pub const IN_PROGRESS: u32 = 2;
     /// Other nodes have copies of the record.
     pub const HAS_COPIES: u32 = 0x0001_0000;
-    /// Some of the other nodes' copies are not empty, so changes are mirrored to them. Only Holdfast sets
-    /// this.
+    /// At least one other node has a non-empty copy of the record, so changes to the record are mirrored to
+    /// the other nodes' copies. Only Holdfast sets this flag.
     pub const IS_SHARED: u32 = 0x0080_0000;
     /// CTDB_REC_RO_HAVE_READONLY: this copy is current, so Samba reads it without asking the cluster daemon.
     pub const IS_READABLE: u32 = 0x0200_0000;

@@ -11,7 +11,8 @@ pub struct Release {
     pub minor: u32,
     /// The layout of its records.
     pub layout: Layout,
-    /// Samba's own description of its stored structures; see [`Self::differences`].
+    /// The expected fields of the structures that this version stores in its databases, as Samba prints them.
+    /// [`Self::differences`] compares an installed Samba with this list.
     pub fields: &'static str,
     /// `SMB_VFS_INTERFACE_VERSION`.
     pub vfs_interface: i32,
@@ -23,7 +24,8 @@ pub struct Release {
     pub caches_dos_attributes: bool,
     /// Whether the VFS has the operation `rename_stream`.
     pub renames_streams: bool,
-    /// Whether a connection without a client is made by `create_conn_struct_chdir`.
+    /// Whether Samba uses `create_conn_struct_chdir`, which returns a wrapper around the connection, to
+    /// connect to a share without a client. Older versions use `create_conn_struct_tos_cwd`.
     pub wraps_connections: bool,
 }
 
@@ -45,7 +47,7 @@ pub struct Layout {
     pub open_has_create_action: bool,
     /// Whether a share-mode entry has `private_options`.
     pub entry_has_private_options: bool,
-    /// Whether a mark for deletion has the lease key of the parent directory.
+    /// Whether the token that marks a file for deletion includes the lease key of the parent directory.
     pub marks_have_lease_keys: bool,
     /// Whether `smbd` delays updates of the write time. If so, the share modes, the cookie and `fsp_flags`
     /// have extra members that track the pending update.
@@ -53,7 +55,8 @@ pub struct Layout {
     /// Whether Samba stores version 1 of its structures. That version adds persistent handles, refers to
     /// inner structures by pointer, and no longer duplicates timestamps.
     pub has_version_1: bool,
-    /// Whether the flags of the share modes summarise write and handle caching, besides read caching.
+    /// Whether the flags of a share-mode record say if any open of the file has write or handle caching.
+    /// Older versions have such a flag only for read caching.
     pub summarises_all_caching: bool,
     /// Whether `smbd` keeps a disconnected open that has byte-range locks but no write caching. Newer
     /// versions close such an open, as Windows does (smbtorture's durable-open.lock-noW-lease).
@@ -166,12 +169,11 @@ impl Release {
     /// The known versions, the oldest first.
     pub const ALL: &[Self] = &[V4_17, V4_19, V4_20, V4_21, V4_22, V4_23, V4_24, V4_25];
 
-    /// The prefix that marks a line as naming a structure member at an unexpected offset. Such lines are
-    /// input to [`Self::differences`].
+    /// In the input to [`Self::differences`], a line with this prefix names a structure member that is not at
+    /// its expected offset.
     pub const MOVED: &str = "moved ";
 
-    /// The prefix that marks a line as naming a symbol that Samba lacks. Such lines are input to
-    /// [`Self::differences`].
+    /// In the input to [`Self::differences`], a line with this prefix names a symbol that Samba lacks.
     pub const MISSING: &str = "missing ";
 
     /// The row for a version in Samba's format, such as `4.17.12-Debian`. Returns `None` if it is unknown.

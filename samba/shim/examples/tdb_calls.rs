@@ -62,13 +62,15 @@ type Fetch = unsafe extern "C" fn(*mut c_void, Data) -> Data;
 type ParseRecord = unsafe extern "C" fn(*mut c_void, Data, Parser, *mut c_void) -> c_int;
 
 fn main() {
-    // RTLD_GLOBAL puts libtdb into the scope of the lookups below, behind any preloaded library.
+    // Load libtdb with RTLD_GLOBAL, so that `dlsym` finds its functions. A preloaded library such as the shim
+    // still takes precedence.
     // SAFETY: the name is a C string.
     let libtdb = unsafe { libc::dlopen(c"libtdb.so.1".as_ptr(), libc::RTLD_NOW | libc::RTLD_GLOBAL) };
     if libtdb.is_null() {
         std::process::exit(NO_LIBTDB);
     }
-    // Only the shim defines this function here. Calling it makes the shim treat this program as `smbd`.
+    // Call `pidfile_create` as `smbd` does, so that the shim treats this program as `smbd`. We do not link
+    // Samba, so the function exists only if the shim is preloaded.
     // SAFETY: both arguments are C strings.
     unsafe {
         if let Some(create) = symbol::<unsafe extern "C" fn(*const c_char, *const c_char)>(c"pidfile_create")
@@ -196,7 +198,8 @@ fn block(time: Duration) -> Option<String> {
     Some("ok".to_owned())
 }
 
-/// The parent waits for the child and ends with the same status. The child continues to read.
+/// Forks the process. The child goes on reading commands, while the parent waits for the child and exits with
+/// the same status.
 fn fork() -> Option<String> {
     // SAFETY: the only other thread is the shim's, which holds no lock that the child needs.
     match unsafe { libc::fork() } {

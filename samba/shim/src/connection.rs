@@ -44,19 +44,20 @@ use crate::self_fence::event::Event;
 use crate::self_fence::exclusive::Exclusive;
 use crate::self_fence::instance::{self, Process};
 
-/// How long an unbound process waits for a reply. This is longer than the cluster needs to elect a leader and
-/// to declare a node down, and short enough that the client gets the refusal. Samba's own clients give up a
-/// tree connect after 20 s, Windows after 60 s.
+/// How long a process that has no service lease yet waits for the sidecar's reply. This is longer than the
+/// cluster needs to elect a leader and to declare a node down, but short enough that the SMB client gets an
+/// error before it times out. Samba's own clients give up a tree connect after 20 s, Windows after 60 s.
 const UNBOUND_WAIT_MAX_NS: u64 = 15_000_000_000;
 
-/// How long to wait for a connection before the self-fence thread is woken again.
+/// How long a request waits for the self-fence thread to connect to the sidecar before waking that thread
+/// again.
 const RECONNECT_INTERVAL_NS: u64 = 20_000_000;
 
 /// How long a process waits before it retries a refused hello. The refusal may be temporary, but hundreds of
 /// processes must not flood the sidecar with retries.
 const REFUSAL_BACKOFF_NS: u64 = 1_000_000_000;
 
-/// The longest sleep between two checks of the self-fence.
+/// The longest time that a process sleeps on the sidecar's socket before it checks its service lease again.
 const SLEEP_MAX_MS: c_int = 1000;
 
 /// The length of the longest reply to a hello: a refusal with its error.
@@ -73,8 +74,9 @@ const DESCRIPTOR_MIN: c_int = 500;
 /// The request id of Hello. Other requests have higher ones.
 const HELLO_ID: u32 = 0;
 
-/// Sends a request and waits for the reply. Does not return if this process has lost its service lease.
-/// Returns `None` if an unbound process times out.
+/// Sends a request to the sidecar and waits for the reply. If this process has lost its service lease, it is
+/// terminated instead. Returns `None` on a timeout, which is possible only before the process has obtained a
+/// lease.
 ///
 /// A [passive](self_fence::is_passive) process sends no request, and always gets `Proceed`.
 pub(crate) fn ask(request: &Request) -> Option<Reply> {
@@ -82,12 +84,14 @@ pub(crate) fn ask(request: &Request) -> Option<Reply> {
     if deferred::before_request(request) { Some(Reply::Proceed) } else { ask_now(request, Vec::new()) }
 }
 
-/// Sends a request without first sending any deferred reports. The records in `expected` are sent with it,
-/// because the sidecar will probably need them.
+/// Like `ask`, but does not first send the reports that are queued in `deferred`. `expected` holds the
+/// database records that the sidecar will probably need. They are sent along with the request to save a round
+/// trip.
 fn ask_now(request: &Request, expected: Vec<Record>) -> Option<Reply> {
     if !self_fence::is_passive() {
         let reply = ask_sidecar(request, expected);
-        // The process may have become passive while it waited for the reply.
+        // Check again, because the process may have become passive (for example, by a switch to observe mode)
+        // while it waited. A passive process ignores the reply and always proceeds.
         if !self_fence::is_passive() {
             return reply;
         }
@@ -100,7 +104,7 @@ fn ask_now(request: &Request, expected: Vec<Record>) -> Option<Reply> {
 fn frame_of(request: &Request, records: Vec<Record>, request_id: u32) -> Option<Vec<u8>> {
     let mut frame = Vec::new();
     if !records.is_empty() {
-        // Records that do not fit are left out. The sidecar will ask for them.
+        // Ignore an encoding error: the records are optional, and the sidecar asks for any that it needs.
         let _ = Request::Records { records }.encode(request_id, &mut frame);
     }
     request.encode(request_id, &mut frame).ok()?;
@@ -108,8 +112,8 @@ fn frame_of(request: &Request, records: Vec<Record>, request_id: u32) -> Option<
 }
 
 fn ask_sidecar(request: &Request, expected: Vec<Record>) -> Option<Reply> {
-    // Give up if there is no instance. That happens if the run directory is unusable, and there is then no
-    // sidecar to ask.
+    // Give up if the shim could not be initialised. That happens if the run directory is unusable, in which
+    // case the sidecar cannot be reached.
     instance::current()?;
     if !self_fence::is_armed() {
         Problem::NoSelfFence.log_once();
@@ -128,7 +132,8 @@ fn reply_to(request: &Request, expected: Vec<Record>) -> Option<Reply> {
     let wait = Wait::begin();
     loop {
         let connections = CONNECTED.times();
-        // The connection is released after each attempt, so that the self-fence thread can reconnect.
+        // Lock `CONNECTION` for only one attempt at a time, so that the self-fence thread can reconnect to
+        // the sidecar between attempts.
         let conversed = CONNECTION.with(|connection| connection.converse(request_id, &frame, &wait));
         let waits_on = match conversed {
             Ok(answer) => return Some(answer),
@@ -158,7 +163,8 @@ pub(crate) fn keep_connected() {
     if self_fence::is_without_service() {
         client::reset();
     }
-    // Skip the check if another thread is using the connection: that thread will notice a failure itself.
+    // Use `try_with` to avoid blocking. If another thread is using the connection to the sidecar, that thread
+    // will notice by itself if the connection is broken.
     let is_new = CONNECTION.try_with(|connection| {
         if connection.is_broken() {
             connection.disconnect();
@@ -174,7 +180,8 @@ pub(crate) fn keep_connected() {
     }
 }
 
-/// Closes the parent's connection in a child. The sidecar would otherwise not notice the parent's exit.
+/// Runs in a forked child, and closes the inherited copy of the parent's connection to the sidecar. If the
+/// copy stayed open, the sidecar would not notice when the parent exits.
 pub(crate) extern "C" fn disinherit() {
     // SAFETY: called directly after the fork, by the only thread.
     keeping_errno(|| unsafe { CONNECTION.take_over() }.disconnect());
@@ -204,10 +211,10 @@ pub(crate) fn begin() {
     let _ = hello.encode(HELLO_ID, &mut connection.hello);
 }
 
-/// Signalled whenever the self-fence thread has connected.
+/// Signalled whenever the self-fence thread has established a new connection to the sidecar.
 static CONNECTED: Event = Event::new();
 
-/// Whether the last wait has timed out.
+/// Whether a request has timed out since the sidecar last accepted this process's hello.
 static TIMED_OUT: AtomicBool = AtomicBool::new(false);
 
 static CONNECTION: Exclusive<Connection> = Exclusive::new(Connection {
@@ -221,7 +228,7 @@ static CONNECTION: Exclusive<Connection> = Exclusive::new(Connection {
     refused: None,
 });
 
-/// The connection of this process.
+/// The state of this process's connection to the sidecar.
 struct Connection {
     /// The socket, or -1 while there is no connection.
     fd: c_int,
@@ -339,8 +346,8 @@ impl Connection {
             encoded.map_err(|_| TdbError::Oom)
         });
         if let Err(tdb_error) = records {
-            // If this allocation fails too, nothing is sent, and the next request cancels the current
-            // request.
+            // Tell the sidecar to abandon the request. If there is no memory even for this message, we send
+            // nothing, and the sidecar abandons the request when our next request arrives.
             let _ = Request::Abandon { tdb_error }.encode(self.request_id, &mut frame);
         }
         self.send(&frame, wait)?;
@@ -351,7 +358,8 @@ impl Connection {
     /// sent. This neither waits nor allocates memory.
     fn send_timer_kill(&mut self, pid: u32) -> bool {
         self.timer_kill.clear();
-        // The frame is so short that a Unix socket accepts either all of it or nothing.
+        // There is no need to handle a partial write: the frame is so short that a Unix socket accepts either
+        // all of it or nothing.
         self.timer_kill.capacity() > 0
             && Request::TimerKill { pid }.encode(HELLO_ID, &mut self.timer_kill).is_ok()
             && self.send_some(&self.timer_kill).is_some()
@@ -379,7 +387,8 @@ impl Connection {
         // SAFETY: the address is valid for its length.
         let connected = unsafe { libc::connect(fd, address, address_len) } == 0;
         match file_of(fd) {
-            // A new connection has space for a few bytes, so a partial write means an error.
+            // The hello always fits into the empty buffer of a new socket, so we treat a partial write as an
+            // error.
             Some(file) if connected && self.send_some(&self.hello) == Some(self.hello.len()) => {
                 self.file = file;
                 Ok(())
@@ -423,7 +432,8 @@ impl Connection {
                 _ => {}
             }
         }
-        // Poll for the hangup. A read would return unread data first and miss the end of the stream.
+        // Use `poll` to find out whether the sidecar has hung up. A read would not show the hangup while
+        // there is unread data in the socket.
         let mut entry = libc::pollfd { fd: self.fd, events: libc::POLLRDHUP, revents: 0 };
         // SAFETY: the call gets exactly one `pollfd`, which is writable.
         let ready = unsafe { libc::poll(&mut entry, 1, 0) };
@@ -440,10 +450,12 @@ impl Connection {
         if !(HEADER_LEN..=HELLO_RESPONSE_LEN_MAX).contains(&len) {
             return Some(NONSENSE);
         }
-        // Consume the reply: a process that exits with unread data resets the connection.
+        // So far we have only peeked at the reply. Now remove it from the socket, because the sidecar would
+        // see a connection reset if this process exited with unread data.
         let answer = answer.get_mut(..len)?;
         self.receive_whole(answer, 0)?;
-        // Decoding a reply of this length never allocates memory.
+        // The self-fence thread, which runs this code, must not allocate memory. Decoding is safe here,
+        // because such a short reply needs no allocation.
         Some(Reply::decode(answer).map_or(NONSENSE, |(_, reply)| reply))
     }
 
@@ -475,8 +487,8 @@ impl Connection {
         usize::try_from(sent).ok()
     }
 
-    /// The next reply to this request. Replies to earlier requests are ignored, except for `SelfFence`, which
-    /// always takes effect.
+    /// Waits for the sidecar's next reply to `request_id`. Replies to earlier requests are skipped. A
+    /// `SelfFence` reply terminates the process regardless of its request id, unless the process is passive.
     fn receive(&mut self, request_id: u32, wait: &Wait) -> Result<Reply, Failure> {
         let mut chunk = [0_u8; 4096];
         loop {
@@ -504,7 +516,8 @@ impl Connection {
     }
 }
 
-/// The records that the sidecar needs, as they are stored now.
+/// Reads the current values of the records with these keys from Samba's databases, to send them to the
+/// sidecar.
 pub(crate) fn records_of(keys: Vec<RecordKey>) -> Result<Vec<Record>, TdbError> {
     let mut records = Vec::new();
     for RecordKey { database, key } in keys {
@@ -568,8 +581,9 @@ impl Wait {
         self.check()
     }
 
-    /// Wakes the self-fence thread, and waits up to [`RECONNECT_INTERVAL_NS`] for it to reconnect.
-    /// `connections` is the number of connections that it had made before.
+    /// Wakes the self-fence thread, and waits up to [`RECONNECT_INTERVAL_NS`] for it to reconnect to the
+    /// sidecar. `connections` is the value of `CONNECTED.times()` before the failed attempt, so that a
+    /// reconnect since then is not missed.
     fn for_connection(&self, connections: u32) -> Result<(), Failure> {
         self_fence::wake_thread();
         CONNECTED.wait(connections, RECONNECT_INTERVAL_NS);

@@ -14,6 +14,8 @@
 //! | `response` | what has to happen before a client gets a response |
 //! | `reclaim`, `moved_file`, `create_contexts` | a reclaim, and the comparison of its file |
 //! | `stale_leases` | the leases that Samba leaves behind for disconnected opens |
+//! | `persistent_locks` | the byte-range locks of persistent handles whose clients are away |
+//! | `sticky_time` | a write time that a client has set, when a write is interrupted |
 //! | `deletion` | files that a dead process should have deleted |
 //! | `rehearsal` | dry runs of a tree connect and of a reclaim |
 //! | `impersonation` | connections to shares without a client, for deletions and rehearsals |
@@ -87,7 +89,8 @@ use crate::self_fence::{self, instance};
 const NAME: &CStr = c"holdfast";
 
 thread_local! {
-    /// The result of the last [`lp_vfs_objects`].
+    /// Owns the list of module names that [`lp_vfs_objects`] last returned, so that Samba's pointer to it
+    /// stays valid.
     static MODULES: ManuallyDrop<RefCell<Vec<*const c_char>>> = const { ManuallyDrop::new(RefCell::new(Vec::new())) };
 }
 
@@ -115,7 +118,8 @@ pub(crate) fn start() {
 #[unsafe(no_mangle)]
 unsafe extern "C" fn lp_vfs_objects(share: c_int) -> *const *const c_char {
     static IS_REGISTERED: OnceLock<bool> = OnceLock::new();
-    // A negative share number stands for the defaults in `[global]`.
+    // Leave the list unchanged if the shim is inactive, or if Samba asks for the defaults in `[global]`,
+    // which it does with a negative share number.
     if share < 0 || instance::current().is_none() {
         // SAFETY: the caller's arguments are passed through.
         return unsafe { smbd::lp_vfs_objects(share) };

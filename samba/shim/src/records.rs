@@ -1,6 +1,6 @@
-//! The functions of libtdb that this library interposes, by which it sees Samba's records. Each has the C
-//! signature and the contract of libtdb's function with the same name. The comments describe only what the
-//! shim adds.
+//! Interposes libtdb's functions, so that the shim sees Samba's accesses to its records. Each function has
+//! the same C signature and contract as its namesake in libtdb. The comments describe only what the shim
+//! adds.
 
 #![expect(unsafe_code, reason = "these are C functions")]
 
@@ -31,10 +31,12 @@ use crate::{connection, module, self_fence};
 /// for that lock.
 const HASH_SIZE: c_int = 10007;
 
-/// The longest record whose report is postponed. All records of a report must fit into one frame.
+/// The maximum length of a record whose report to the sidecar may be postponed. The limit is needed because
+/// an open's postponed records are sent together, and must fit into one protocol frame.
 const POSTPONED_LEN_MAX: usize = shim_protocol::frame::MAX_FRAME / 8;
 
-/// Remembers which database was opened. Opening any of the five watched databases starts the instance.
+/// Opens a database, and remembers its context if it is one of the five databases that the shim watches. The
+/// first such open also initialises the shim in this `smbd`.
 ///
 /// # Safety
 ///
@@ -55,7 +57,7 @@ unsafe extern "C" fn tdb_open_ex(
     let file = file_name
         .and_then(DatabaseFile::from_name)
         .filter(|_| keeping_errno(|| instance::join(begin, connection::disinherit)));
-    // The records of an unknown Samba are not watched.
+    // Do not watch the database if the Samba version is unknown, because its records could not be decoded.
     let file = file.filter(|_| !version::is_unknown());
     let hash_size = if hash_size == 0 && file.is_some() { HASH_SIZE } else { hash_size };
     // SAFETY: the caller's arguments are passed through.
@@ -66,8 +68,9 @@ unsafe extern "C" fn tdb_open_ex(
         if let Some(file) = file
             && !context.is_null()
         {
-            // Samba lets all users read some of these files. A user who can read a file can also lock it, and
-            // so stop every process that uses it.
+            // Make the database accessible only to its owner. Samba leaves some databases world-readable, and
+            // any user who can read a database can also lock it, which would block every process that uses
+            // it.
             // SAFETY: `name` is a C string.
             unsafe { libc::chmod(name, 0o600) };
             databases::remember(file, context);
@@ -77,7 +80,7 @@ unsafe extern "C" fn tdb_open_ex(
     context
 }
 
-/// Initialises a process of an instance.
+/// Sets up the shim's per-process state, in the main `smbd` process or in a forked child.
 fn begin() {
     chain_locks::begin();
     own_opens(|own| *own = Default::default());
@@ -85,8 +88,8 @@ fn begin() {
     self_fence::begin(connection::keep_connected);
 }
 
-/// Adopts a child. Samba calls this in each child that continues to run `smbd`, as opposed to executing
-/// another program.
+/// Sets up the shim in a newly forked child. Samba calls `tdb_reopen_all` in each child that continues to run
+/// `smbd`, but not in children that execute another program.
 ///
 /// # Safety
 ///
@@ -110,7 +113,7 @@ unsafe extern "C" fn tdb_close(tdb: *mut Context) -> c_int {
     unsafe { libtdb::tdb_close(tdb) }
 }
 
-/// Asks the sidecar first if the store concerns the cluster.
+/// Stores a record. If the change concerns the cluster, the sidecar is asked for approval first.
 ///
 /// # Safety
 ///
@@ -125,7 +128,8 @@ unsafe extern "C" fn tdb_store(tdb: *mut Context, key: Data, dbuf: Data, flag: c
     unsafe { libtdb::tdb_store(tdb, key, dbuf, flag) }
 }
 
-/// Asks the sidecar first if the store concerns the cluster. The value consists of several pieces.
+/// Stores a record whose value is given in several pieces. If the change concerns the cluster, the sidecar is
+/// asked for approval first.
 ///
 /// # Safety
 ///
@@ -151,7 +155,7 @@ unsafe extern "C" fn tdb_storev(
     unsafe { libtdb::tdb_storev(tdb, key, dbufs, num_dbufs, flag) }
 }
 
-/// Asks the sidecar first if the delete concerns the cluster.
+/// Deletes a record. If the deletion concerns the cluster, the sidecar is asked for approval first.
 ///
 /// # Safety
 ///
@@ -168,7 +172,8 @@ unsafe extern "C" fn tdb_delete(tdb: *mut Context, key: Data) -> c_int {
     unsafe { libtdb::tdb_delete(tdb, key) }
 }
 
-/// Asks the sidecar first if this process may not read the record yet.
+/// Locks a record's hash chain. If the record may not be ready to read, for example during a takeover, this
+/// first waits for the sidecar's permission.
 ///
 /// # Safety
 ///
@@ -206,7 +211,8 @@ unsafe extern "C" fn tdb_chainunlock(tdb: *mut Context, key: Data) -> c_int {
     result
 }
 
-/// If the shim refused the last call, returns the shim's error, which libtdb does not know.
+/// Returns the error of the last call on this database. If the shim refused that call, libtdb never saw it,
+/// so the error that the shim saved is returned instead.
 ///
 /// # Safety
 ///
@@ -220,7 +226,8 @@ unsafe extern "C" fn tdb_error(tdb: *mut Context) -> c_int {
     }
 }
 
-/// Returns a fake record for a persistent id that this node must not allocate.
+/// Passes a record to `parser`. If Samba looks up a persistent id that has no record but that this node must
+/// not allocate, the parser gets a fake record, so that the id appears to be in use.
 ///
 /// # Safety
 ///
@@ -260,13 +267,15 @@ unsafe extern "C" fn tdb_parse_record(
         // SAFETY: the key is readable during the call.
         && let Some(record) = in_use_record(unsafe { key.as_slice() }, &mut copy)
     {
-        // SAFETY: the parser gets the same as from libtdb: a key and a value that live during the call.
+        // SAFETY: the key and the value stay valid during the call, which is all that libtdb guarantees to a
+        // parser.
         return unsafe { parser(key, Data::from_slice(record), private_data) };
     }
     result
 }
 
-/// Returns a fake record for a persistent id that this node must not allocate.
+/// Fetches a record. If Samba looks up a persistent id that has no record but that this node must not
+/// allocate, this returns a fake record, so that the id appears to be in use.
 ///
 /// # Safety
 ///
@@ -307,7 +316,7 @@ fn in_use_record<'a>(key: &[u8], copy: &'a mut [u8; IN_USE_RECORD_MAX]) -> Optio
     concern::in_use_record(self_fence::page().filter(|_| !module::is_reclaim()), key, copy)
 }
 
-/// A caller's parser, with a flag whether libtdb has called it.
+/// Wraps the parser that was passed to `tdb_parse_record`, and records whether libtdb has called it.
 struct WatchedParser {
     parser: Parser,
     private_data: *mut c_void,
@@ -323,9 +332,9 @@ unsafe extern "C" fn call_watched(key: Data, data: Data, watched: *mut c_void) -
     unsafe { (watched.parser)(key, data, watched.private_data) }
 }
 
-/// Asks the sidecar if the store concerns the cluster. Returns `None` if the store may proceed, or else the
-/// result that the caller must return instead. CTDB's header is not part of the value, and a value that
-/// consists only of the header deletes the record.
+/// Asks the sidecar to approve a store that concerns the cluster. Returns `None` if the caller should go on
+/// to call libtdb, or else the result to return to Samba. In a clustered database, CTDB's header is stripped
+/// from the value, and storing only the header counts as a delete.
 ///
 /// # Safety
 ///
@@ -382,8 +391,8 @@ fn instead_of_storing(
     let open =
         open_of(database, key).map(|open| (open, own_opens(|own| own.store(open, module::is_claiming()))));
     let module::NewOpen { tree_id, deletes_file, file_state, file } = module::new_open();
-    // With directory leases, the share modes that Samba stored last are those of the parent directory. So
-    // name the new open's own file explicitly.
+    // A new open is sent to the sidecar together with the most recently noted share-mode record. With
+    // directory leases that would be the parent directory's record, so note the open's own file here.
     if let (Some((_, Intent::New)), Some(file)) = (open, file) {
         recent::note(Database::Locking, &file.key());
     }
@@ -400,8 +409,8 @@ fn instead_of_storing(
     })
 }
 
-/// Whether Samba may store this value now without asking, because the sidecar learns of it from a
-/// [`deferred`] report.
+/// Whether Samba may store this value without waiting for the sidecar. That is allowed if the sidecar will
+/// get the value later, in a [`deferred`] report.
 fn is_postponed(database: Database, key: &[u8], value: impl FnOnce() -> Option<Vec<u8>>) -> bool {
     databases::set_refused(database, None);
     let Some(module::Postponable { open, file, is_set_info }) = module::may_postpone(database, key) else {
@@ -429,8 +438,9 @@ fn instead_of_deleting(database: Database, key: &[u8]) -> Option<c_int> {
     instead_of(database, key, TdbWrite::Delete, |key| Some(Request::Delete { database, key }))
 }
 
-/// Asks the sidecar if the record concerns the cluster, and returns whether the read is refused. Never asks
-/// while holding a chain lock, because the reply may depend on a process that waits for that lock.
+/// Asks the sidecar for permission to read a record that concerns the cluster, and returns true if the read
+/// is refused. The request is skipped while this process holds a chain lock, because the reply may depend on
+/// another process that is waiting for that lock.
 ///
 /// # Safety
 ///
@@ -450,8 +460,8 @@ unsafe fn refuses_read(tdb: *mut Context, key: Data) -> bool {
     }
     keeping_errno(|| {
         let database = file.database;
-        // A reclaim need not wait for the share modes. It has already waited for its open, and all orphans of
-        // a file are placed together.
+        // During a reclaim, read the share modes without asking. The reclaim has already waited for the
+        // sidecar to restore its own open, and the sidecar restores all orphaned opens of a file together.
         if database == Database::Locking && module::is_reclaim() {
             return false;
         }
@@ -471,8 +481,9 @@ unsafe fn refuses_read(tdb: *mut Context, key: Data) -> bool {
     })
 }
 
-/// Delays an open while a write of a killed process may still reach its file. The check also covers the opens
-/// of other nodes, because Samba locks the share modes again after fetching them from another node.
+/// Delays the opening of a file while a write from a killed process may still reach that file. Looking at the
+/// local share-mode record is enough even for opens on other nodes: after fetching the record from another
+/// node, Samba locks it again, which repeats this check.
 fn wait_for_late_writes(key: &[u8]) -> Option<Reply> {
     let page = self_fence::page().filter(|page| page.storage().has_late_writes)?;
     let stored = databases::stored(Database::Locking, key).ok()?.unwrap_or_default();
@@ -519,7 +530,8 @@ fn instead_of(
             false => reply,
         };
         let error = match (reply, database, change) {
-            // For a new open, skip this store: the non-durable record from earlier in the CREATE remains.
+            // The cluster will not protect this open. If the open is new, report success without storing the
+            // durable record, which leaves the non-durable record from earlier in the CREATE in place.
             (Some(Reply::NotDurable), _, _) => {
                 return concern::global_id(key).is_some_and(module::withhold_durability).then_some(DONE);
             }
@@ -589,13 +601,15 @@ fn records_of_new_open() -> Vec<Record> {
 /// and then deletes the record of the open. The sidecar has to know only of the last step, unless the file
 /// has other opens.
 fn is_part_of_close(database: Database, key: &[u8]) -> bool {
-    // In a CTDB cluster, report every step, because other nodes use the same records.
+    // In a CTDB cluster, every record change of a CLOSE must be reported, because other nodes use the same
+    // records.
     if databases::context_of(database).is_some_and(|(_, file)| file.is_clustered) {
         return false;
     }
     match database {
         Database::Locking | Database::Brlock => module::closes_only_open(key),
-        // Samba stores the share modes before the lease, so the lease belongs to the file stored last.
+        // A lease's key does not identify its file. But Samba stores a file's share modes before its lease,
+        // so check the file whose share modes were stored last.
         Database::Leases => recent::is_of_last_file(module::closes_only_open),
         Database::OpenGlobal | Database::TconGlobal => false,
     }
@@ -646,7 +660,7 @@ fn relevant_change(request: Request) -> Result<Option<Request>, TdbError> {
     }
 }
 
-/// A copy; `None` if there is not enough memory.
+/// Copies `bytes` into a new vector. Returns `None` if there is not enough memory.
 fn copy_of(bytes: &[u8]) -> Option<Vec<u8>> {
     joined(&[], bytes)
 }
@@ -659,7 +673,7 @@ fn joined(beginning: &[u8], end: &[u8]) -> Option<Vec<u8>> {
     Some(copy)
 }
 
-/// An empty buffer for a copy; `None` if there is not enough memory.
+/// Allocates an empty vector with room for `length` bytes. Returns `None` if there is not enough memory.
 fn copied(length: usize) -> Option<Vec<u8>> {
     let mut copy = Vec::new();
     copy.try_reserve_exact(length).ok()?;

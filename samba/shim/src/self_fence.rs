@@ -70,7 +70,7 @@ use self::event::{Event, NS_PER_SEC, timespec};
 use self::exclusive::Exclusive;
 use crate::abi::syslog::Problem;
 
-/// How often the self-fence thread checks the lease as long as there is no page.
+/// How often the self-fence thread checks the service lease until the shared page specifies an interval.
 const TICK_DEFAULT_NS: u64 = 100_000_000;
 
 /// The accepted range for the check interval that the page specifies. The minimum limits the load, and the
@@ -80,11 +80,13 @@ const TICK_NS: std::ops::RangeInclusive<u64> = 1_000_000..=NS_PER_SEC;
 /// How long a running sidecar may take to notice a new `smbd`. Clients are kept waiting meanwhile.
 const FIRST_CONTACT_TIMEOUT_NS: u64 = NS_PER_SEC;
 
-/// The minimum number of checks during a lease, in case the lease is short compared with the interval.
+/// The self-fence thread checks at least this many times within the remaining service lease. This shortens
+/// the configured check interval if the lease is short.
 const CHECKS_IN_A_LEASE: u64 = 4;
 
-/// The self-fence thread sleeps until only this percentage of a full lease is left on the timer. The reserve
-/// is the longest pause that the process is sure to survive: 2.1 s with the default timeout.
+/// The self-fence thread sleeps until this percentage of a full service lease is left, and then moves the
+/// kill timer. This reserve is how long the thread can be stalled without the process being killed: 2.1 s
+/// with the default timeout.
 const RESERVE_PERCENT: u64 = 77;
 
 /// The upper limit for the sleep that [`RESERVE_PERCENT`] allows. The thread must also notice a restarted
@@ -98,8 +100,9 @@ const NICENESS: c_int = -20;
 /// On arm64, glibc accepts no smaller size than this.
 const STACK_LEN: usize = 128 * 1024;
 
-/// The maximum number of pages that a process maps in its life. Usually it is one. Another one is only needed
-/// if the run directory was emptied, or if a new sidecar has another page layout.
+/// The maximum number of shared pages that a process can map during its lifetime. A process usually maps only
+/// one. It needs a new page only if the run directory was emptied, or if a new sidecar uses a different page
+/// layout.
 const PAGES_MAX: usize = 8;
 
 /// The pages mapped so far. Only the last page is valid. Older pages stay mapped, because another thread may
@@ -109,24 +112,25 @@ static PAGES: Pages = Pages {
     count: AtomicUsize::new(0),
 };
 
-/// The deadline of the timer; 0 if it is not set. Its lock also serialises setting the timer and switching to
-/// a new page.
+/// The deadline of the kill timer, or 0 if the timer is not set. The lock around this value must also be held
+/// to set the timer or to switch to a new shared page.
 static DEADLINE_NS: Exclusive<u64> = Exclusive::new(0);
-/// The kernel timer of this process. A null pointer does not mean that there is no timer, because 0 is a
-/// valid timer id.
+/// The id of the kernel timer that kills this process. The value may be null even if the timer exists,
+/// because 0 is a valid timer id.
 static TIMER: AtomicPtr<c_void> = AtomicPtr::new(ptr::null_mut());
 
 /// Whether the current shared page has granted the service lease to this instance.
 static BOUND: AtomicBool = AtomicBool::new(false);
 
-/// Whether this process has had a lease. Unlike [`BOUND`], it stays set if the page is replaced.
+/// Whether this process has ever had a service lease. Unlike [`BOUND`], this stays set if the shared page is
+/// replaced.
 static HAS_SERVED: AtomicBool = AtomicBool::new(false);
 
 /// Whether this process may be serving a client without a service lease. If it still has no lease when
 /// observe mode ends, the process is killed.
 static SERVES_UNBOUND: AtomicBool = AtomicBool::new(false);
 
-/// Whether this process has both its timer and its thread.
+/// Whether both the kill timer and the self-fence thread were created successfully in this process.
 static ARMED: AtomicBool = AtomicBool::new(false);
 
 /// Wakes the self-fence thread before its next check.
@@ -135,7 +139,8 @@ static WAKE: Event = Event::new();
 /// Creates the timer and the self-fence thread of this process. The thread calls `after_check` after each
 /// check. That callback must neither block nor allocate memory.
 pub(crate) fn begin(after_check: fn()) {
-    // The first call of `now_ns` reads a file and allocates memory, which the self-fence thread must not do.
+    // Call `now_ns` once before the self-fence thread starts. The first call reads a file and allocates
+    // memory, which that thread must not do.
     now_ns();
     // SAFETY: this process has only just joined the instance, so no other thread uses the deadline.
     *unsafe { DEADLINE_NS.take_over() } = 0;
@@ -149,8 +154,8 @@ pub(crate) fn begin(after_check: fn()) {
     mode::refresh(page());
     let is_armed = create_timer().is_some_and(|timer| {
         TIMER.store(timer, Ordering::Relaxed);
-        // Set the timer before the thread starts: the child of a bound process is bound too, and must never
-        // run without a deadline.
+        // Set the kill timer now instead of leaving that to the new thread. A forked child is subject to its
+        // parent's service lease, and must never run without a deadline.
         follow_lease();
         start_thread(after_check)
     });
@@ -201,16 +206,16 @@ pub(crate) fn serves_passively() {
     check();
 }
 
-/// Call this before a tree connect. With `smbd --interactive`, the main process serves the client itself, so
-/// its timer must no longer have the listener's delay.
+/// Call this before a tree connect. The kill timer of the main process normally fires late, because that
+/// process only listens. With `smbd --interactive` it also serves the client, so this removes the delay.
 pub(crate) fn before_tree_connect() {
     if listener::resign() && is_armed() {
         follow_lease();
     }
 }
 
-/// Makes this process permanently passive. This does nothing in a bound process, which may have protected
-/// opens.
+/// Permanently disables the shim in this process, because its `smbd` does not belong to this node. Does
+/// nothing if the process has a service lease, since it may then have protected opens.
 pub(crate) fn become_stranger() {
     if !is_bound() {
         mode::set_stranger();
@@ -247,23 +252,24 @@ fn needs_lease() -> bool {
     is_bound() || SERVES_UNBOUND.load(Ordering::Relaxed)
 }
 
-/// Maps the page at `path`, unless it is mapped already. Returns whether that page is now the valid page.
-/// Only the self-fence thread may call this, because its user has permission to read the page.
+/// Maps the shared page at `path`, unless it is mapped already. Returns whether that page is now the current
+/// one. Only the self-fence thread may call this, because other threads may be running as a user who cannot
+/// read the file.
 pub(crate) fn follow_page(path: &CStr) -> bool {
     if page().is_some_and(|page| page.is_current(path)) {
         return true;
     }
     let Ok(page) = PageReader::open(path) else { return false };
     DEADLINE_NS.with(|_| {
-        // The process is unbound until the new page names this instance. Meanwhile, the timer keeps its old
-        // deadline.
+        // The new page may not grant this `smbd` a service lease yet, so clear `BOUND` until it does.
+        // Meanwhile, the kill timer keeps its old deadline.
         BOUND.store(false, Ordering::Relaxed);
         PAGES.add(page)
     })
 }
 
-/// Kills this process if it has lost its service lease. If the function returns and the page names this
-/// instance, the timer is set to kill the process when the lease expires.
+/// Kills this process if it has lost its service lease. If the process has a valid lease, makes sure that the
+/// kill timer is set.
 pub(crate) fn check() {
     match lease() {
         Lease::Until(deadline_ns) if now_ns() >= deadline_ns => end_process(),
@@ -274,7 +280,8 @@ pub(crate) fn check() {
     }
 }
 
-/// Makes the self-fence thread check the lease at once, and connect if there is no connection.
+/// Wakes the self-fence thread, so that it checks the service lease at once and connects to the sidecar if
+/// necessary.
 pub(crate) fn wake_thread() {
     WAKE.signal();
 }
@@ -289,8 +296,8 @@ pub(crate) fn end_process() -> ! {
     }
 }
 
-/// Sets the timer to the end of the lease, or kills this process if it has lost the lease. Returns the
-/// remaining lease time if this process is bound.
+/// Sets the kill timer to the end of the service lease, or kills this process if it has lost the lease.
+/// Returns the remaining lease time in nanoseconds, or `None` if the process needs no lease at present.
 fn follow_lease() -> Option<u64> {
     DEADLINE_NS.with(|set_to| {
         // The page is read under the lock, so that the last thread to set the timer uses the newest deadline.
@@ -402,7 +409,8 @@ fn set_timer(deadline_ns: Option<u64>) {
     kills::note_deadline(deadline_ns);
 }
 
-/// The shortest time until the thread's next check, if `lease_ns` of the lease remain.
+/// Returns the minimum time that the self-fence thread sleeps between two checks. `lease_ns` is the remaining
+/// time of the service lease.
 fn tick_ns(lease_ns: u64) -> u64 {
     let told = match page().map(PageReader::fence_tick_ns) {
         None | Some(0) => TICK_DEFAULT_NS,
@@ -411,7 +419,8 @@ fn tick_ns(lease_ns: u64) -> u64 {
     told.min(lease_ns / CHECKS_IN_A_LEASE).clamp(*TICK_NS.start(), *TICK_NS.end())
 }
 
-/// Pages that one thread adds and others read. It has no lock that could stay locked in a forked child.
+/// An append-only list of mapped shared pages, with one writer and many readers. It is lock-free, because a
+/// lock could remain held forever in a forked child.
 struct Pages {
     pages: [UnsafeCell<MaybeUninit<PageReader>>; PAGES_MAX],
     /// Number of initialised pages.

@@ -112,7 +112,8 @@ fn what_does_not_concern_the_cluster_is_never_asked_about() {
         assert_eq!(program.call(&store(database, FILE_ID, "aa")), "ok");
         assert_eq!(program.call(&format!("delete {database} {FILE_ID}")), "ok");
     }
-    // If any call above had sent a request, that request would arrive here instead.
+    // Check that none of the calls above sent a request: the next request to arrive must be for this tracked
+    // store.
     let asked = rig.sidecar.request_of(&mut program, &store(TRACKED, "00000003", "aa"));
     assert!(matches!(asked.request, Request::Store { database: TRACKED, .. }));
 }
@@ -173,7 +174,8 @@ fn share_modes_that_stay_the_same_are_stored_without_a_question() {
     rig.sidecar.proceed(&mut program, &locking(changed));
     rig.sidecar.proceed(&mut program, &locking(empty));
     assert_eq!(program.call(&format!("delete {} {FILE_ID}", Database::Locking)), "ok");
-    // Byte-range locks have no prelude, so in `brlock.tdb` the same value does cause a request.
+    // Only `locking.tdb` values have a prelude that the shim ignores. So storing `empty`, which needed no
+    // request at the start of this test, does cause a request in `brlock.tdb`.
     rig.sidecar.proceed(&mut program, &store(Database::Brlock, FILE_ID, empty));
 }
 
@@ -197,7 +199,8 @@ fn a_store_whose_needed_records_fit_no_frame_is_made_after_the_sidecar_knows_tha
     assert_eq!(program.answer(), "ok");
 }
 
-/// The store must succeed, because `smbd` panics if it cannot store share modes.
+/// Storing share modes must succeed even if they are too large to send to the sidecar, because `smbd` panics
+/// if such a store fails.
 #[test(Libtdb, Long)]
 fn share_modes_that_fit_no_frame_are_stored_after_the_sidecar_knows_that() {
     let (mut rig, mut program) = Rig::bound(LONG);
@@ -348,7 +351,8 @@ fn a_process_without_its_sidecar_ends_at_its_deadline() {
     assert_eq!(rig.observer().call(&format!("fetch {TRACKED} 00000002")), "-");
 }
 
-/// Only the end of the lease ends a process, however long its system calls take.
+/// A process that is blocked in a long system call must survive until its service lease expires, and be
+/// killed then.
 #[test(Libtdb)]
 fn a_process_in_a_long_system_call_lives_as_long_as_its_lease_is_extended() {
     let (mut rig, mut program) = Rig::bound(SHORT);
@@ -370,8 +374,8 @@ fn a_forked_child_in_a_long_system_call_lives_and_ends_with_its_lease() {
     wait_until_ended(&child);
 }
 
-/// Only the user that started `smbd` has access to the sidecar's directory, and `smbd` acts as its client's
-/// user when it has to reconnect.
+/// `smbd` may be running as its client's user when it has to reconnect to the sidecar. The reconnect must
+/// succeed, although only the user that started `smbd` has access to the sidecar's directory.
 #[test(Libtdb, Root)]
 fn a_process_that_has_become_another_user_connects_again() {
     const NOBODY: u32 = 65_534;
@@ -564,7 +568,8 @@ fn the_record_of_an_open_that_others_may_have_is_locked_only_after_proceed() {
     rig.sidecar.page.insert(FilterKey::RemoteOpen(7));
     let mut observer = Program::start_unprotected();
     assert_eq!(observer.call(&format!("open {}", rig.path().join(&open).display())), "ok");
-    // The process asks each time, because the answer may change during the wait for the lock.
+    // Lock the record twice, to check that the shim asks the sidecar each time. It must not reuse a reply,
+    // because the answer may change while a process waits for the lock.
     for _ in 0..2 {
         let asked = rig.sidecar.request_of(&mut program, &lock);
         assert_eq!(asked.request, Request::Look { database: OPEN, key: vec![0, 0, 0, 7] });
@@ -576,8 +581,8 @@ fn the_record_of_an_open_that_others_may_have_is_locked_only_after_proceed() {
     assert_eq!((program.call(&lock), program.call(&unlock)), ("ok".into(), "ok".into()), "its own");
 }
 
-/// Samba stores this record before its access checks, and the sidecar must not hear of clients that Samba
-/// refuses.
+/// Samba stores a tree connect's record before it checks the client's access. The shim must not report that
+/// store, because the sidecar should never hear of clients that Samba refuses.
 #[test(Libtdb)]
 fn the_record_of_a_tree_connect_is_changed_without_a_request() {
     let (_rig, mut program) = Rig::bound_clustered(LONG);

@@ -43,7 +43,7 @@ const READ_LEN: usize = 16 << 10;
 #[derive(Debug)]
 pub struct Connection {
     stream: UnixStream,
-    /// The bytes of an incomplete packet.
+    /// The bytes that have been received from ctdbd but not yet parsed as a packet.
     received: Vec<u8>,
     last_request: u32,
     timeout: Duration,
@@ -196,7 +196,7 @@ impl Connection {
         self.query("commit a transaction", Opcode::Commit, transaction).map(drop)
     }
 
-    /// Makes a `clusterd` and its peers use the key with this id.
+    /// Tells the local `clusterd` and its peers to switch to the cryptographic key with this id.
     ///
     /// # Errors
     ///
@@ -224,7 +224,7 @@ impl Connection {
         let mut ids: Vec<[u8; 4]> = Vec::new();
         for _ in 0..fields.u32("count")? {
             ids.push(fields.take("id")?);
-            // The flags take one byte, which is padded to four.
+            // Skip the database's flags, which take one byte followed by three bytes of padding.
             fields.u32("flags")?;
         }
         let name_of = |id| Request::Control { opcode: Opcode::GetDatabaseName, node: None, data: id };
@@ -356,7 +356,8 @@ impl Connection {
     ) -> Result<(), CtdbError> {
         let deadline = Instant::now() + self.timeout;
         let key_length = length_of(key)?;
-        // The header is aligned to 8 bytes.
+        // ctdbd expects the record header at an 8-byte boundary, so pad the 4-byte database id that precedes
+        // it.
         let padding = [0; 4];
         let id = database.0.to_ne_bytes();
         let data = [&id[..], &padding, header.as_bytes(), &key_length.to_ne_bytes(), key].concat();
@@ -364,7 +365,7 @@ impl Connection {
         self.send("schedule a record for deletion", &[(0, order)], deadline)
     }
 
-    /// Sends a control that this ctdbd serves locally. Any status but zero is an error.
+    /// Sends a control request to the local ctdbd and returns its reply. A nonzero status becomes an error.
     fn query(&mut self, operation: &'static str, opcode: Opcode, data: &[u8]) -> Result<Reply, CtdbError> {
         let reply = self.control(operation, opcode, None, data)?;
         if reply.status == 0 {
@@ -433,14 +434,16 @@ impl Connection {
                 self.stream.set_write_timeout(Some(remaining))?;
                 self.stream.write(rest)
             });
-            // A partly sent packet cannot be completed later, so the connection is unusable.
+            // Close the connection if the write fails, because a partly sent packet cannot be completed
+            // later.
             let length = written.inspect_err(|_| self.close())?;
             rest = &rest[length..];
         }
         Ok(())
     }
 
-    /// Receives the replies to these requests, in any order.
+    /// Waits for the replies to all `requests`. They may arrive in any order, and are returned in request
+    /// order.
     fn receive_all(
         &mut self,
         operation: &'static str,
@@ -539,7 +542,7 @@ pub enum CtdbError {
     /// Connecting to ctdbd failed.
     #[error("cannot connect to ctdbd at {}; is ctdbd running, and is this its socket?", socket.display())]
     Connect {
-        /// Its socket.
+        /// The path of ctdbd's socket.
         socket: PathBuf,
         /// The cause.
         source: Arc<io::Error>,
@@ -582,15 +585,15 @@ pub enum CtdbError {
     /// The cluster has no such database.
     #[error("the cluster has no database {name}; was smbd ever started there?")]
     NoSuchDatabase {
-        /// Its name.
+        /// The name of the database.
         name: String,
     },
-    /// ctdbd has opened a database with other flags than those of a volatile database.
+    /// The flags with which ctdbd has opened a database show that it is not volatile.
     #[error("CTDB database {name} is not volatile (flags {flags:#x})")]
     NotVolatile {
-        /// Its name.
+        /// The name of the database.
         name: String,
-        /// ctdbd's flags.
+        /// The flags with which ctdbd has opened the database.
         flags: i32,
     },
     /// The cluster is recovering its databases. They cannot be used until it has finished.

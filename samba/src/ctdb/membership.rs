@@ -13,7 +13,7 @@ use super::connection::{Connection, CtdbError};
 /// The time within which all nodes learn that a recovery has begun. CTDB notifies all nodes at once.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// The state of this node's records.
+/// Whether this node took part in CTDB's latest recovery, and therefore has current copies of the records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Membership {
     /// This node participated in the same recovery as the others.
@@ -30,7 +30,8 @@ pub enum Membership {
 }
 
 impl Connection {
-    /// The state of this node's records, compared with all other nodes that can be reached.
+    /// Determines whether this node's records are current, by comparing its recovery generation with that of
+    /// each active node that it can reach.
     ///
     /// # Errors
     ///

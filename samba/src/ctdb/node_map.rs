@@ -7,9 +7,10 @@ use super::packet::{Fields, PacketError, Pnn};
 /// A node of the cluster, as one ctdbd sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NodeStatus {
-    /// Its number.
+    /// The node's number in the CTDB cluster.
     pub pnn: Pnn,
-    /// The address of its ctdbd for other nodes. `None` if the address family is unknown.
+    /// The address at which the node's ctdbd listens for other nodes. `None` if the address family is
+    /// unknown.
     pub address: Option<SocketAddr>,
     /// The node's state: CTDB's `NODE_FLAGS_*`.
     flags: u32,
@@ -26,8 +27,8 @@ impl NodeStatus {
     /// `struct sockaddr_in6`.
     const ADDRESS_LEN: usize = 28;
 
-    /// Whether this ctdbd is connected to the node. The next recovery drops the records that only a
-    /// disconnected node had.
+    /// Whether the local ctdbd is connected to the node. If a node is disconnected, the next recovery drops
+    /// any records that existed only on that node.
     #[must_use]
     pub fn is_connected(&self) -> bool {
         self.flags & (Self::DISCONNECTED | Self::DELETED) == 0
@@ -45,7 +46,7 @@ impl NodeStatus {
         self.is_active() && self.flags & Self::UNHEALTHY == 0
     }
 
-    /// Reads a node map: a count and the nodes.
+    /// Decodes CTDB's node map, which consists of a count followed by one entry per node.
     pub(super) fn decode_all(data: &[u8]) -> Result<Vec<Self>, PacketError> {
         let mut fields = Fields { rest: data, packet: "the node map" };
         let count = fields.u32("count")?;
@@ -59,12 +60,12 @@ impl NodeStatus {
     }
 }
 
-/// A `struct sockaddr_in` or `struct sockaddr_in6`.
+/// Decodes a `struct sockaddr_in` or `struct sockaddr_in6`. Returns `None` for any other address family.
 fn address(bytes: &[u8; NodeStatus::ADDRESS_LEN]) -> Option<SocketAddr> {
     let [family_0, family_1, port_0, port_1, rest @ ..] = bytes;
     let ip = match i32::from(u16::from_ne_bytes([*family_0, *family_1])) {
         libc::AF_INET => IpAddr::from(Ipv4Addr::from(*rest.first_chunk::<4>()?)),
-        // The address follows the flow label.
+        // Skip the 4-byte flow label that precedes the IPv6 address.
         libc::AF_INET6 => IpAddr::from(Ipv6Addr::from(*rest.get(4..)?.first_chunk::<16>()?)),
         _ => return None,
     };

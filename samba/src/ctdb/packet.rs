@@ -43,7 +43,8 @@ const REPLY_CONTROL: u32 = 8;
 /// The flag that tells ctdbd not to reply to a control.
 const CONTROL_FLAG_NO_REPLY: u32 = 1;
 
-/// A node of a CTDB cluster, by its position in the `nodes` file. Server ids call it vnn.
+/// The number of a node in a CTDB cluster, which is its position in the `nodes` file. In Samba's `server_id`,
+/// this number is the field `vnn`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
 pub struct Pnn(pub u32);
 
@@ -51,7 +52,7 @@ pub struct Pnn(pub u32);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DatabaseId(pub u32);
 
-/// The kind of a control.
+/// Selects the operation of a control, which is CTDB's term for a management request to ctdbd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u32)]
 pub(super) enum Opcode {
@@ -69,7 +70,8 @@ pub(super) enum Opcode {
     GetClusterLock = 99,
     SetBanState = 109,
     Commit = 119,
-    /// Sent without asking for a reply.
+    /// Tells ctdbd that a record is empty and can be removed. This control is sent without asking for a
+    /// reply.
     ScheduleForDeletion = 128,
     GetOpenFlags = 149,
     CheckPidAndServiceId = 151,
@@ -90,7 +92,7 @@ pub(super) enum Call {
 /// A request to ctdbd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Request<'a> {
-    /// A control for this node or another one.
+    /// A management request to the ctdbd on `node`, or to the local ctdbd if `node` is `None`.
     Control { opcode: Opcode, node: Option<Pnn>, data: &'a [u8] },
     /// An operation on a record, on whichever node has it.
     Call { call: Call, database: DatabaseId, key: &'a [u8] },
@@ -143,8 +145,8 @@ impl Request<'_> {
     }
 }
 
-/// Converts the length of `bytes` for a length field. It is not limited to [`PACKET_MAX`], because a request
-/// that carries a transaction may be longer.
+/// Returns the length of `bytes` as a `u32`, for use in a packet's length field. The length may exceed
+/// [`PACKET_MAX`], because a request that carries a transaction can be longer than any reply.
 pub(super) fn length_of(bytes: &[u8]) -> Result<u32, PacketError> {
     u32::try_from(bytes.len()).map_err(|_| PacketError::Length { length: bytes.len() as u64 })
 }
@@ -211,7 +213,7 @@ impl<'a> Packet<'a> {
         let status = i32::from_ne_bytes(fields.take("status")?);
         let data_length = fields.u32("data length")?;
         let message_length = if is_control { fields.u32("error length")? } else { 0 };
-        // ctdbd rounds the length of a packet up, so bytes may be left over.
+        // ctdbd pads its packets, so any bytes that follow the data and the error message are ignored.
         let data = fields.bytes("data", data_length)?;
         let message = if is_error { data } else { fields.bytes("error", message_length)? };
         let message = String::from_utf8_lossy(message).trim_end_matches('\0').to_owned();

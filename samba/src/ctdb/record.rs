@@ -54,8 +54,8 @@ impl RecordHeader {
         self.master() == node && !self.flags().has(Self::HAS_READ_ONLY_COPIES)
     }
 
-    /// Whether Samba also keeps the record on the disks of all nodes. If such a record were changed only in
-    /// this database, it would differ from the copies on disk.
+    /// Whether Samba also keeps a copy of the record on the disk of every node. Such a record must not be
+    /// edited directly, because it would then differ from the copies on disk.
     #[must_use]
     pub fn is_on_disk(&self) -> bool {
         self.flags().has(CtdbFlags::PERSISTENT | CtdbFlags::IN_PROGRESS)

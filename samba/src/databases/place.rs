@@ -1,5 +1,6 @@
-//! Placing orphans. All orphans of a file are placed together: the record of its share modes may have
-//! thousands of entries, and is stored once per batch of [`PLACED_AT_ONCE`] orphans.
+//! Places orphans, that is, writes their records into the local Samba's databases. A file's share-mode record
+//! may have thousands of entries, so the orphans of one file are placed together, and the record is written
+//! only once per batch of [`PLACED_AT_ONCE`] orphans.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +26,7 @@ const PLACED_AT_ONCE: usize = 64;
 struct Unplaced<'a> {
     orphan: &'a Orphan<'a>,
     traces: Traces,
-    /// Whether the orphan's own record exists.
+    /// Whether `smbXsrv_open_global.tdb` already has an up-to-date record of the orphan.
     is_there: bool,
 }
 
@@ -34,7 +35,8 @@ impl Orphan<'_> {
         self.image.durable_file_id()
     }
 
-    /// The edit that places the orphan's own record. `local` is the current value of that record.
+    /// Returns the edit that writes the orphan's record to `smbXsrv_open_global.tdb`. `local` is the current
+    /// value of that record.
     fn own_record(
         &self,
         local: Option<&OpenGlobal>,
@@ -53,7 +55,8 @@ impl Orphan<'_> {
     }
 }
 
-/// The records that all opens of a file share, as they were when the check for contradictions read them.
+/// A file's share-mode and byte-range lock records, as they were read before checking whether other opens
+/// conflict with the orphans. The orphans are added only if these records have not changed since.
 struct FileRecords {
     locking: Option<Vec<u8>>,
     brlock: Option<Vec<u8>>,
@@ -103,8 +106,9 @@ impl LocalDatabases {
                 }
             }
             if has_failed && places.len() > PLACED_AT_ONCE {
-                // Fail all orphans of the file. If some were reported as placed, their clients could reclaim
-                // them and then contradict the unplaced orphans.
+                // One batch has failed, so report the file's other orphans as failed too. If some were
+                // reported as placed, their clients could reclaim them and use the file in ways that conflict
+                // with the orphans that are still missing.
                 for at in places {
                     if results[*at].is_ok() {
                         results[*at] = Err(PlaceError::NotTried);
@@ -120,7 +124,8 @@ impl LocalDatabases {
         results
     }
 
-    /// Places some orphans of one file.
+    /// Writes the records for a batch of orphans that all belong to the same file. Returns one result per
+    /// orphan.
     fn place_in_file(&mut self, orphans: &[&Orphan<'_>]) -> Vec<Result<(), PlaceError>> {
         // Keep only dead processes in the cache: a process cached as alive may have died since.
         self.alive.retain(|_, alive| !*alive);
@@ -162,8 +167,9 @@ impl LocalDatabases {
         Ok(Some(Unplaced { orphan, traces, is_there }))
     }
 
-    /// Stores an orphan's own record, after the shared records. `shared` is the result of `place_shared`: the
-    /// ids of the contradicted orphans.
+    /// Finishes placing an orphan by writing its record to `smbXsrv_open_global.tdb`. `shared` is the result
+    /// of the preceding `place_shared` call, which lists the orphans that conflict with other opens and must
+    /// not be placed.
     fn place_own(
         &mut self,
         Unplaced { orphan, traces, is_there }: &Unplaced<'_>,
@@ -310,7 +316,8 @@ impl LocalDatabases {
                 continue;
             }
             self.place_lease(image)?;
-            // Add this orphan to the working copies, so that the next orphans are checked against it.
+            // Add this orphan to the in-memory copies of the share modes and locks, so that the remaining
+            // orphans are also checked for conflicts with it.
             placing::place_entry(&mut record, image, *traces)?;
             locks = placing::place_byte_range_locks(&locks, image, *traces).applied_to(locks);
             found.push(*unplaced);
@@ -318,7 +325,8 @@ impl LocalDatabases {
         Ok(found)
     }
 
-    /// Whether an open or a lock in the records of its file contradicts an orphan.
+    /// Whether the orphan `image` conflicts with any open in `record`, or with any of the file's byte-range
+    /// `locks`.
     fn is_contradicted(
         &mut self,
         record: &LockingRecord,
@@ -384,8 +392,8 @@ impl LocalDatabases {
         files.retain(|_, results| results.iter().all(is_settled));
         let removed = for_each(files.keys(), |file| self.remove_stale_entries(*file));
         for (removed, mut results) in removed.into_iter().zip(files.into_values()) {
-            // smbd refuses a reclaim while the file has a stale entry. Report one orphan as failed, so that
-            // the file is retried.
+            // If the stale entries could not be removed, smbd would refuse to let clients reclaim the file's
+            // opens. Report one of the file's orphans as failed, so that the caller retries the file.
             if let (Err(error), Some(result)) = (removed, results.iter_mut().find(|result| result.is_ok())) {
                 **result = Err(error);
             }
@@ -407,7 +415,7 @@ fn for_each<T, R>(
     items.into_iter().map(place).collect()
 }
 
-/// Whether placing has failed in a record that all orphans of the file share.
+/// Whether `result` is an error that affects all orphans of the file, rather than a single orphan.
 fn is_about_file(result: &Result<(), PlaceError>) -> bool {
     use PlaceError::{Changed, Edit, NotTried, Record, Store};
     matches!(result, Err(Changed { .. } | Edit(EditError::Locked { .. }) | NotTried | Record(_) | Store(_)))

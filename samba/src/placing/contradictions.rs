@@ -52,8 +52,9 @@ pub fn has_contradicting_open(
     if share_modes.entries.iter().any(|entry| traces.has_entry(entry)) {
         return false;
     }
-    // A new mark for deletion breaks the handle caching that every orphan depends on. Only marks for the
-    // orphan's name count: a CTDB recovery may bring back marks of a deleted file with the same inode.
+    // If delete-on-close was set while the orphan was missing, that is a conflict: it would have broken the
+    // handle caching that a durable open needs. Count only the delete-on-close marks for the orphan's file
+    // name, because a CTDB recovery may bring back the marks of a deleted file with the same inode.
     let own_marks = |data: &ShareModeData| {
         let marks = data.delete_tokens.marks.iter();
         marks.filter(|mark| mark.name_hash == image.entry().name_hash).count()
@@ -102,15 +103,15 @@ impl<'a> Caching<'a> {
         self.state.has_read_caching() || self.state.has_write_caching()
     }
 
-    /// Whether the CREATE of this open breaks the caching of another one. Reading the security descriptor
-    /// breaks an oplock, but not a lease (MS-FSA 2.1.4.12).
+    /// Whether creating this open would break the oplock or lease of `other`. Access to read the security
+    /// descriptor breaks an oplock, but not a lease (MS-FSA 2.1.4.12).
     fn breaks_caching_of(&self, other: &Self) -> bool {
         let harmless = if other.entry.lease().is_some() { AccessMask::READ_CONTROL } else { 0 };
         !AccessMask(self.entry.access_mask.0 & !harmless).is_stat_only()
     }
 
-    /// Whether this open caches writes that `other` should see. An open with access only to attributes may
-    /// hold any oplock or lease beside other opens, because its client caches no data.
+    /// Whether this open's client may be caching writes that `other` ought to see. This is false if either
+    /// open has access only to attributes, because such an open neither reads nor caches file data.
     fn hides_writes_from(&self, other: &Self) -> bool {
         self.state.has_write_caching() && other.breaks_caching_of(self) && self.breaks_caching_of(other)
     }
@@ -124,9 +125,9 @@ fn contradicts(orphan: &Caching<'_>, other: &Caching<'_>, other_is_disconnected:
     if orphan.entry.lease().is_some() && orphan.entry.lease() == other.entry.lease() {
         return false;
     }
-    // A connected open with write access may have written to the file. A disconnected open cannot have
-    // written unnoticed: it either predates the loss of the orphan's records, or was checked for
-    // contradictions when it was made.
+    // If `other` is connected and has write access, it may have written to the file and made the orphan's
+    // cache stale. If `other` is disconnected, it cannot have written unnoticed: either it existed before the
+    // orphan's records were lost, or it was checked for conflicts when it was created.
     let may_have_written =
         !other_is_disconnected && other.may(AccessMask::WRITE_DATA | AccessMask::APPEND_DATA);
     orphan.hides_writes_from(other)
@@ -162,13 +163,14 @@ pub fn has_contradicting_lock(
     })
 }
 
-/// Identifies the holder of a lock as precisely as the share modes allow: by its process, or by the open's id
-/// if the open is disconnected.
+/// Returns a key for matching a byte-range lock to the share-mode entries that may own it. A disconnected
+/// open is matched by its id, but a connected open can be matched only by its process.
 fn holder(process: ServerId, open: u64) -> (ServerId, Option<u64>) {
     (process, (process == ServerId::DISCONNECTED).then_some(open))
 }
 
-/// For each [`holder`], whether all its opens of the file share the orphan's lease.
+/// Groups the file's opens by [`holder`], and returns for each group whether all its opens use the same lease
+/// as the orphan `image`.
 fn holders_under_lease_of(
     record: &LockingRecord,
     image: &OpenImage,

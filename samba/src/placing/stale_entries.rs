@@ -21,9 +21,9 @@ use crate::records::{BrlockEntry, LockingRecord, ServerId, ShareModeEntry};
 
 /// Distinguishes the live entries of a record from the stale entries.
 pub struct LiveHolders<A, K> {
-    /// Whether a process lives.
+    /// A predicate that tells whether a process is still running.
     pub is_alive: A,
-    /// Whether the cluster knows an open, connected or not.
+    /// A predicate that tells whether an open, connected or not, is in the cluster's replicated state.
     pub is_known: K,
 }
 
@@ -55,8 +55,8 @@ impl<A: Fn(ServerId) -> bool, K: Fn(DurableFileId) -> bool> LiveHolders<A, K> {
         record
     }
 
-    /// Drops the common data of the share modes if all entries are stale. The name, marks and times in that
-    /// data are then outdated, too.
+    /// Drops the per-file data from a share-mode record if all of the record's entries are stale. In that
+    /// case the file name, delete-on-close marks and times in the data are outdated too.
     pub fn drop_stale_data(&self, record: &mut LockingRecord) {
         if let Some(share_modes) = record.lock.as_mut().and_then(|lock| lock.share_modes.as_mut())
             && !share_modes.entries.iter().any(|entry| self.has_entry(entry))
@@ -65,7 +65,7 @@ impl<A: Fn(ServerId) -> bool, K: Fn(DurableFileId) -> bool> LiveHolders<A, K> {
         }
     }
 
-    /// The byte-range locks of a file without stale ones.
+    /// Returns the byte-range locks in `locks` that are not stale.
     #[must_use]
     pub fn locks_of(&self, locks: &[BrlockEntry]) -> Vec<BrlockEntry> {
         locks.iter().filter(|lock| self.has_lock(lock)).copied().collect()

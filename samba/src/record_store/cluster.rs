@@ -135,7 +135,8 @@ impl ClusterStore {
 }
 
 impl RecordStore for ClusterStore {
-    /// If another node has the record, this brings the record or a read-only copy of it to this node.
+    /// Reads a record. If another node is the record's master, this first brings the record, or a read-only
+    /// copy of it, to this node.
     fn fetch(&mut self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
         let id = self.id(table);
         let deadline = self.deadline();
@@ -156,7 +157,8 @@ impl RecordStore for ClusterStore {
         Ok(self.connection.migrate(elsewhere, deadline)?)
     }
 
-    /// Migrates the record to this node first. `decide` must not block.
+    /// Edits a record, after migrating it to this node if necessary. `decide` runs while the record is
+    /// locked, so it must not block.
     fn edit(&mut self, table: Table, key: &[u8], decide: &mut Decide<'_>) -> Result<(), StoreError> {
         let id = self.id(table);
         let deadline = self.deadline();
@@ -180,7 +182,8 @@ impl RecordStore for ClusterStore {
         self.values(table, |_| true)
     }
 
-    /// ctdbd may not have noticed yet that a process of this node has ended, so the kernel is asked first.
+    /// Asks ctdbd whether a process is alive. For a local process the kernel is asked first, because ctdbd
+    /// may not have noticed the exit yet.
     fn is_alive(&mut self, process: ServerId) -> Result<bool, StoreError> {
         if process.vnn == self.connection.pnn().0 && !proc_stat::lives(process.pid) {
             return Ok(false);

@@ -15,7 +15,7 @@ pub struct BrlockEntry {
     pub server_id: ServerId,
     /// The first byte.
     pub start: u64,
-    /// How many bytes.
+    /// The length of the locked range, in bytes.
     pub size: u64,
     /// The volatile id of the open; 0 when disconnected.
     pub fnum: u64,
@@ -34,8 +34,8 @@ impl BrlockEntry {
         ByteRangeLock { offset: self.start, length: self.size, exclusive: self.exclusive }
     }
 
-    /// The ranges that `open` has locked. `locks` are all locks of its file; each names its open by the
-    /// persistent id.
+    /// Given all `locks` of a file, returns the ranges that are locked by the open with the persistent id
+    /// `open`.
     #[must_use]
     pub fn ranges_of(open: DurableFileId, locks: &[Self]) -> Vec<ByteRangeLock> {
         locks.iter().filter(|lock| lock.smblctx == open.0).map(Self::range).collect()

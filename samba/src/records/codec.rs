@@ -21,7 +21,7 @@ use crate::Layout;
 /// The beginning of every cookie of Samba's default VFS.
 const COOKIE_MAGIC: [u8; 48] = *b"VFS_DEFAULT_DURABLE_COOKIE_MAGIC                ";
 
-/// The length of a watcher, in bytes.
+/// The stored length in bytes of a `Watcher`, the entry for a process that waits for a record to change.
 pub(super) const WATCHER_LEN: usize = ServerId::LEN + size_of::<u64>();
 
 /// The length of a `struct lock_struct` of version 0 on a 64-bit machine.
@@ -37,7 +37,7 @@ fn version(ndr: &mut Ndr<'_>, field: Field) -> Result {
     ndr.constant(field, v1.into(), if v1 { "version 1" } else { "version 0" })
 }
 
-/// The envelope of an `smbXsrv_*_global` structure.
+/// Decodes or encodes the versioned header that precedes every `smbXsrv_*_global` structure.
 fn envelope(ndr: &mut Ndr<'_>, seqnum: &mut u32) -> Result {
     version(ndr, "version")?;
     ndr.u32("seqnum", seqnum)?;
@@ -174,8 +174,8 @@ pub(super) fn locking(ndr: &mut Ndr<'_>, record: &mut LockingRecord) -> Result {
         ndr.packed_server_id("watchers", &mut watcher.server_id)?;
         ndr.udlong("watchers", &mut watcher.instance)
     })?;
-    // A record may end after its watchers, but only if it has some. smbd deletes a record that has neither
-    // watchers nor a lock.
+    // A record that consists only of watchers is valid, and ends here. It must have at least one watcher,
+    // because smbd deletes a record that has neither watchers nor a lock.
     if ndr.remaining() == 0 && record.lock.is_none() && !record.watchers.is_empty() {
         return Ok(());
     }
@@ -190,7 +190,8 @@ pub(super) fn locking(ndr: &mut Ndr<'_>, record: &mut LockingRecord) -> Result {
     share_modes(ndr, lock.share_modes.get_or_insert_default())
 }
 
-/// The part of a record of `locking.tdb` that its lock protects.
+/// Decodes or encodes the last part of a `locking.tdb` record: the per-file data, followed by one entry for
+/// each open.
 pub(super) fn share_modes(ndr: &mut Ndr<'_>, modes: &mut ShareModes) -> Result {
     ndr.blob("share_mode_data", &mut modes.data, share_mode_data)?;
     ndr.items("share_modes", &mut modes.entries, ndr.layout.share_mode_entry_len.into(), share_mode_entry)
@@ -297,7 +298,7 @@ pub(super) fn brlock(ndr: &mut Ndr<'_>, locks: &mut Vec<BrlockEntry>) -> Result 
     }
     let lock_len = BrlockEntry::encoded_len(ndr.layout);
     if ndr.layout.has_version_1 {
-        // The only big-endian number in all these records.
+        // Unlike the other numbers in Samba's records, this version number is stored in big-endian order.
         let version = u32::from_be_bytes(ndr.array("version", 1_u32.to_be_bytes())?);
         ndr.check(version == 1, 0, "version", Problem::unexpected(version, "version 1"))?;
         ndr.check_room(ndr.position(), "lock_struct", lock_len)?;
@@ -305,8 +306,8 @@ pub(super) fn brlock(ndr: &mut Ndr<'_>, locks: &mut Vec<BrlockEntry>) -> Result 
     ndr.items("lock_struct", locks, lock_len, lock_struct)
 }
 
-/// Describes one `struct lock_struct`. The calls of `array` skip the compiler's padding, which need not be
-/// zero.
+/// Decodes or encodes one byte-range lock (Samba's `struct lock_struct`). The calls to `array` skip the C
+/// compiler's padding, which need not be zero.
 fn lock_struct(ndr: &mut Ndr<'_>, lock: &mut BrlockEntry) -> Result {
     ndr.hyper("context.smblctx", &mut lock.smblctx)?;
     ndr.u32("context.tid", &mut lock.tid)?;

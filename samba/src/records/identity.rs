@@ -5,16 +5,16 @@ use std::time::{Duration, SystemTime};
 
 use derive_more::Display;
 
-/// A process: Samba's `server_id`.
+/// Identifies a Samba process. This is Samba's `server_id`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct ServerId {
     /// Its process id.
     pub pid: u64,
     /// A task in that process; 0 in smbd.
     pub task_id: u32,
-    /// Its CTDB node; all bits are set outside a cluster.
+    /// The number of the CTDB node on which the process runs, or `u32::MAX` outside a cluster.
     pub vnn: u32,
-    /// A random number that distinguishes it from a later process with the same process id.
+    /// A random number that distinguishes the process from later processes with the same process id.
     pub unique_id: u64,
 }
 
@@ -68,10 +68,11 @@ impl fmt::Display for ServerId {
 /// The holder of an open, according to the open's own record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Display)]
 pub enum Holder {
-    /// This smbd process, which may have died since.
+    /// The open is held by this smbd process, which may have died since it wrote the record.
     #[display("process {_0}")]
     Process(ServerId),
-    /// The open is disconnected, after a clean loss of the connection or because it was placed.
+    /// No process holds the open. Either smbd has handled the loss of the client's connection, or Holdfast
+    /// has restored the open's records after a failure.
     #[display("none, disconnected")]
     Disconnected,
 }
@@ -121,7 +122,7 @@ impl NtTime {
 }
 
 impl From<SystemTime> for NtTime {
-    /// Instants before 1970 become 1970.
+    /// Converts the time, clamping any time before 1970 to the Unix epoch.
     fn from(time: SystemTime) -> Self {
         let since_epoch = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or(Duration::ZERO);
         let ticks = u64::try_from(since_epoch.as_nanos() / 100).unwrap_or(u64::MAX);
@@ -130,7 +131,7 @@ impl From<SystemTime> for NtTime {
 }
 
 impl From<UnixNanos> for NtTime {
-    /// Instants before 1970 become 1970.
+    /// Converts the time, treating a negative number of seconds (before 1970) as zero.
     fn from(time: UnixNanos) -> Self {
         let seconds = u64::try_from(time.seconds).unwrap_or(0);
         let ticks =

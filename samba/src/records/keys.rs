@@ -28,7 +28,7 @@ impl SharedRecord {
     }
 }
 
-/// The key of an open's record: the low half of the persistent id.
+/// Returns an open's key in `smbXsrv_open_global.tdb`, which is the low 32 bits of its persistent id.
 #[must_use]
 pub fn open_global_key(id: DurableFileId) -> [u8; 4] {
     let [_, _, _, _, key @ ..] = id.0.to_be_bytes();

@@ -18,7 +18,8 @@ pub struct LeaseRecord {
     /// Incremented at every upgrade of the lease, and when a break begins. Clients with a version 1 lease do
     /// not see the epoch.
     pub epoch: LeaseEpoch,
-    /// The files that are open under the lease. There are several only with hard links and renames.
+    /// The files that are open under the lease. Normally there is one, but hard links and renames can lead to
+    /// several entries.
     pub files: Vec<LeaseFile>,
 }
 
@@ -36,8 +37,8 @@ pub struct LeaseFile {
 }
 
 impl LeaseRecord {
-    /// The record that the holder's smbd process stores when it is told to break the lease to `break_to`
-    /// (`process_oplock_break_message` in smbd's `smb2_oplock.c`).
+    /// Returns the record as it will be once smbd has begun to break the lease to `break_to`. This mirrors
+    /// `process_oplock_break_message` in smbd's `smb2_oplock.c`.
     #[must_use]
     pub fn broken_to(&self, break_to: LeaseState) -> Self {
         let break_to = break_to.and(self.current_state);
@@ -59,8 +60,9 @@ impl LeaseRecord {
         }
     }
 
-    /// Whether the holder's cache may be outdated because of an unacknowledged break. If the holder caches
-    /// only reads, smbd lets the file change without waiting for the acknowledgement.
+    /// Whether the client's cache may be outdated because it has not acknowledged a break of its read
+    /// caching. Unless the lease includes write caching, smbd lets others change the file without waiting for
+    /// that acknowledgement.
     #[must_use]
     pub fn may_be_outdated(&self) -> bool {
         self.breaking
@@ -136,7 +138,7 @@ mod tests {
             lease(READ_HANDLE),
             lease(none),
             breaking(READ_HANDLE, READ, READ),
-            // Other clients wait until the holder has written its data back.
+            // With write caching, other clients must wait for the break to finish, so the cache stays valid.
             breaking(ALL, READ_HANDLE, none),
         ] {
             assert!(!lease.may_be_outdated(), "{lease:?}");

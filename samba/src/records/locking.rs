@@ -65,7 +65,7 @@ pub struct ShareModeData {
     pub stream_name: Option<String>,
     /// How many of the opens are persistent handles (since Samba 4.25).
     pub num_persistent: u32,
-    /// The marks for deletion.
+    /// The file's delete-on-close marks, with the security tokens of the users who set them.
     pub delete_tokens: DeleteTokens,
     /// The file's last write time at the moment of its first open (only before Samba 4.23).
     pub old_write_time: NtTime,
@@ -95,8 +95,8 @@ impl ShareModeData {
     /// Every open allows others to delete.
     pub const SHARE_DELETE: u16 = 0x100;
 
-    /// Whether `other` has the same file, names, marks and times. The epoch and the flags are ignored,
-    /// because they change with every open of the file.
+    /// Whether `other` has the same file id, names, delete-on-close marks and times. The epoch and the flags
+    /// are ignored, because they change whenever the file is opened.
     #[must_use]
     pub fn describes_same_file(&self, other: &Self) -> bool {
         let Self {
@@ -131,7 +131,8 @@ pub struct DeleteTokens {
     pub security_tokens: Vec<u8>,
 }
 
-/// A mark for deletion. Fields that a layout does not have are zero.
+/// Records that delete-on-close is set for one name of a file. Fields that the Samba version does not store
+/// are zero.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DeleteMark {
     /// The hash of the name to delete; compare with [`ShareModeEntry::name_hash`].
@@ -141,9 +142,9 @@ pub struct DeleteMark {
     pub parent_lease_key: LeaseKey,
     /// The open that set the mark (since Samba 4.25).
     pub open_persistent_id: DurableFileId,
-    /// Whether a Windows security token follows.
+    /// Whether the record contains a Windows security token for this mark.
     pub has_nt_token: bool,
-    /// Whether a Unix token follows.
+    /// Whether the record contains a Unix security token for this mark.
     pub has_unix_token: bool,
 }
 
@@ -154,7 +155,7 @@ pub struct ShareModeEntry {
     pub server_id: ServerId,
     /// The message id of the CREATE.
     pub op_mid: u64,
-    /// The oplock as Samba's number, such as [`ShareModeEntry::LEASE_OPLOCK`].
+    /// Samba's code for the type of oplock, such as [`ShareModeEntry::LEASE_OPLOCK`].
     pub op_type: u16,
     /// The client if the open has a lease, otherwise zero.
     pub client_guid: ClientGuid,
@@ -166,7 +167,7 @@ pub struct ShareModeEntry {
     pub access_mask: AccessMask,
     /// The access that other opens may have.
     pub share_access: ShareAccess,
-    /// Options of the CREATE that only smbd's own emulations need (only before Samba 4.23).
+    /// Create options that are internal to smbd. They are stored only before Samba 4.23.
     pub private_options: u32,
     /// When the open was made. This time links the entry to the open's record in `smbXsrv_open_global.tdb`.
     pub time: UnixMicros,
@@ -175,7 +176,7 @@ pub struct ShareModeEntry {
     pub share_file_id: u64,
     /// The Unix user.
     pub uid: u32,
-    /// `SHARE_ENTRY_FLAG_POSIX_OPEN` and, since 4.23, others.
+    /// Samba's flags for the entry. Before Samba 4.23, the only flag is `SHARE_ENTRY_FLAG_POSIX_OPEN`.
     pub flags: u16,
     /// A hash of the file's name.
     pub name_hash: u32,
@@ -207,13 +208,13 @@ impl ShareModeEntry {
 }
 
 impl ShareModes {
-    /// Sorts the entries as smbd expects them: descending by process and number.
+    /// Sorts the entries as smbd expects them: in descending order of `server_id`, then of `share_file_id`.
     pub fn sort(&mut self) {
         self.entries.sort_by_key(|entry| place_of(entry.server_id, entry.share_file_id));
     }
 
-    /// Finds the entry with this process and number by binary search, because a file may have thousands of
-    /// opens. The entries must be sorted.
+    /// Finds the entry with this `server_id` and `share_file_id`. A file may have thousands of opens, so this
+    /// uses a binary search, and the entries must be sorted.
     fn find(&self, server_id: ServerId, share_file_id: u64) -> Option<&ShareModeEntry> {
         let place = place_of(server_id, share_file_id);
         let found =

@@ -14,7 +14,8 @@ use shim_protocol::{Database, Layout};
 
 use super::error::{Problem, RecordError};
 
-/// The first referent id of a unique pointer; each further one in the same blob is 4 higher.
+/// NDR stores each non-null unique pointer as a number, its referent id. This is the id of the first pointer
+/// in a blob, and each further id is 4 higher.
 const FIRST_REFERENT: u32 = 0x0002_0000;
 
 /// The distance between two referent ids.
@@ -28,7 +29,7 @@ pub(super) type Result<T = ()> = std::result::Result<T, RecordError>;
 /// The name of a field in Samba's interface definition, for errors.
 pub(super) type Field = &'static str;
 
-/// Passes the fields of a `T` to [`Ndr`].
+/// A function that decodes or encodes a `T` by passing each of its fields to [`Ndr`] in the stored order.
 type Describe<T> = fn(&mut Ndr<'_>, &mut T) -> Result;
 
 /// Decodes a whole value. Fields that the layout does not have keep their defaults.
@@ -179,14 +180,14 @@ impl<'a> Ndr<'a> {
         self.check(padding == zeros, position, field, Problem::Padding)
     }
 
-    /// Samba's `boolean8`.
+    /// Decodes or encodes a one-byte boolean (Samba's `boolean8`).
     pub(super) fn bool8(&mut self, field: Field, value: &mut bool) -> Result {
         let [found] = self.array(field, [u8::from(*value)])?;
         *value = found == 1;
         self.check(found <= 1, self.position - 1, field, Problem::unexpected(found, "0 or 1"))
     }
 
-    /// A GUID, aligned to 4.
+    /// Decodes or encodes a GUID, which is aligned to 4 bytes.
     pub(super) fn guid(&mut self, field: Field, value: &mut [u8; 16]) -> Result {
         self.align(field, 4)?;
         *value = self.array(field, *value)?;
@@ -208,17 +209,19 @@ impl<'a> Ndr<'a> {
         self.check(found == no || found == yes, position, field, Problem::unexpected(found, meaning))
     }
 
-    /// A number that is always the same in this layout.
+    /// Writes `constant` when encoding, and checks that the field equals `constant` when decoding. `meaning`
+    /// describes the expected value in the error message.
     pub(super) fn constant(&mut self, field: Field, constant: u32, meaning: &'static str) -> Result {
         self.either(field, &mut true, [constant; 2], meaning)
     }
 
-    /// A reference pointer.
+    /// Decodes or encodes an NDR reference pointer, which is never null and is stored as a fixed value.
     pub(super) fn reference(&mut self, field: Field) -> Result {
         self.constant(field, REFERENCE, "a reference")
     }
 
-    /// A unique pointer. If it is not null, its target follows later.
+    /// Decodes or encodes a nullable ("unique") NDR pointer. The value that it points to comes later in the
+    /// record.
     pub(super) fn pointer(&mut self, field: Field, is_some: &mut bool) -> Result {
         self.either(field, is_some, [0, self.blob.next_referent], "null or the next referent id")?;
         if *is_some {
@@ -227,7 +230,8 @@ impl<'a> Ndr<'a> {
         Ok(())
     }
 
-    /// A unique pointer that is never null in this layout.
+    /// Decodes or encodes an NDR unique pointer that Samba always sets. Decoding fails if the pointer is
+    /// null.
     pub(super) fn pointer_to_some(&mut self, field: Field) -> Result {
         let position = self.position;
         let mut is_some = true;
@@ -276,7 +280,8 @@ impl<'a> Ndr<'a> {
         Ok(count as usize)
     }
 
-    /// A length-prefixed array. Checks the length against the remaining bytes before allocating.
+    /// Decodes or encodes a length-prefixed array. Before allocating memory, decoding checks that enough
+    /// bytes remain for that many items.
     pub(super) fn counted<T: Default>(
         &mut self,
         field: Field,
@@ -291,7 +296,8 @@ impl<'a> Ndr<'a> {
         items.iter_mut().try_for_each(|item| describe(self, item))
     }
 
-    /// An array in the rest of the blob. Each item has `item_len` bytes and is marshalled separately.
+    /// Decodes or encodes an array that has no length prefix and fills the rest of the blob. Each item has
+    /// `item_len` bytes and is marshalled separately.
     pub(super) fn items<T: Default>(
         &mut self,
         field: Field,
@@ -305,7 +311,8 @@ impl<'a> Ndr<'a> {
         items.iter_mut().try_for_each(|item| self.nested(field, item, item_len, describe))
     }
 
-    /// A length-prefixed blob that contains a structure. The length is zero for `None`.
+    /// Decodes or encodes an optional structure as a length-prefixed blob. A length of zero stands for
+    /// `None`.
     pub(super) fn blob<T: Default>(
         &mut self,
         field: Field,
@@ -335,7 +342,8 @@ impl<'a> Ndr<'a> {
         Ok(())
     }
 
-    /// The second copy of something that Samba marshals twice. It must equal the first.
+    /// Decodes or encodes the second copy of a value that Samba stores twice. Decoding fails if the copy
+    /// differs from `first`.
     pub(super) fn repeated<T: Copy + PartialEq>(
         &mut self,
         field: Field,

@@ -19,13 +19,15 @@ pub struct OpenGlobal {
     pub tcon_global_id: u32,
     /// The record's own key.
     pub open_global_id: u32,
-    /// The persistent half of the FileId. smbd uses [`OpenGlobal::open_global_id`] for it.
+    /// The persistent half of the SMB2 `FileId`. smbd sets it to the same value as
+    /// [`OpenGlobal::open_global_id`].
     pub open_persistent_id: DurableFileId,
     /// The volatile half of the FileId.
     pub open_volatile_id: u64,
-    /// The file; zero if the CREATE has created it (since Samba 4.25).
+    /// The id of the file, or zero if the file did not exist before this open. Stored since Samba 4.25.
     pub file: FileKey,
-    /// A hash of the file's name; zero if the CREATE has created the file (since Samba 4.25).
+    /// A hash of the file's name, or zero if the file did not exist before this open. Stored since Samba
+    /// 4.25.
     pub name_hash: u32,
     /// The user that made the open.
     pub open_owner: SecurityId,
@@ -51,11 +53,12 @@ pub struct OpenGlobal {
     pub persistent: bool,
     /// The cookie that the VFS needs for a reclaim. Every durable open has one.
     pub backend_cookie: Option<DurableCookie>,
-    /// `Open.ChannelSequence`.
+    /// The channel sequence number, which MS-SMB2 calls `Open.ChannelSequence`.
     pub channel_sequence: u16,
     /// Counts how often the channel sequence has wrapped around.
     pub channel_generation: u64,
-    /// `Open.LockSequenceArray`: 0xFF marks an invalid entry.
+    /// The sequence numbers by which replayed lock requests are detected (`Open.LockSequenceArray` in
+    /// MS-SMB2). 0xFF marks an invalid entry.
     pub lock_sequence_array: [u8; 64],
 }
 
@@ -106,7 +109,8 @@ impl OpenGlobal {
 /// false.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DurableCookie {
-    /// Set after a clean loss of the connection. Without it, smbd refuses a reclaim.
+    /// Whether the open may be reclaimed. smbd sets this flag when it handles the loss of the client's
+    /// connection.
     pub allow_reconnect: bool,
     /// The file.
     pub file: FileKey,
@@ -116,7 +120,7 @@ pub struct DurableCookie {
     pub base_name: String,
     /// The AllocationSize of the CREATE.
     pub initial_allocation_size: u64,
-    /// FilePositionInformation at the time of the store.
+    /// The file position (`FilePositionInformation`) at the time when the cookie was written.
     pub position: u64,
     /// Whether a write has started the delayed update of the last write time (only before Samba 4.23).
     pub update_write_time_triggered: bool,

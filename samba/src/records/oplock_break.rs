@@ -30,7 +30,8 @@ impl OplockBreak {
         Some(Self { file, share_file_id, break_to: LeaseState((*break_to).into()) })
     }
 
-    /// The entry of the open among the share modes of the file.
+    /// Finds the share-mode entry of the open whose oplock or lease is to be broken. `receiver` is the
+    /// process to which this message was sent.
     #[must_use]
     pub fn entry_in(self, record: &LockingRecord, receiver: ServerId) -> Option<&ShareModeEntry> {
         let mut entries = record.entries().iter();

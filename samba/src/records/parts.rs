@@ -7,7 +7,7 @@ use super::identity::{SecurityId, ServerId, UnixMicros, UnixNanos};
 use super::ndr::{Field, Ndr, Result};
 use super::open_global::CookieStat;
 
-/// The time stamps of a cookie's `stat_info`, in their order.
+/// The field names of the time stamps in a durable cookie's `stat_info`, in their stored order.
 pub(super) const TIMES: [Field; 4] = [
     "backend_cookie.stat_info.st_ex_atime",
     "backend_cookie.stat_info.st_ex_mtime",
@@ -16,7 +16,8 @@ pub(super) const TIMES: [Field; 4] = [
 ];
 
 impl Ndr<'_> {
-    /// A pointer that has a meaning only in smbd's memory and is stored as zero.
+    /// Decodes or encodes the field `db_rec`. It is a pointer into smbd's memory, and is always stored as
+    /// zero.
     pub(super) fn db_rec(&mut self) -> Result {
         self.constant("info.db_rec", 0, "null")
     }
@@ -26,7 +27,8 @@ impl Ndr<'_> {
         self.packed_server_id(field, server_id)
     }
 
-    /// A server id that smbd has packed by hand. It always begins at a multiple of 4, so it gets no padding.
+    /// Decodes or encodes a server id that smbd stores without NDR's alignment to 8 bytes. The calls below
+    /// align to 4 bytes, but add no padding, because such an id always begins at a multiple of 4.
     pub(super) fn packed_server_id(&mut self, field: Field, server_id: &mut ServerId) -> Result {
         self.udlong(field, &mut server_id.pid)?;
         self.u32(field, &mut server_id.task_id)?;

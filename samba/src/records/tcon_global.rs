@@ -12,11 +12,11 @@ pub struct TconGlobal {
     pub tcon_global_id: u32,
     /// The TreeId that the client knows.
     pub tcon_wire_id: u32,
-    /// The process that serves it.
+    /// The smbd process that serves the tree connect.
     pub server_id: ServerId,
-    /// When it was made.
+    /// When the tree connect was created.
     pub creation_time: NtTime,
-    /// The share, as the client wrote it.
+    /// The name of the share, as the client spelled it.
     pub share_name: String,
     /// Samba's flags for how the connection has been encrypted so far.
     pub encryption_flags: u8,

@@ -121,7 +121,8 @@ fn mark_for_deletion_is_described() {
     }
 }
 
-/// Opens of one file by one process differ only in the time at which they were made.
+/// When one process has two opens of the same file, each image must get the right share-mode entry. The
+/// entries can be matched to the opens only by the time of opening.
 #[test]
 fn opens_of_one_lease_are_distinguished() {
     for situation in situations("two_opens_one_lease") {
@@ -358,7 +359,8 @@ fn image_follows_a_clean_loss_and_a_reclaim() {
     }
 }
 
-/// During a rolling upgrade, an open of one version of Samba is reclaimed from another version.
+/// During a rolling upgrade, a file may be opened on one Samba version and reclaimed on another. Converting
+/// the image must therefore preserve the description of the open.
 #[test]
 fn image_is_converted_to_every_other_layout() {
     for (from, to) in pairs_of_layouts() {
@@ -449,8 +451,9 @@ fn pairs_of_layouts() -> impl Iterator<Item = (Layout, Layout)> {
     pairs.filter(|(from, to)| from != to)
 }
 
-/// smbd removes an open from the share modes after it has unlinked the file. A new file that gets the inode
-/// in between finds the record of the deleted one, with its name, mark and times, and smbd leaves them there.
+/// smbd unlinks a file before it removes the open from the share-mode record. A new file that reuses the
+/// inode in between inherits that record, including the old name and delete-on-close mark. The image of an
+/// open of the new file must adopt neither.
 #[test]
 fn image_of_a_file_with_a_reused_inode_ignores_the_deleted_file() {
     const OF_DELETED: u32 = 0xDEAD;

@@ -1,4 +1,5 @@
-//! Which opens and locks contradict an orphan that was not in the records when they were granted.
+//! Tests the detection of conflicts between an orphan and the opens or locks that Samba granted while the
+//! orphan was missing from its databases.
 
 use samba::placing::{Traces, has_contradicting_lock, has_contradicting_open};
 use samba::records::{BrlockEntry, LockingRecord, ServerId, ShareModeEntry, UnixMicros};
@@ -14,10 +15,10 @@ const WRITES: u32 = AccessMask::READ_DATA | AccessMask::WRITE_DATA;
 const STAT: u32 = AccessMask::READ_ATTRIBUTES | AccessMask::SYNCHRONIZE;
 const ALL: u32 = ShareAccess::READ | ShareAccess::WRITE | ShareAccess::DELETE;
 
-/// The process of all other opens.
+/// The smbd process that holds the opens that compete with the orphan in these tests.
 const OTHER_PROCESS: ServerId = ServerId { pid: 4711, task_id: 0, vnn: 1, unique_id: 4711 };
 
-/// When all other opens were made.
+/// The creation time of the competing opens, which is later than the orphan's.
 const LATER: UnixMicros = UnixMicros { seconds: 5_000_000_000, micros: 0 };
 
 /// An orphan with the given lease state and access mask. Its share mode allows all access by others.
@@ -73,7 +74,8 @@ fn is_alive(server_id: ServerId) -> bool {
     server_id == OTHER_PROCESS
 }
 
-/// Whether this entry contradicts the orphan. Its lease, if any, is in the state `lease`.
+/// Whether the open `entry` conflicts with the orphan `image`. `lease` is the state of the entry's lease, or
+/// `None` if the state is unknown or there is no lease.
 fn is_contradicted(image: &OpenImage, entry: ShareModeEntry, lease: Option<u32>) -> bool {
     let record = record_of(image, &[entry]);
     let traces = Traces::of_orphan(image, None, is_alive);
@@ -104,14 +106,16 @@ fn share_modes_exclude_in_both_directions() {
         assert!(is_contradicted(&image, unshared.clone(), None));
         assert!(is_contradicted(&image, away(unshared.clone()), None));
         assert!(!is_contradicted(&image, ShareModeEntry { access_mask: AccessMask(STAT), ..unshared }, None));
-        // The orphan with the batch oplock shares only reading.
+        // Now the other direction: this orphan allows others only to read, so an open with delete access
+        // conflicts with it.
         let image = Situation::load(layout, "batch_v2").image();
         assert!(is_contradicted(&image, other(&image, AccessMask::DELETE), None));
     }
 }
 
-/// Each case has the orphan's lease and access, the other open's access and lease, and whether that open
-/// contradicts the orphan while it is connected and while it is disconnected.
+/// An open conflicts with an orphan if either would have broken the other's lease. Each row lists the
+/// orphan's lease and access, then the other open's access and lease. The two booleans say whether a conflict
+/// is expected if the other open is connected, and if it is disconnected.
 #[test]
 fn caching_that_would_have_been_broken_contradicts() {
     for layout in Layout::ALL {
@@ -121,7 +125,7 @@ fn caching_that_would_have_been_broken_contradicts() {
             (RWH, WRITES, STAT | AccessMask::READ_CONTROL, None, false, false),
             (RH, READS, STAT, Some(RH), false, false),
             (RWH, WRITES, STAT, Some(RWH), false, false),
-            // Write caching excludes all other opens that reach the data.
+            // Write caching conflicts with every other open that can access the file's data.
             (RWH, WRITES, READS, None, true, true),
             (RH, READS, READS, Some(RWH), true, true),
             // Read caching is compatible with other readers, and with disconnected writers, which cannot
@@ -191,8 +195,8 @@ fn nothing_contradicts_an_orphan_that_is_in_the_record() {
     }
 }
 
-/// A mark for another name belongs to a deleted file that had the same inode. A CTDB recovery can bring such
-/// a record back.
+/// A delete-on-close mark for a different file name must not count as a conflict. Such a mark can be left
+/// over from a deleted file with the same inode, whose record a CTDB recovery has brought back.
 #[test]
 fn only_a_mark_for_deletion_of_its_own_name_contradicts() {
     for layout in Layout::ALL {
@@ -269,7 +273,8 @@ fn locks_of_others_overlap_or_break_caching() {
         let friend = ShareModeEntry { client_guid, lease_key, ..with_lease(stranger.clone()) };
         assert!(judge(lock(own.offset, false), friend.clone()));
         assert!(!judge(lock(elsewhere, false), friend.clone()));
-        // The process has two opens of the file, and the lock may belong to either.
+        // If the process has one open under the orphan's lease and one without a lease, the lock may belong
+        // to either, so it must count as a conflict.
         let record = record_of(&image, &[friend, stranger.clone()]);
         assert!(has_contradicting_lock(&[lock(elsewhere, true)], &record, &image, is_alive));
 

@@ -1,4 +1,5 @@
-//! Orphans are placed as smbd itself stores disconnected opens, and removed without a trace.
+//! Tests that an orphan's records are written just as smbd writes those of a disconnected open, and that
+//! removing the orphan leaves nothing behind.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +14,7 @@ use statedb::{ClientGuid, LeaseKey, LeaseState};
 
 use crate::situation::{Situation, entry_placed, images, placed_alone, share_modes_of, situations, stored};
 
-/// The traces of an open without a record.
+/// Returns the `Traces` of an open that has no local record, which match its entries and locks by id only.
 fn none(image: &OpenImage) -> Traces {
     Traces::of_record(image.durable_file_id(), None)
 }
@@ -192,7 +193,8 @@ fn entries_of_others_are_left_alone() {
     }
 }
 
-/// After a refused claim, smbd stores the open as disconnected, in a form that cannot be reclaimed.
+/// After a refused reclaim, smbd stores the open as disconnected but with `allow_reconnect` cleared. Placing
+/// the orphan again must replace that record.
 #[test]
 fn record_of_a_refused_claim_is_replaced() {
     for image in images("rwh_v2_locks") {
@@ -275,7 +277,8 @@ fn lease_of_this_node_is_not_overwritten() {
     }
 }
 
-/// A CTDB recovery has brought back a lease record from before the client acknowledged the break.
+/// A CTDB recovery can bring back a lease record from before the client acknowledged a break. Placing must
+/// replace such an older record, but never a newer one.
 #[test]
 fn lease_from_before_the_acknowledgement_is_replaced() {
     let rh = LeaseState(LeaseState::READ | LeaseState::HANDLE);
@@ -310,7 +313,8 @@ fn remains_of_a_dead_process_are_replaced() {
         let open = stored(place_open_global(Some(&local), &image, NtTime(1), dead).unwrap());
         assert_eq!(open.server_id, ServerId::DISCONNECTED);
 
-        // The traces are the same if smbd has deleted the open's own record in the meantime.
+        // The orphan's entries and locks are recognised in the same way whether or not smbd has already
+        // deleted its record from `smbXsrv_open_global.tdb`.
         let traces = Traces::of_orphan(&image, None, dead);
         assert_eq!(traces, Traces::of_orphan(&image, Some(&local), dead));
         assert_eq!(traces, Traces::of_record(image.durable_file_id(), Some(&local)));
@@ -330,7 +334,8 @@ fn remains_of_a_dead_process_are_replaced() {
     }
 }
 
-/// A recovery of CTDB may find the share modes from an earlier disconnect of the open.
+/// A CTDB recovery may bring back the share-mode record from an earlier disconnect of the open. Placing must
+/// update that record with the write time that the client has set since.
 #[test]
 fn an_older_copy_of_the_share_modes_gets_the_write_time_that_the_client_has_set() {
     let layout = Layout::V4_17;
@@ -343,8 +348,8 @@ fn an_older_copy_of_the_share_modes_gets_the_write_time_that_the_client_has_set(
     let mut stale = image.entry().clone();
     stale.share_file_id += 1;
     share_modes_of(&mut older).entries.push(stale);
-    // In the first round the copy has no write time. In the second it has the outdated time from the first
-    // round.
+    // Test two cases. In the first iteration, `older` has no write time. In the second, it has the write time
+    // from the first iteration, which is now outdated.
     for set in [NtTime(5), NtTime(3)] {
         let mut newer = situation.locking();
         share_modes_of(&mut newer).data.as_mut().unwrap().changed_write_time = set;

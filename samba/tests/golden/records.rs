@@ -107,7 +107,8 @@ proptest! {
     }
 }
 
-/// The shim relies on this length to split a record into its locks.
+/// `BrlockEntry::encoded_len` must match real records, because the shim uses that length to split a
+/// `brlock.tdb` record into individual locks.
 #[test]
 fn length_of_a_lock_is_known() {
     for layout in Layout::ALL {
@@ -122,7 +123,7 @@ fn error_says_what_is_wrong_and_where() {
     for layout in Layout::ALL {
         let situation = Situation::load(layout, "rwh_v2_locks");
         let mut value = situation.value(Database::OpenGlobal).to_vec();
-        // The flag `durable` is 8 bytes before the cookie, followed by padding and the cookie's length.
+        // Corrupt the flag `durable`. It is 8 bytes before the cookie, which begins with "VFS_DEFAULT".
         let durable = value.windows(11).position(|window| window == b"VFS_DEFAULT").unwrap() - 8;
         value[durable] = 7;
         let error = OpenGlobal::decode(layout, &value).unwrap_err().to_string();
@@ -156,7 +157,8 @@ fn tree_connect_names_its_share() {
     }
 }
 
-/// Samba 4.17 stores the lock before the data that it protects. Newer versions store both at once.
+/// During a CREATE, Samba 4.17 first writes a `locking.tdb` record that has a lock holder but no share modes
+/// yet. Such a record must decode. Newer versions write both parts at once.
 #[test]
 fn record_without_opens_is_only_a_lock() {
     let layout = Layout::V4_17;

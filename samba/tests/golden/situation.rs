@@ -27,24 +27,25 @@ pub(crate) fn placed_alone(image: &OpenImage) -> LockingRecord {
     stored(entry_placed(None, image, Traces::of_record(image.durable_file_id(), None)).unwrap())
 }
 
-/// The share modes of an orphan's file with only these entries.
+/// Builds a share-mode record for the file of `image` that contains exactly `entries`.
 pub(crate) fn record_of(image: &OpenImage, entries: &[ShareModeEntry]) -> LockingRecord {
     let mut record = placed_alone(image);
     share_modes_of(&mut record).entries = entries.to_vec();
     record
 }
 
-/// A mark for deletion of the name with this hash.
+/// Builds a delete-on-close mark for the file name with this hash.
 pub(crate) fn delete_mark(name_hash: u32) -> DeleteMark {
     DeleteMark { name_hash, ..DeleteMark::default() }
 }
 
-/// The situation with this name, in each layout.
+/// Loads the recorded scenario `name` from `testdata/`, once for each Samba record layout.
 pub(crate) fn situations(name: &str) -> Vec<Situation> {
     Layout::ALL.map(|layout| Situation::load(layout, name)).into()
 }
 
-/// The image of the only durable open in the named situation, in each layout.
+/// Returns one image per Samba record layout for the recorded scenario `name`, which must have exactly one
+/// durable open.
 pub(crate) fn images(name: &str) -> Vec<OpenImage> {
     situations(name).iter().map(Situation::image).collect()
 }
@@ -57,12 +58,12 @@ pub(crate) fn stored<T: std::fmt::Debug>(edit: Edit<T>) -> T {
     }
 }
 
-/// The share modes of a record that has some.
+/// Returns the share modes in `record`. Panics if it has none.
 pub(crate) fn share_modes_of(record: &mut LockingRecord) -> &mut ShareModes {
     record.lock.as_mut().unwrap().share_modes.as_mut().unwrap()
 }
 
-/// The records of one file of `testdata/`.
+/// The records that a real smbd wrote in one scenario, loaded from a file in `testdata/`.
 pub(crate) struct Situation {
     pub(crate) layout: Layout,
     pub(crate) name: String,
@@ -88,7 +89,7 @@ impl Situation {
         Self { layout, name: name.to_owned(), records: records.collect() }
     }
 
-    /// All situations of one layout.
+    /// Loads all scenarios that were recorded for `layout`.
     pub(crate) fn all(layout: Layout) -> Vec<Self> {
         let mut names: Vec<_> = fs::read_dir(testdata(layout))
             .expect("testdata is there")
@@ -99,8 +100,8 @@ impl Situation {
         names.iter().map(|name| Self::load(layout, name)).collect()
     }
 
-    /// The values of a database's records, without the replay cache that newer versions keep beside the
-    /// opens.
+    /// Returns the values of the records in `database`. Skips the replay cache entries that newer Samba
+    /// versions keep in the database of opens.
     pub(crate) fn values(&self, database: Database) -> impl Iterator<Item = &[u8]> {
         let records = self
             .records
@@ -141,7 +142,8 @@ impl Situation {
         keys.iter().map(|key| (key.clone(), find(key).map(|record| record.value.clone()))).collect()
     }
 
-    /// The image of a durable open, asking for records as the sidecar does.
+    /// Captures the image of a durable open. Like the sidecar, this supplies the records that
+    /// `OpenImage::capture` asks for until the image is complete.
     pub(crate) fn capture(&self, open: &OpenGlobal) -> OpenImage {
         let value = open.encode(self.layout);
         let mut records = BTreeMap::new();

@@ -23,7 +23,8 @@ fn present() -> LiveHolders<impl Fn(ServerId) -> bool, impl Fn(DurableFileId) ->
     LiveHolders { is_alive, is_known: |id| id == KNOWN }
 }
 
-/// Entries of other clients. Each has its own lease, and was made a second later than the one before.
+/// Builds share-mode entries for four other clients, each with its own lease and open time. The first two
+/// entries are valid, and the last two are stale.
 fn others(image: &OpenImage) -> [ShareModeEntry; 4] {
     let made_at = image.entry().time;
     let entry = |number: u8, server_id: ServerId, id: u64| ShareModeEntry {
@@ -85,8 +86,8 @@ fn only_stale_locks_are_removed() {
     }
 }
 
-/// The image names the last process that held the open, while the recovered records are older and name an
-/// earlier process.
+/// Records that a CTDB recovery brings back may name an earlier process than the orphan's image does. Placing
+/// must still recognise the orphan's entry and locks in them, and replace rather than duplicate them.
 #[test]
 fn orphan_is_found_in_older_records_than_its_own() {
     for situation in situations("rwh_v2_locks") {
@@ -110,7 +111,7 @@ fn orphan_is_found_in_older_records_than_its_own() {
     }
 }
 
-/// The file was renamed after the older record was stored.
+/// If the local share-mode record predates a rename, placing the orphan must restore the file's new name.
 #[test]
 fn name_of_an_orphans_file_is_taken_from_its_image() {
     for situation in situations("rwh_v2_locks") {

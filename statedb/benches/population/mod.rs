@@ -11,19 +11,20 @@ use statedb::{
     Timestamp, fixtures,
 };
 
-/// How many clients share the opens.
+/// The number of clients over which the opens are spread.
 const CLIENTS: u64 = 10_000;
 
 /// The number of shares over which the files are spread.
 const SHARES: u64 = 16;
 
-/// How many requests of an SMB server are unanswered at the same time.
+/// How many requests the simulated SMB server has in flight at a time.
 const OUTSTANDING: u64 = 64;
 
 /// Spare capacity in the list of ids, for opens that are added later.
 const ROOM: u64 = 4096;
 
-/// A state, and the SMB server that adds opens to it. Each open is durable v2, and has a lease with RWH.
+/// A replicated state, and a simulated SMB server that adds opens to it. Each open is a durable v2 handle
+/// whose lease allows read, write and handle caching.
 pub(crate) struct Population {
     pub(crate) state: State,
     owner: Owner,
@@ -60,7 +61,7 @@ impl Population {
         population
     }
 
-    /// Registers a node. The next requests come from there.
+    /// Registers `node`, and makes it the sender of all following requests.
     pub(crate) fn use_node(&mut self, node: NodeId) {
         self.owner = Owner { node, incarnation: Incarnation(1) };
         let instance = Instance([1; 16]);
@@ -117,11 +118,11 @@ impl Population {
             client_guid: ClientGuid(SmallRng::seed_from_u64(client).random()),
             durable_owner: Sid(format!("S-1-5-21-1004336348-1177238915-682003330-{client}").into()),
             share: ShareName::new(&format!("projects-{}", self.rng.random_range(0..SHARES))),
-            // The usual length, about 40 bytes.
+            // Give the path a typical length of about 40 bytes.
             path: format!("customers/{:016x}/report.docx", self.rng.random::<u64>()).into(),
             file: FileKey { device: 0xFD01, inode: self.rng.random::<u64>(), extid: 0 },
             oplock: self.lease(),
-            // Samba always stores the whole array.
+            // Use all 64 entries for a realistic size, because Samba always stores the whole array.
             lock_sequence_array: vec![0xFF; 64],
             image: vec![0x1F; self.image_len].into(),
             ..fixtures::description(id.0)

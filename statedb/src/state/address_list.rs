@@ -1,8 +1,9 @@
 //! The list of the cluster's public addresses.
 //!
-//! The state only stores the list. Each node verifies the list before use, and keeps its previous list if the
-//! verification fails. Nodes may therefore use different lists, so no rule may depend on the entries. For
-//! example, when an address is removed from the list, its owner has to release it.
+//! The state machine stores the list without interpreting it. Each node verifies the list before use, and
+//! keeps its previous list if the verification fails. Nodes may therefore use different lists, so the state
+//! machine must not act on the entries. For example, removing an address from the list does not release it;
+//! the node that owns the address has to do that.
 
 use std::sync::Arc;
 
@@ -11,7 +12,7 @@ use crate::state::{Outcome, State};
 /// All public addresses with their options. A change replaces the whole list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AddressList {
-    /// Counts the changes. See [`State::next_address_revision`].
+    /// The version number of the list, which each change increments. See [`State::next_address_revision`].
     pub revision: u64,
     /// The encoded addresses, at most [`Self::BYTES_MAX`] bytes.
     pub entries: Arc<[u8]>,

@@ -20,8 +20,8 @@ impl State {
         Ok(Outcome::Closed)
     }
 
-    /// Closes an open because `owner` cannot replicate its changes. No client can then reclaim an outdated
-    /// open.
+    /// Removes an open from the replicated state because `owner` can no longer replicate changes to it. This
+    /// prevents the client from later reclaiming an outdated version of the open.
     pub(super) fn unprotect(
         &mut self,
         owner: Owner,
@@ -72,13 +72,14 @@ impl State {
         Outcome::Expired { closed }
     }
 
-    /// Removes an open and everything that belongs to it. A `reason` means that the client did not request
-    /// the close. In that case an event reports it.
+    /// Removes an open and everything that belongs to it. `reason` is set if the open is closed without its
+    /// client having asked for it, and an event is then emitted to report the close.
     pub(super) fn close_open(&mut self, id: DurableFileId, reason: Option<CloseReason>) {
         let Some(open) = self.remove_open(id) else { return };
         let loss = self.loss_of(&open);
         self.transitions.push(Transition::of(&open, TransitionKind::Closed { reason, loss }));
-        // A client's own CLOSE is not a revocation, because the client will not reclaim the open.
+        // Record that the client has lost its right to cache the file. This is unnecessary if the client
+        // closed the open itself, because it will then never try to reclaim it.
         if reason.is_some() || loss != Loss::Nothing {
             self.note_caching(
                 open.description.file,
@@ -87,7 +88,8 @@ impl State {
             );
         }
         if let Some(reason) = reason {
-            // Do not send the event to an incarnation that this command declares down.
+            // Address the event to the SMB server that held the open, but only if that server is still up.
+            // The current command may just have declared it down.
             let holder = open.holder().filter(|holder| self.is_up(*holder));
             let subject = Subject::from(&open.description);
             self.emit_about(holder, EventKind::OpenClosed { open: id, reason }, Some(subject));
@@ -100,9 +102,10 @@ impl State {
     /// Disconnects an open, and returns the deadline for its reclaim. If the protocol does not preserve the
     /// open, closes it and returns `None`.
     ///
-    /// The client was promised a timeout after the disconnect (MS-SMB2 2.2.14.2.12). The timeout starts at
-    /// this entry, or at the `NodeDown` of the open's SMB server, even if a node noticed the loss earlier. An
-    /// open that is already disconnected keeps its first deadline.
+    /// The client was promised that the open would be kept for its timeout after a disconnect (MS-SMB2
+    /// 2.2.14.2.12). If the open's SMB server has died, the timeout runs from its `NodeDown`. Otherwise it
+    /// runs from the current log entry, even if a node noticed the disconnect earlier. An open that is
+    /// already disconnected keeps its deadline.
     pub(super) fn disconnect_open(&mut self, id: DurableFileId, keeper: Option<Owner>) -> Option<Timestamp> {
         let open = self.opens.get(id)?;
         if deletes_its_file(open) || !open.description.outlives_its_connection() {
@@ -148,7 +151,8 @@ impl State {
         }
     }
 
-    /// The open, if its client is connected through `owner`. Its FileId is invalid on any other server.
+    /// Returns the open if its client is connected through `owner`. Otherwise fails with `FileClosed`,
+    /// because an SMB `FileId` is valid only on the server to which the client is connected.
     pub(super) fn connected_open(&self, owner: Owner, id: DurableFileId) -> Result<&Open, Rejection> {
         self.opens
             .get(id)

@@ -18,7 +18,8 @@ impl ClusterVersion {
     /// and fewer reports count as conflicts.
     pub const STORAGE_FENCE: Self = Self(4);
 
-    /// From this version on, the leader decides every automatic step and commits it as a remedy.
+    /// From this version on, the leader decides every automatic response to a faulty node, such as a drain or
+    /// a fence, and commits the decision to the log as a `Remedy`.
     pub const REMEDIATION: Self = Self(5);
 
     /// The newest version that this release supports.

@@ -15,16 +15,16 @@ use crate::state::{
 /// One entry of the log that changes the state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// The SMB service of `node`, or its sidecar, has started. An instance that registers again keeps its
-    /// incarnation. A new instance supersedes the node's earlier incarnation, and implies a `NodeDown` if
-    /// that incarnation was up. The proposer must have made sure that the earlier service has exited. An
-    /// instance that was superseded or declared down is always refused.
+    /// Registers the SMB service of `node` after the service or its sidecar has started. If `instance` is
+    /// already registered, it keeps its incarnation. A new `instance` gets a new incarnation, and the
+    /// previous incarnation is declared down if it was still up. The proposer must therefore make sure that
+    /// the previous service has exited. An instance that was replaced or declared down cannot register again.
     RegisterNode {
         /// The node.
         node: NodeId,
-        /// The random id of this start of its SMB service.
+        /// The random id that identifies this run of the node's SMB service.
         instance: Instance,
-        /// The arbiter of its opens.
+        /// Who resolves conflicts between opens: this node's SMB server alone, or all SMB servers together.
         arbiter: Arbiter,
     },
     /// The failure detector has found this incarnation dead. No effect if the node has a later incarnation,
@@ -57,15 +57,16 @@ pub enum Command {
         /// The open.
         open: DurableFileId,
     },
-    /// What a node has seen of a failover. Changes nothing: it is logged for the failover history.
+    /// Reports a node's progress in a failover. The entry is used only for the failover history, and does not
+    /// change the state.
     Observe(Observation),
     /// Every replica computes a digest of its state after this entry, and they compare the digests. Changes
     /// nothing.
     ComputeDigest,
-    /// Changes nothing. Its commit proves that a quorum follows the leader and has synced all earlier
-    /// entries.
+    /// A no-op entry. Once it is committed, the proposer knows that a quorum follows the leader and has
+    /// synced all earlier entries to disk.
     Barrier,
-    /// Changes nothing. Each node proposes one every second, to learn whether it can commit.
+    /// A no-op entry that each node proposes once a second, to check that it can still commit.
     Canary,
     /// An operator drains a node: the node accepts no new clients and disconnects its current clients. The
     /// drain lasts until [`Self::UndrainNode`], even across a restart of the node.
@@ -95,7 +96,8 @@ pub enum Command {
     SetAddressList(AddressList),
     /// Changes the membership or the contents of Samba's cluster databases.
     ChangeDatabases(DatabaseChange),
-    /// A step of the storage fence. Needs [`ClusterVersion::STORAGE_FENCE`].
+    /// Records a step in fencing a node from the storage, or another change in the node's access to the
+    /// storage. Needs [`ClusterVersion::STORAGE_FENCE`].
     ChangeStorage {
         /// The node whose access to the storage changes.
         node: NodeId,
@@ -112,7 +114,7 @@ pub enum Command {
     /// Begins or ends an automatic drain, as release 0.2.0 does. This command is refused once the cluster has
     /// reached [`ClusterVersion::REMEDIATION`].
     SetSick {
-        /// The node, which proposes this itself.
+        /// The node whose health has changed. A node proposes this command only about itself.
         node: NodeId,
         /// The new value of [`Node::is_sick`](super::Node::is_sick).
         is_sick: bool,
@@ -126,7 +128,7 @@ pub enum Command {
     },
     /// A request of an SMB server. It is applied exactly once, and only if its incarnation is up.
     FromSmbServer {
-        /// Where it comes from.
+        /// The server that sent the request, and the request's sequence number.
         origin: Origin,
         /// The request.
         request: Request,
@@ -144,26 +146,26 @@ pub struct Silence {
     pub led_for: Millis,
 }
 
-/// What a surviving node has done for the opens of a dead SMB service.
+/// Reports a step that a surviving node has completed in taking over the opens of a dead SMB service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Observation {
     /// The log index of the entry that declared the SMB service down.
     pub failover: u64,
     /// The surviving node.
     pub node: NodeId,
-    /// What it has done.
+    /// The step that the node has completed.
     pub kind: ObservationKind,
 }
 
-/// What a surviving node has done.
+/// A step that a surviving node has completed during a failover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ObservationKind {
-    /// It has placed orphans in the databases of its SMB server.
+    /// The node has written the records of orphaned opens into its SMB server's databases.
     Placed {
         /// The number of orphans placed so far.
         orphans: u64,
     },
-    /// It has admitted the first client after placing orphans.
+    /// The node has admitted its first client since writing the records of the orphans.
     Admitted,
 }
 
@@ -185,7 +187,8 @@ pub struct Origin {
 pub enum Request {
     /// The SMB server has deleted a file as instructed, or has failed to delete it.
     FileDeleted(FileKey),
-    /// A client is about to be told that this open is granted.
+    /// Adds a new open to the state. The SMB server sends this when it is about to grant the open to a
+    /// client.
     Grant(Box<OpenDescription>),
     /// Reports changes of opens. The proposer must hold the opens, or share their records with the holder
     /// (CTDB). The update is atomic: if one change is refused, none is made. The id, CreateGuid, owner's SID,
@@ -201,7 +204,8 @@ pub enum Request {
     /// Disconnected opens that other nodes still hold in the share become orphans. Refused while another node
     /// has a connected open there.
     ServeShare(ShareName),
-    /// The proposer has no tree connect to the share any more.
+    /// The proposing node gives up serving the share, because none of its clients is connected to the share
+    /// any more.
     ReleaseShare(ShareName),
     /// Like [`Self::ServeShare`], but also names the directories that hold the share's files. Refused while
     /// another node uses a share with the same files.
@@ -211,15 +215,15 @@ pub enum Request {
         /// Directories of the share. The set may be incomplete, because the path can depend on the client.
         directories: BTreeSet<Directory>,
     },
-    /// A client reconnects. The proposer owns the open while it checks the request and the file. The reclaim
-    /// is complete only after [`Self::GrantClaim`]. If the proposer sends [`Self::Disconnect`] instead, the
-    /// client can retry.
+    /// Begins a reclaim: the proposing node becomes the owner of the open that a client wants back. The node
+    /// then checks the client's request and the file, and completes the reclaim with [`Self::GrantClaim`]. If
+    /// it sends [`Self::Disconnect`] instead, the client can retry.
     Claim(Reclaim),
     /// Claims several opens of a reconnecting client before the client asks for them. Either all claims
     /// succeed or none does. The proposer later sends [`Self::GrantClaim`] or [`Self::Disconnect`] for each
     /// open. Needs cluster version 5.
     ClaimAhead {
-        /// Orphans in shares that the proposer serves.
+        /// The opens to claim. Each must be an orphan in a share that the proposing node serves.
         opens: Vec<DurableFileId>,
     },
     /// The SMB server has checked an open that it claimed, and is about to give it back to the client.
@@ -243,8 +247,8 @@ pub enum Request {
     /// Cancels the deletion that a dead SMB server left undone, because a client wants to write to the file.
     /// Refused if a client has the file open, or if the deletion is in progress.
     KeepFile(FileKey),
-    /// A change of an open cannot be replicated. The cluster closes the open, so that no client reclaims an
-    /// outdated one. A connected client keeps its handle at the SMB server.
+    /// Reports that a change to an open cannot be replicated. The cluster drops the open, so that its
+    /// outdated state cannot be reclaimed. A connected client can keep using its handle on the SMB server.
     Unprotect {
         /// The open.
         open: DurableFileId,
@@ -253,10 +257,10 @@ pub enum Request {
     },
 }
 
-/// Changed opens.
+/// A set of changes to existing opens, which is applied atomically.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Update {
-    /// Their new descriptions.
+    /// The new description of each changed open.
     pub opens: Vec<OpenDescription>,
     /// For compare-and-swap: the digest of the previous image of each of `opens`. If a digest does not match,
     /// another SMB server has changed that open first, and the update is refused. Empty if no other server
@@ -310,7 +314,8 @@ impl LocksChange {
         change
     }
 
-    /// Drops the acquired locks that the open already has (`known`), so that a retry is idempotent.
+    /// Removes from `taken` any lock that is in `known`, the open's current locks, so that a retried change
+    /// does not add a lock twice.
     #[must_use]
     pub fn without_known(mut self, known: &[ByteRangeLock]) -> Self {
         self.taken.retain(|lock| !known.contains(lock));
@@ -340,7 +345,7 @@ impl LocksChange {
     }
 }
 
-/// A client's reconnect, as its SMB server has decoded it.
+/// Identifies the open that a client asks for in a durable reconnect request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Reclaim {
     /// The open.
@@ -414,7 +419,7 @@ impl Command {
 }
 
 impl Request {
-    /// The name in logs and scripts.
+    /// The name of this kind of request in logs and test scripts.
     #[must_use]
     pub fn verb(&self) -> &'static str {
         match self {

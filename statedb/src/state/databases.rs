@@ -17,17 +17,18 @@ use derive_more::Display;
 
 use crate::state::{Arbiter, ClusterVersion, Instance, NodeId, Outcome, State};
 
-/// The budget of all persistent databases, in bytes: about 300,000 id mappings.
+/// The maximum total size of all persistent databases, in bytes. This is enough for about 300,000 id
+/// mappings.
 pub const DATABASE_BYTES_MAX: u64 = 128 << 20;
 
-/// What a row costs in addition to its content, in bytes.
+/// The bytes that each row counts against the size limit of the databases, in addition to its content.
 const ROW_OVERHEAD: u64 = 96;
 
 /// How many persistent databases there may be. Samba has about 20.
 const DATABASES_MAX: usize = 128;
 
-/// The database name under which staged rows are kept. No real database has an empty name. An empty staged
-/// row stands for a deletion.
+/// The pseudo database that holds the rows of a large transaction until they move into their real database.
+/// Its name is empty, so it cannot clash with a real name. A staged row with empty content marks a deletion.
 pub(super) const STAGED: &str = "";
 
 /// The `clusterd`s that share Samba's databases.
@@ -35,12 +36,12 @@ pub(super) const STAGED: &str = "";
 pub struct DatabaseCluster {
     /// The version of the membership. It increases whenever members join or are removed.
     pub view: u64,
-    /// How many changes there have been, including transactions.
+    /// A counter that increases with every change to this structure, and with every transaction.
     pub revision: u64,
     /// Identifies the key with which the rows are encrypted. Empty before the first join.
     pub key_id: Vec<u8>,
-    /// The first member, set once it has committed the initial contents of the databases. No other member may
-    /// join before then.
+    /// The member that initialized the databases. `None` until the first member has committed their initial
+    /// contents. No other member may join before then.
     pub origin: Option<Instance>,
     /// The members, in the order in which they joined. A node has at most one member.
     pub members: Vec<DatabaseMember>,
@@ -53,7 +54,7 @@ pub struct DatabaseCluster {
 pub struct DatabaseMember {
     /// Its node.
     pub node: NodeId,
-    /// The random id of this start.
+    /// The random id of this run of `clusterd`.
     pub instance: Instance,
     /// The number of the view that began when this member joined. It is unique among the members.
     pub joined_at: u64,
@@ -70,7 +71,8 @@ pub struct Transaction {
     pub sequence: u64,
     /// A random number, by which the writer recognises its transaction.
     pub id: u64,
-    /// The rows to store or delete, in order. The rows of a [`Staged`] transaction are kept elsewhere.
+    /// The rows to store or delete, in order. The stored copy of a [`Staged`] transaction has no rows here,
+    /// because they arrive in parts and are kept separately.
     pub rows: Vec<SealedRow>,
 }
 
@@ -113,8 +115,8 @@ pub enum DatabaseChange {
         node: NodeId,
         /// Its id.
         instance: Instance,
-        /// The view whose members the joining member has connected to. The join has no effect if the view has
-        /// changed since.
+        /// The version of the membership that the new member saw when it connected to the existing members.
+        /// The join has no effect if the membership has changed since.
         view: u64,
         /// Identifies the joining member's encryption key, which must match the cluster's key.
         key_id: Vec<u8>,
@@ -128,10 +130,12 @@ pub enum DatabaseChange {
         node: NodeId,
         /// The node that proposes this.
         by: NodeId,
-        /// The view in which the proposer decided. It must still be the current view.
+        /// The version of the membership when the expulsion was proposed. The expulsion has no effect if the
+        /// membership has changed since.
         view: u64,
     },
-    /// Applies a member's transaction, if it is the next one of its database and fits the budget.
+    /// Applies a member's transaction, provided that it has the database's next sequence number and keeps the
+    /// databases within their size limit.
     #[display("commit {} sequence={}", transaction.database, transaction.sequence)]
     Commit {
         /// The writer.
@@ -149,10 +153,11 @@ pub enum DatabaseChange {
         part: Transaction,
         /// The number of rows in this part and all later ones.
         missing: u64,
-        /// Whether no part precedes this one.
+        /// Whether this is the first part of the transaction.
         is_first: bool,
     },
-    /// Expels the member of a node, if [`State::is_drained_from_databases`].
+    /// Expels the member of a drained node. Has no effect unless [`State::is_drained_from_databases`] is
+    /// true.
     #[display("leave-databases {node}")]
     Leave {
         /// The drained node.
@@ -163,10 +168,12 @@ pub enum DatabaseChange {
     ChangeKey {
         /// Identifies the key.
         key_id: Vec<u8>,
-        /// The view in which all members were found to have the key. It must still be the current view.
+        /// The version of the membership when the proposer checked that all members have the new key. The
+        /// change has no effect if the membership has changed since.
         view: u64,
     },
-    /// The first member declares the initial contents complete.
+    /// Records that the first member has finished writing the initial contents of the databases, so that
+    /// other members may join.
     #[display("initialize-databases")]
     Initialize {
         /// The instance of the first member.
@@ -178,8 +185,8 @@ pub enum DatabaseChange {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Databases {
     pub(super) cluster: DatabaseCluster,
-    /// The newest transaction of each database. A writer waits for all members after each transaction, so a
-    /// member is rarely more than this one transaction behind.
+    /// The newest transaction of each database, kept so that members can catch up. One transaction is usually
+    /// enough, because a writer waits for all members after each transaction.
     pub(super) newest: BTreeMap<Arc<str>, Transaction>,
     pub(super) rows: BTreeMap<RowKey, Arc<[u8]>>,
     bytes: u64,
@@ -278,9 +285,9 @@ impl State {
         &self.databases
     }
 
-    /// Whether a node must leave the cluster databases because an operator has drained it. If it stayed,
-    /// every new open would wait for it. A node that was drained as unhealthy stays, because it needs a
-    /// running `smbd` to show that it has recovered.
+    /// Whether a node must leave the cluster databases because an operator has drained it. If the node stayed
+    /// a member, every new open would have to wait for it. A node that was drained automatically as unhealthy
+    /// remains a member, because it needs a running `smbd` to show that it has recovered.
     #[must_use]
     pub fn is_drained_from_databases(&self, node: NodeId) -> bool {
         self.has_version(ClusterVersion::STORAGE_FENCE)
@@ -348,8 +355,8 @@ impl State {
 
     fn join_databases(&mut self, node: NodeId, instance: Instance, key_id: &[u8]) {
         if self.databases.cluster.origin.is_none() {
-            // Start with empty databases. A previous first member may have committed only part of the initial
-            // contents.
+            // The databases have not been initialized yet, so clear them. A member that joined earlier may
+            // have been removed after committing only part of their initial contents.
             let cluster = std::mem::take(&mut self.databases).cluster;
             self.databases.cluster = DatabaseCluster { key_id: key_id.to_vec(), staged: None, ..cluster };
         }
@@ -451,7 +458,8 @@ mod tests {
             self.apply(&Command::NodeDown { node: NodeId(node), incarnation: Incarnation(1), silence });
         }
 
-        /// Stores a row of `len` bytes, or deletes it. Returns whether that had an effect.
+        /// Proposes a transaction that stores a row of `len` bytes, or deletes the row if `len` is 0. Returns
+        /// whether the transaction was accepted.
         fn commit(&mut self, member: u8, sequence: u64, row: u8, len: u64) -> bool {
             let before = self.0.databases.cluster.revision;
             let rows =

@@ -22,22 +22,22 @@ pub struct DeletePending {
     pub share: ShareName,
     /// The path in that share.
     pub path: Arc<str>,
-    /// The arbiter of the file's opens.
+    /// The party that checks the file's opens for conflicts: a single SMB server, or a Samba cluster.
     pub arbiter: Arbiter,
     /// The image of the open that requested the deletion. Another SMB server uses it to identify the file.
     pub image: Arc<[u8]>,
     /// The authentication tag of the open that requested the deletion.
     pub tag: Vec<u8>,
-    /// The file state that the deleting client knew. If the file differs from this state, it was saved after
-    /// the deletion was requested.
+    /// The file's size and times as the client that requested the deletion knew them. If the file no longer
+    /// matches, it was saved again after that request.
     pub file_state: Option<FileState>,
     /// Whether the deletion is due, and which SMB server has to do it.
     pub state: DeleteState,
 }
 
 impl DeletePending {
-    /// The bytes that the deletion counts against the budgets. This never exceeds the size of the open that
-    /// requested the deletion.
+    /// The bytes that this deletion counts against the memory budgets of its user and of the cluster. This
+    /// never exceeds the size of the open that requested the deletion.
     pub(super) fn held_bytes(&self) -> u64 {
         OpenDescription::FIXED_BYTES + (self.path.len() + self.image.len()) as u64
     }
@@ -48,12 +48,14 @@ impl DeletePending {
 pub enum DeleteState {
     /// The file still has opens.
     Pending,
-    /// The file has no opens, and this incarnation has to delete it. `None` if no SMB server was up.
+    /// The file has no opens left, and the given incarnation has to delete it. `None` if no suitable SMB
+    /// server is up.
     Due(Option<Owner>),
 }
 
 impl State {
-    /// Updates the deletion of a file after one of its opens is closed.
+    /// Called after an open is closed. If it was the last open of a file that is marked for deletion, assigns
+    /// the deletion to an SMB server.
     pub(super) fn delete_after_close(&mut self, description: &OpenDescription) {
         let pending = self.deletes.get(&description.file).map(|pending| (pending.state, pending.arbiter));
         let Some((DeleteState::Pending, arbiter)) = pending else { return };
@@ -90,7 +92,8 @@ impl State {
         }
     }
 
-    /// Cancels a due deletion, because an SMB server has reported a new open of the file.
+    /// Called when an SMB server reports a new open of a file. If the file had no opens left and was waiting
+    /// to be deleted, cancels the deletion.
     pub(super) fn keep_reopened_file(&mut self, file: FileKey) {
         if self.deletes.get(&file).is_some_and(|pending| pending.state != DeleteState::Pending) {
             self.clear_delete_pending(file);
@@ -171,8 +174,9 @@ impl State {
         }
     }
 
-    /// Chooses an SMB server that can safely delete a file of a share. The server must be up and have the
-    /// same arbiter. Among separate SMB servers, only the serving node knows that the file is not open.
+    /// Chooses a running SMB server that can safely delete a file in `share`. In a Samba cluster, any of its
+    /// servers will do. With separate servers it must be the share's serving node, because no other node can
+    /// tell whether the file is open.
     fn some_deleter(&self, arbiter: Arbiter, share: &ShareName) -> Option<Owner> {
         if arbiter == Arbiter::SmbServer {
             return self.serving_node(share).filter(|owner| self.is_up(*owner));

@@ -13,8 +13,8 @@ impl State {
         self.node(node).is_some_and(|node| node.drained_at.is_some())
     }
 
-    /// Whether any undrained node can serve, so that clients can reclaim their opens. While no
-    /// node can, the leader stops cluster time, and with it all timeouts.
+    /// Whether clients can reclaim their opens anywhere, that is, whether some node is able to serve and is
+    /// not drained. While there is no such node, the leader stops cluster time so that no open expires.
     #[must_use]
     pub fn has_service(&self) -> bool {
         self.nodes.values().any(|node| node.can_serve() && node.drained_at.is_none())
@@ -49,12 +49,13 @@ impl State {
         Ok(Outcome::Updated)
     }
 
-    /// Whether an undrained node other than this one can serve.
+    /// Whether some node other than `id` is able to serve clients and is not drained.
     pub(super) fn has_other_server(&self, id: NodeId) -> bool {
         self.nodes().any(|(other, node)| other != id && node.can_serve() && node.drained_at.is_none())
     }
 
-    /// Begins or ends an automatic drain. Never changes an operator's drain, and never drains the last node.
+    /// Drains a node because it is unhealthy (`is_sick`), or ends such a drain. This never affects a drain
+    /// that an operator requested, and never drains the last node that can serve.
     pub(super) fn set_sick(&mut self, id: NodeId, is_sick: bool) -> Result<Outcome, Rejection> {
         if is_sick && self.has_other_server(id) && !self.is_drained(id) {
             self.drain_node(id)?;
@@ -75,14 +76,14 @@ impl State {
 
     /// Sets or clears the drain of a node. Returns the node's newest incarnation.
     fn set_drained(&mut self, id: NodeId, drained_at: Option<u64>) -> Result<Owner, Rejection> {
-        // Invalidate any `Release` of the storage that is still in flight. The node sent it because of an
-        // earlier drain, and may have had clients again since.
+        // Record the storage as attached again, which invalidates any `Release` command that is still in
+        // flight. Such a command belongs to an earlier drain, and the node may have served clients since.
         self.restate_attached(id, StorageState::Attached);
         self.nodes.get_mut(&id).ok_or(Rejection::NodeNotFound(id))?.drained_at = drained_at;
         self.mark_unhealthy(id, false)
     }
 
-    /// Refuses a node that is drained.
+    /// Returns an error if the node is drained.
     pub(super) fn check_not_drained(&self, node: NodeId) -> Result<(), Rejection> {
         if self.is_drained(node) { Err(Rejection::NodeDrained(node)) } else { Ok(()) }
     }

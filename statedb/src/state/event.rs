@@ -27,7 +27,7 @@ pub struct Event {
     pub subject: Option<Subject>,
 }
 
-/// The open that an event is about, as it was at the time of the event. For operators.
+/// Describes, for operators, the open that an event is about. The values date from the time of the event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Subject {
     /// Its share.
@@ -54,7 +54,8 @@ impl EventKind {
             Self::Reclaimed { open, .. }
             | Self::ReclaimRefused { open, .. }
             | Self::OpenClosed { open, .. } => Some((open, open)),
-            // The subject is `with`, because `open` may not exist. Both are opens of the same file.
+            // Describe the existing open (`with`), because the new open (`open`) may not be in the state.
+            // Both belong to the same file.
             Self::ConflictRefused { open, with, .. } | Self::Contradiction { open, with } => {
                 Some((open, with))
             }
@@ -93,7 +94,7 @@ pub enum EventKind {
     },
     /// A reclaim was refused.
     ReclaimRefused {
-        /// The open that the client has named.
+        /// The open that the client tried to reclaim.
         open: DurableFileId,
         /// The SMB service that requested the reclaim.
         owner: Owner,
@@ -129,8 +130,8 @@ pub enum EventKind {
         disconnected: u64,
         /// How many of its opens are closed.
         closed: u64,
-        /// How many of its opens have yet to be orphaned or closed. If this is not 0, the other two counts
-        /// are 0.
+        /// How many of the incarnation's opens are left for later log entries to orphan or close. If any are
+        /// left, `disconnected` and `closed` are both 0.
         left: u64,
     },
     /// Remediation has taken a corrective step for a faulty node, or has decided to withhold a step.
@@ -152,15 +153,16 @@ pub enum EventKind {
         /// The newest incarnation of the node.
         owner: Owner,
     },
-    /// The node may have clients again.
+    /// The node is no longer drained, and may accept clients again.
     NodeUndrained {
         /// The newest incarnation of the node.
         owner: Owner,
     },
     /// A hook has ended.
     HookEnded(HookReport),
-    /// The cluster has refused a new open, because it conflicts with an open of another SMB server. A
-    /// share has only one serving node, so the file must be reachable by a second path.
+    /// The cluster has refused a new open that conflicts with an open on another SMB server. Since only one
+    /// node serves each share, this means that the file is also reachable by a second path, such as another
+    /// share.
     ConflictRefused {
         /// The open that was refused.
         open: DurableFileId,
@@ -169,9 +171,9 @@ pub enum EventKind {
         /// The owner or keeper of the existing open.
         holder: Option<Owner>,
     },
-    /// An SMB server has reported an open that conflicts with an existing open.
-    /// Normally both stay recorded. If the report comes from a separate SMB server, a conflicting orphan is
-    /// closed.
+    /// An SMB server has granted an open that is incompatible with an existing open. Normally the cluster
+    /// keeps both. However, if the existing open is an orphan and the server is not part of a Samba cluster,
+    /// the orphan is closed.
     Contradiction {
         /// The open that was reported.
         open: DurableFileId,

@@ -8,7 +8,8 @@ use derive_more::Display;
 
 use crate::state::{Millis, NodeId};
 
-/// The maximum number of sessions of one node. Samba's Ceph modules open one session for each SMB client.
+/// The maximum number of CephFS sessions that are recorded for one node. The limit is high because Samba's
+/// Ceph modules open a session for each SMB client.
 pub const SESSIONS_MAX: usize = 32_768;
 
 /// What the other nodes need to know to fence a node.
@@ -40,13 +41,13 @@ pub struct FencedMachine {
     "grace={grace} orders_writes={orders_writes} is_identified={is_identified} is_stopped={is_stopped}"
 )]
 pub struct FenceTerms {
-    /// The grace period between declaring the node down and fencing it. The node gets this time to return,
-    /// because a fence discards its buffered writes.
+    /// The grace period between declaring the node down and fencing it. A fence discards the node's buffered
+    /// writes, so the node first gets a chance to come back.
     pub grace: Millis,
     /// Whether the storage itself prevents a delayed write from overwriting newer data. If so, the fence only
-    /// speeds up the failover, and only the dead node's files wait for it.
+    /// speeds up the failover, and clients wait for it only if they use a file that the dead node had open.
     pub orders_writes: bool,
-    /// Whether [`FenceTarget::sessions`] is complete.
+    /// Whether the node has identified all of its sessions, so that [`FenceTarget::sessions`] is complete.
     pub is_identified: bool,
     /// Whether the node's sidecar was stopped on purpose. If so, missing heartbeats do not mean that its
     /// mounts are dead.
@@ -56,7 +57,7 @@ pub struct FenceTerms {
 /// A session with CephFS.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StorageSession {
-    /// The global id of the client. Ceph never reuses one.
+    /// The global id that Ceph assigned to the client. Ceph never reuses these ids.
     pub id: u64,
     /// The fsid of the Ceph cluster.
     pub cluster: Arc<str>,
@@ -67,7 +68,7 @@ pub struct StorageSession {
     /// Whether the session outlives `smbd`, which is the case if it belongs to a mount or to libcephfsd. Such
     /// a session may still be able to flush its buffers.
     pub is_shared: bool,
-    /// The process that has the session, if the node's sidecar can see one.
+    /// The id of the process that owns the session, if that process is visible to the node's sidecar.
     pub process: Option<u32>,
     /// An authentication tag, which proves that a file server wrote this record. Empty if that server had no
     /// key.
@@ -80,7 +81,7 @@ pub struct StorageSession {
 pub struct TargetChange {
     /// The node.
     pub node: NodeId,
-    /// The new terms, if they change.
+    /// The new rules for when and how the node is fenced. `None` keeps the current rules.
     pub terms: Option<FenceTerms>,
     /// The new machine, if it changes.
     pub machine: Option<FencedMachine>,
@@ -91,7 +92,7 @@ pub struct TargetChange {
 }
 
 impl TargetChange {
-    /// A change without any effect, to be filled in.
+    /// Creates an empty change for `node`. The caller then sets the fields that it wants to change.
     #[must_use]
     pub fn of(node: NodeId) -> Self {
         Self { node, terms: None, machine: None, added: Vec::new(), removed: Vec::new() }
@@ -99,7 +100,8 @@ impl TargetChange {
 }
 
 impl FenceTarget {
-    /// The sessions that a fence ends.
+    /// The sessions that fencing the node would end. If the sidecar was stopped on purpose, sessions that
+    /// outlive `smbd`, such as those of mounts, are spared.
     pub fn sessions_to_end(&self) -> impl Iterator<Item = &StorageSession> {
         self.sessions.iter().filter(|session| !(session.is_shared && self.terms.is_stopped))
     }

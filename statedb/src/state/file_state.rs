@@ -34,9 +34,9 @@ pub struct FileState {
     pub is_dirty: bool,
     /// Whether another client has changed the data while this open's client still caches reads.
     pub is_stale: bool,
-    /// Whether the open uses relaxed durability. The log entry that marks such an open as dirty is
-    /// acknowledged before a quorum has synced it. The open is therefore assumed to be dirty whenever the log
-    /// may have lost entries, as after a power failure. Needs cluster version 5.
+    /// Whether the open uses relaxed durability. For such an open, the log entry that sets `is_dirty` is
+    /// acknowledged before a quorum has synced it, and a power failure can lose that entry. The open is
+    /// therefore assumed to be dirty whenever the log may have lost entries. Needs cluster version 5.
     pub is_relaxed: bool,
     /// The device number of the share's root, as the SMB server sees it. 0 if it is unknown.
     pub root_device: u64,
@@ -51,7 +51,7 @@ pub struct FileChanging {
     pub opens: Vec<DurableFileId>,
     /// When this announcement expires. To change the file after that time, the process must announce again.
     pub until_ns: i64,
-    /// Whether the data change, and not only the metadata.
+    /// Whether the change affects the file's contents, and not only its metadata.
     pub changes_data: bool,
     /// Whether the process acknowledges changes before they are on stable storage.
     pub is_dirty: bool,
@@ -64,8 +64,8 @@ pub struct FileSynced {
     pub file: FileKey,
     /// The opens of the file that this process serves.
     pub opens: Vec<DurableFileId>,
-    /// The `until_ns` of the process's last announcement. A later announcement by another process remains in
-    /// effect.
+    /// The expiry time of the last `FileChanging` announcement by this process. This report ends that
+    /// announcement, but an announcement that expires later remains in effect.
     pub until_ns: i64,
     /// The size and times of the file after the sync.
     pub synced: FileStamp,

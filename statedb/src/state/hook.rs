@@ -1,5 +1,6 @@
-//! The results of hooks, which are the administrator's programs that run on node events. No rule depends on
-//! these results. They are in the log so that operators can read them on every node.
+//! The results of hooks, which are programs that the administrator has configured to run on node events. The
+//! results do not affect the state machine. They are in the log so that operators can read them on every
+//! node.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! One newtype per identity, so that two of them cannot be mixed up.
+//! Identifier types. Each kind of identifier has its own newtype, so that the compiler catches mix-ups.
 
 use std::fmt;
 use std::num::ParseIntError;
@@ -17,7 +17,8 @@ pub struct LogId {
     pub index: u64,
 }
 
-/// A Holdfast node: one sidecar and the SMB service beside it. Chosen by the operator, and never changed.
+/// Identifies a node, which consists of a sidecar and its SMB service. The operator chooses the id, and it
+/// never changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
 pub struct NodeId(pub u64);
 
@@ -26,8 +27,8 @@ pub struct NodeId(pub u64);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
 pub struct Incarnation(pub u64);
 
-/// The random id of one start of an SMB service. If only the sidecar restarts, instance and incarnation stay
-/// the same.
+/// A random id that identifies one run of an SMB service. Restarting only the sidecar changes neither this id
+/// nor the incarnation number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Instance(pub [u8; 16]);
 
@@ -51,7 +52,7 @@ pub struct DurableFileId(pub u64);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CreateGuid(pub [u8; 16]);
 
-/// The ClientGuid of the NEGOTIATE request of the client that made the open (MS-SMB2 2.2.3).
+/// The ClientGuid that a client sends in its NEGOTIATE request to identify itself (MS-SMB2 2.2.3).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClientGuid(pub [u8; 16]);
 

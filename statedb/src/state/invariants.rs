@@ -10,7 +10,7 @@ impl State {
     ///
     /// # Panics
     ///
-    /// With all [`violations`], if there are any.
+    /// If any invariant is violated. The message lists all [`violations`].
     pub fn check_invariants(&self) {
         let found = violations(self);
         assert!(found.is_empty(), "the state violates its invariants:\n{}", found.join("\n"));
@@ -20,7 +20,7 @@ impl State {
     ///
     /// # Panics
     ///
-    /// With the first violation.
+    /// If the step violates an invariant. The message describes the first violation.
     pub fn check_step_from(&self, before: &Self) {
         time_and_log_go_forward(before, self);
         fenced_incarnations_stay_fenced(before, self);
@@ -70,8 +70,8 @@ fn id(open: &Open) -> DurableFileId {
     open.description.durable_file_id
 }
 
-/// Every open's holder is up, awaits its storage fence, or is a dead incarnation whose opens are still being
-/// orphaned.
+/// Checks the incarnation that holds each open. It must be up, or be waiting for its storage fence, or be
+/// listed as a dead incarnation whose opens are still being turned into orphans.
 fn opens_are_held_by_a_live_incarnation(state: &State, found: &mut Vec<String>) {
     for open in state.opens() {
         if let Some(holder) = open.holder()
@@ -102,8 +102,8 @@ fn opens_of_a_served_share_are_held_by_its_serving_node(state: &State, found: &m
     }
 }
 
-/// Every orphan must be reclaimable. Orphans of SMB servers that share their records are exempt: such an
-/// orphan may have lost its handle caching, in which case a server is about to close it.
+/// Checks that every orphan is of a kind that survives a disconnect. Orphans in a Samba cluster are exempt,
+/// because they can lose their handle caching shortly before a server closes them.
 fn orphans_outlive_their_connection(state: &State, found: &mut Vec<String>) {
     for open in state.opens().filter(|open| open.arbiter != Arbiter::SmbCluster) {
         if open.holder().is_none() && !open.description.outlives_its_connection() {
@@ -177,7 +177,7 @@ fn superseded_incarnations_are_older(state: &State, found: &mut Vec<String>) {
     }
 }
 
-/// Compares the state with a copy that is rebuilt from its records, and so has fresh indexes.
+/// Checks the indexes by comparing the state with a copy whose indexes are rebuilt from the records.
 fn indexes_agree_with_the_records(state: &State, found: &mut Vec<String>) {
     match State::from_records(state.limits(), state.records()) {
         Ok(rebuilt) if rebuilt == *state => {}
@@ -198,7 +198,8 @@ fn limits_are_kept(state: &State, found: &mut Vec<String>) {
     }
 }
 
-/// A deletion is due when its file has no opens, and is assigned only to a live incarnation.
+/// Checks that no deletion is stuck. A deletion must become due once its file has no opens, and may be
+/// assigned only to an incarnation that is up or awaits its storage fence.
 fn deletions_make_progress(state: &State, found: &mut Vec<String>) {
     for (file, pending) in state.deletes_pending() {
         match pending.state {

@@ -21,8 +21,9 @@ pub struct Limits {
     pub durable_open_timeout_max: Millis,
     /// The maximum number of shares that have a serving node.
     pub shares_max: u64,
-    /// How far a proposer's sequence may be ahead of its oldest outstanding request. A proposer that stays
-    /// within this window never gets `TooManyOutstanding`. At least 1.
+    /// The size of each node's request window: how far a request's sequence number may be ahead of the node's
+    /// oldest unanswered request. Requests beyond the window are refused with `TooManyOutstanding`. The value
+    /// must be at least 1.
     pub outstanding_max: u64,
     /// The maximum number of byte-range locks of one open.
     pub locks_max: u64,
@@ -77,7 +78,7 @@ impl State {
     /// The first limit that the open exceeds.
     pub fn check_room_for(&self, description: &OpenDescription) -> Result<(), Rejection> {
         self.check_limits(description, 0)?;
-        // A new open may fill only three quarters of each budget.
+        // New opens may use only three quarters of each budget, which leaves room for existing opens to grow.
         self.check_budgets(&description.durable_owner, description.held_bytes(), |limit| limit / 4 * 3)
     }
 
@@ -99,8 +100,8 @@ impl State {
         Ok(())
     }
 
-    /// Refuses a description that exceeds a limit. If the lock limit was lowered, an open may keep its
-    /// previous number of locks (`locks_before`).
+    /// Checks an open against the limits on its size, its number of locks and its timeout. An open that
+    /// already had `locks_before` locks may keep that many, even if the limit has since been lowered.
     pub(super) fn check_limits(
         &self,
         description: &OpenDescription,

@@ -14,7 +14,8 @@
 
 use crate::state::{CloseReason, DurableFileId, Mode, NodeState, Open, Owner, State};
 
-/// The maximum number of forgotten opens that a `NodeDown` outcome lists, so that it fits into a message.
+/// The maximum number of open ids that a `NodeDown` outcome lists in observe mode. A longer list is truncated
+/// so that the outcome fits into one message.
 const LISTED_MAX: usize = 100_000;
 
 impl State {
@@ -30,9 +31,9 @@ impl State {
         self.mode() == Mode::Protect
     }
 
-    /// Drops the opens and pending deletions of dead SMB servers, at the switch to observe mode. Unlike other
-    /// log entries, this one may handle any number of opens. That is acceptable because the switch is rare,
-    /// and no service lease waits for it.
+    /// Drops the opens and pending deletions of dead SMB servers when the cluster switches to observe mode.
+    /// All of them are dropped in one log entry, although the work per entry is normally bounded. That is
+    /// acceptable because the switch is rare, and does not hold up any service lease.
     pub(super) fn end_protection(&mut self) {
         self.abandon_fences();
         for id in self.ids_of_opens(|open| open.holder().is_none_or(|holder| !self.is_up(holder))) {
@@ -43,8 +44,9 @@ impl State {
         }
     }
 
-    /// Declares down the incarnations that registered before the entry `armed_at`, and forgets all opens.
-    /// The mode is still `Arming` during this call.
+    /// Prepares the switch to protect mode by discarding what is left from observe mode. Forgets all opens,
+    /// and declares down every incarnation that registered before log index `armed_at`, where the switch
+    /// began. The mode is still `Arming` during this call.
     pub(super) fn prepare_protection(&mut self, armed_at: u64) {
         let observers =
             self.nodes().filter(|(_, node)| node.state == NodeState::Up && node.registered_at < armed_at);

@@ -10,11 +10,12 @@ use crate::state::{
     Rejection, Remediation, State, StorageClient, StorageState, Timestamp,
 };
 
-/// How many nodes may ever register. A cluster has at most seven, but the ids of removed machines stay known.
+/// How many nodes may ever register. A cluster has at most eight, but the ids of removed machines stay known.
 const NODES_MAX: usize = 256;
 
-/// How many superseded instances of a node are remembered. An old instance can register again only through a
-/// delayed message, or if its SMB service was never killed. Neither case outlasts this many restarts.
+/// How many earlier runs (instances) of a node's SMB service are remembered, so that they can be refused if
+/// they register again. That happens only if a message was delayed or the old service was never killed, and
+/// neither is expected to outlast this many restarts.
 const SUPERSEDED_INSTANCES_MAX: usize = 16;
 
 /// Whether the SMB service of a node may act.
@@ -31,15 +32,15 @@ pub enum NodeState {
     },
 }
 
-/// A node, and the cached responses for retries of its proposer.
+/// The replicated record of a node, including the responses that are cached in case it retries a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Node {
     /// The newest incarnation of the node's SMB service.
     pub incarnation: Incarnation,
     /// The random id of the newest incarnation.
     pub instance: Instance,
-    /// The most recent superseded instances. They may not register again, because other nodes may have their
-    /// opens by now.
+    /// The ids of the most recent earlier runs of the SMB service. These runs may not register again, because
+    /// other nodes may have taken over their opens.
     pub superseded: BTreeMap<Incarnation, Instance>,
     /// The party that resolves conflicts between the node's opens.
     pub arbiter: Arbiter,
@@ -51,8 +52,8 @@ pub struct Node {
     /// The log index at which the current incarnation registered. The SMB service with the longest uptime has
     /// the smallest index.
     pub registered_at: u64,
-    /// The proposer has received every response below this sequence. These responses are evicted from the
-    /// cache, and requests with a lower sequence are refused.
+    /// The node has received the responses to all requests with a sequence number below this value. Those
+    /// responses are evicted from the cache, and retries of those requests are refused.
     pub first_outstanding: u64,
     /// The responses that the proposer may not have received yet, by sequence. There are at most
     /// `Limits::outstanding_max`. Empty while the node is down.
@@ -114,7 +115,7 @@ impl Node {
         }
     }
 
-    /// The incarnation of an instance that was superseded.
+    /// Returns the incarnation number of an earlier run of the SMB service, if that run is still remembered.
     fn incarnation_of_superseded(&self, instance: Instance) -> Option<Incarnation> {
         self.superseded.iter().find(|(_, earlier)| **earlier == instance).map(|(incarnation, _)| *incarnation)
     }
@@ -126,7 +127,8 @@ impl Node {
         if sequence < self.first_outstanding {
             return Err(Rejection::ResponseEvicted { sequence });
         }
-        // Cap the window start at `sequence`: the proposer cannot have this request's response yet.
+        // Never move the start of the window past this request's own sequence number, because the proposer
+        // cannot have received its response yet.
         let first_outstanding = origin.first_outstanding.min(sequence).max(self.first_outstanding);
         if sequence - first_outstanding >= outstanding_max {
             return Err(Rejection::TooManyOutstanding { limit: outstanding_max });
@@ -201,7 +203,7 @@ impl State {
         Ok(self.registered(incarnation))
     }
 
-    /// The response to a registration.
+    /// Builds the response to a registration, which tells the sidecar its first request sequence number.
     ///
     /// The first sequence is chosen so that no two runs of the sidecar use the same sequence. A run that
     /// registers at entry *i* starts at *i* × `outstanding_max`. Each completed request takes a log entry,
@@ -218,7 +220,7 @@ impl State {
         self.applied().expect("a registration is an applied entry").index
     }
 
-    /// The arbiter with which an SMB server has registered.
+    /// Returns who checks the opens of `owner` for conflicts, as declared when its node registered.
     pub(super) fn arbiter_of(&self, owner: Owner) -> Arbiter {
         self.nodes.get(&owner.node).map_or(Arbiter::SmbServer, |node| node.arbiter)
     }

@@ -76,17 +76,18 @@ impl ImageDigest {
     }
 }
 
-/// What an SMB server reports about an open, when it is granted and whenever it changes. A flat structure,
-/// like `Open` of MS-SMB2 3.3.1.10.
+/// What an SMB server reports about an open when it grants the open, and whenever the open changes. The
+/// structure is flat, like `Open` in MS-SMB2 3.3.1.10.
 ///
-/// No rule reads `app_instance`, `create_action`, `lock_sequence_array`, `position` or `allocation_size`.
-/// These fields are stored for the server that rebuilds the open. They are set in Samba's opens, so they are
-/// part of the state's digest.
+/// The state machine never interprets `app_instance`, `create_action`, `lock_sequence_array`, `position` or
+/// `allocation_size`. It stores them for the server that rebuilds the open. Samba's opens have values in
+/// these fields, so the fields affect the digest of the state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OpenDescription {
     /// The persistent half of its FileId.
     pub durable_file_id: DurableFileId,
-    /// The CreateGuid; zero for a v1 open. The only allowed change is to zero.
+    /// The CreateGuid, which is zero for a durable v1 open. An update may reset it to zero, but may not
+    /// change it in any other way.
     pub create_guid: CreateGuid,
     /// The client. If the open has a lease, only this client can reclaim it.
     pub client_guid: ClientGuid,
@@ -106,7 +107,7 @@ pub struct OpenDescription {
     pub share_access: ShareAccess,
     /// The options of the CREATE.
     pub create_options: CreateOptions,
-    /// What the CREATE did to the file. The response to a replay has the same value.
+    /// What the CREATE did to the file. If the client replays the CREATE, it gets the same value again.
     pub create_action: CreateAction,
     /// The oplock or lease: what its client may cache.
     pub oplock: Oplock,
@@ -114,8 +115,8 @@ pub struct OpenDescription {
     pub oplock_state: OplockState,
     /// The kind of durability that the client was granted.
     pub durability: Durability,
-    /// How long the open outlives its connection. The client was told this timeout (v2), or relies on the
-    /// server's constant (v1). So the open must not expire earlier.
+    /// How long the open is kept after its connection is lost. The open must not expire sooner, because a v2
+    /// client was told this timeout, and a v1 client relies on the server's fixed value.
     pub durable_open_timeout: Millis,
     /// Its byte-range locks.
     pub byte_range_locks: Vec<ByteRangeLock>,
@@ -147,13 +148,15 @@ impl OpenDescription {
     /// in a log entry.
     pub const LOCK_BYTES: u64 = 32;
 
-    /// The bytes that the open counts against the budgets. Its encoded form is smaller.
+    /// The bytes that the open counts against the memory budgets of its user and of the cluster. This is an
+    /// upper bound on its encoded size.
     #[must_use]
     pub fn held_bytes(&self) -> u64 {
         Self::FIXED_BYTES + self.variable_bytes() + self.byte_range_locks.len() as u64 * Self::LOCK_BYTES
     }
 
-    /// Whether the file is deleted with the open: it was opened with FILE_DELETE_ON_CLOSE, or marked later.
+    /// Whether closing the open deletes its file. This is true if the file was opened with
+    /// FILE_DELETE_ON_CLOSE, or was marked for deletion later.
     #[must_use]
     pub fn deletes_its_file(&self) -> bool {
         self.delete_on_close || self.create_options.0 & CreateOptions::DELETE_ON_CLOSE != 0
@@ -173,16 +176,16 @@ impl OpenDescription {
         self.durability == Durability::Persistent && self.image.is_empty() && self.granted_access.0 == 0
     }
 
-    /// Whether the cluster must keep the open through the loss of all nodes.
+    /// Whether the cluster must preserve the open even if all nodes go down at once.
     #[must_use]
     pub fn must_be_on_disk(&self) -> bool {
         self.durability == Durability::Persistent && !self.is_only_listed()
     }
 
-    /// Whether the open outlives the loss of its connection (MS-SMB2 3.3.7.1). A durable open is not
-    /// preserved during a break, because its client can no longer acknowledge the break.
-    /// `State::disconnect_open` also closes some opens because they are dirty or stale, or because their
-    /// file is deleted.
+    /// Whether the protocol preserves the open when its connection is lost (MS-SMB2 3.3.7.1). A durable open
+    /// is not preserved during an oplock or lease break, because its client can no longer acknowledge the
+    /// break. Even if this returns true, `State::disconnect_open` may close the open because it is dirty or
+    /// stale, or because its file is to be deleted.
     #[must_use]
     pub fn outlives_its_connection(&self) -> bool {
         match self.durability {
@@ -229,21 +232,21 @@ pub enum OpenState {
     },
     /// Its client is disconnected, and may reclaim it.
     Disconnected {
-        /// The incarnation whose SMB server still has the open in its records, after a clean loss of the
-        /// connection. `None` for an orphan: that server is dead, or the share has moved to another node.
+        /// The incarnation whose SMB server still has the open in its databases. `None` if the open is an
+        /// orphan, because that server has died or the share has moved to another node.
         keeper: Option<Owner>,
         /// Until when it can be reclaimed (`Open.DurableOpenScavengerTimeout`).
         durable_open_scavenger_timeout: Timestamp,
     },
 }
 
-/// `Open` of MS-SMB2 3.3.1.10: the part that has to survive its node.
+/// The replicated part of an open (`Open` in MS-SMB2 3.3.1.10), which has to survive the loss of its node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Open {
-    /// What its SMB server reported last.
+    /// The open's properties, as last reported by its SMB server.
     pub description: OpenDescription,
-    /// The party that has checked this open for conflicts with the file's other opens. It is the arbiter with
-    /// which the open's latest holder registered.
+    /// Who has checked this open for conflicts with the file's other opens: a single SMB server, or a Samba
+    /// cluster. The value is copied from the registration of the server that last held the open.
     pub arbiter: Arbiter,
     /// Whether it is connected, and which SMB server has it.
     pub state: OpenState,

@@ -41,7 +41,7 @@ pub(super) struct OpenTable {
     usage: Usage,
 }
 
-/// The bytes that opens, or pending deletions, count against the budgets.
+/// The memory that is charged for opens or for pending deletions, in bytes: the total, and each user's part.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Usage {
     pub(super) total: u64,
@@ -101,7 +101,7 @@ impl State {
         self.opens.counts.get(&owner).copied().unwrap_or_default()
     }
 
-    /// The opens of a file, by id.
+    /// The opens of a file, sorted by id.
     pub fn opens_of_file(&self, file: FileKey) -> impl Iterator<Item = &Open> {
         self.opens.slots.sorted(self.opens.by_file.get(&file), Index::File)
     }
@@ -124,13 +124,12 @@ impl State {
         opens.map(|open| open.description.durable_file_id)
     }
 
-    /// The opens of a lease, by id.
+    /// The opens that share a lease, sorted by id.
     pub fn opens_of_lease(&self, lease: LeaseId) -> impl Iterator<Item = &Open> {
         self.opens.slots.sorted(self.opens.by_lease.get(&lease), Index::Lease)
     }
 
-    /// The delete-on-close opens of SMB servers that agree among themselves ([`Arbiter::SmbCluster`]), sorted
-    /// by id.
+    /// The delete-on-close opens that belong to a Samba cluster ([`Arbiter::SmbCluster`]), sorted by id.
     pub fn deleting_opens(&self) -> impl Iterator<Item = &Open> {
         self.opens.deleting.iter().filter_map(|id| self.open(*id))
     }
@@ -147,14 +146,14 @@ impl OpenTable {
         self.by_id.get(&id).map(|slot| self.slots.get(*slot))
     }
 
-    /// All opens, by id.
+    /// All opens, sorted by id.
     pub(super) fn iter(&self) -> impl Iterator<Item = &Open> {
         let mut opens: Vec<_> = self.slots.iter().collect();
         opens.sort_unstable_by_key(|open| open.description.durable_file_id);
         opens.into_iter()
     }
 
-    /// The opens of a share, by id.
+    /// The opens of a share, sorted by id.
     pub(super) fn of_share<'a>(&'a self, share: &ShareName) -> impl Iterator<Item = &'a Open> + use<'a> {
         self.slots.sorted(self.by_share.get(share), Index::Share)
     }
@@ -329,8 +328,8 @@ impl OpenTable {
 }
 
 impl PartialEq for OpenTable {
-    /// Whether both tables have the same opens, and their indexes return the same results. Slots and the
-    /// order of chains do not matter.
+    /// Whether both tables have the same opens, and their indexes return the same results. It does not matter
+    /// which slot holds an open, or in which order an index links its opens.
     fn eq(&self, other: &Self) -> bool {
         self.iter().eq(other.iter())
             && self.by_deadline == other.by_deadline
@@ -347,12 +346,12 @@ impl PartialEq for OpenTable {
 
 impl Eq for OpenTable {}
 
-/// The index keys of an open, apart from its id and its state.
+/// The keys under which an open is listed in the indexes by file, by share and by lease.
 fn keys(Open { description, .. }: &Open) -> (FileKey, ShareName, Option<LeaseId>) {
     (description.file, description.share.clone(), description.lease_id())
 }
 
-/// Whether an open has delete-on-close and belongs to SMB servers that agree among themselves.
+/// Whether an open has delete-on-close set and belongs to a Samba cluster.
 fn deletes_in_smb_cluster(open: &Open) -> bool {
     open.arbiter == Arbiter::SmbCluster && open.description.deletes_its_file()
 }
@@ -393,7 +392,8 @@ mod tests {
     use crate::fixtures::{RWH, connected, disconnected, lease};
     use crate::state::{Durability, Incarnation, Limits, NodeId, Oplock};
 
-    /// How many different values each property of an open takes.
+    /// The number of distinct values for each property of a random open. It is small, so that many opens have
+    /// the same index keys.
     const VALUES: u64 = 3;
 
     /// A small generator of pseudorandom numbers (Numerical Recipes).

@@ -73,7 +73,7 @@ pub enum LeaseVersion {
     V2,
 }
 
-/// The lease of an open. All opens of a lease have the same values here.
+/// The lease of an open. Opens that share a lease have identical copies of this structure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
     /// Its key; unique within the ClientGuid.
@@ -99,7 +99,7 @@ pub enum Oplock {
     Exclusive,
     /// Read, write and handle caching.
     Batch,
-    /// What the lease allows.
+    /// The open has a lease, whose state says what may be cached.
     #[display("{}", _0.state)]
     Lease(Lease),
 }

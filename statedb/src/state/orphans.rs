@@ -19,7 +19,8 @@ use crate::state::{
 };
 
 impl State {
-    /// The dead incarnations with opens that are not orphans yet, and the number of those opens.
+    /// Returns each dead incarnation that still holds opens, with the number of opens that have yet to be
+    /// orphaned.
     pub fn dead_incarnations(&self) -> impl Iterator<Item = (Owner, usize)> {
         let dead = self.nodes().flat_map(|(node, known)| {
             known.dead_incarnations.keys().map(move |incarnation| Owner { node, incarnation: *incarnation })
@@ -68,8 +69,9 @@ impl State {
         }
     }
 
-    /// Disconnects the opens of dead incarnations on each file in `touched_files`. This must run at the end
-    /// of each command, as it does in release 0.1.0. Otherwise replicas of different releases would diverge.
+    /// Disconnects the opens that dead incarnations still hold on the files in `touched_files`. Release 0.1.0
+    /// does this at the end of each command, so we must too. Otherwise replicas that run different releases
+    /// would diverge.
     pub(super) fn orphan_opens_of_touched_files(&mut self) {
         while let Some(file) = self.touched_files.pop_first() {
             self.orphan_opens_of_file(file);

@@ -11,19 +11,21 @@ pub enum Outcome {
     /// The SMB service is registered, and may send requests under the given incarnation.
     #[display("registered incarnation={incarnation} first_sequence={first_sequence}")]
     Registered {
-        /// A new incarnation for a new instance. An instance that registers again keeps its incarnation.
+        /// The incarnation number of the SMB service. Each new run of the service gets a new number, and a
+        /// run that registers again keeps its number.
         incarnation: Incarnation,
         /// The sequence for the proposer's first request. It is higher than any sequence that an earlier run
         /// of the sidecar can still have in flight, so the requests of two runs cannot be confused.
         first_sequence: u64,
     },
-    /// The incarnation is down. If it was down already, nothing has changed. Opens that are not listed here
-    /// are listed in the responses to later `OrphanOpens` commands.
+    /// The incarnation has been declared down. If it was down already, the command had no effect. Any of its
+    /// opens that this command did not handle appear in the outcomes of later commands, such as
+    /// `OrphanOpens`.
     #[display("node-down disconnected={} closed={}", list(disconnected), list(closed))]
     NodeDown {
         /// The opens that are orphans now.
         disconnected: Vec<DurableFileId>,
-        /// The opens that are closed, because they do not outlive a connection.
+        /// The opens that were closed because they cannot survive the loss of their connection.
         closed: Vec<DurableFileId>,
     },
     /// Disconnected opens have expired.
@@ -34,7 +36,7 @@ pub enum Outcome {
     },
     /// The open is recorded, so the SMB server may respond to its client.
     Granted,
-    /// The changes, or the observation, are recorded.
+    /// The command was applied, and has no result to return.
     Updated,
     /// The open is disconnected.
     #[display("disconnected until={until}")]
@@ -46,8 +48,9 @@ pub enum Outcome {
     Reclaimed,
     /// The open is closed.
     Closed,
-    /// The proposer serves the share, and has to place its orphans before it admits a client. As the response
-    /// to `ReleaseShare`, it means that the release failed because a client still has an open in the share.
+    /// The proposer is the serving node of the share. Before it admits a client, it has to write the share's
+    /// orphans into its SMB server's databases. In response to `ReleaseShare`, this outcome means that the
+    /// release failed because a client still has an open in the share.
     ShareServed,
     /// The proposer does not serve the share, or no longer serves it.
     ShareReleased,
@@ -58,7 +61,7 @@ pub enum Outcome {
     Rejected(Rejection),
 }
 
-/// Ids with commas between them, `-` for none.
+/// Formats ids as a comma-separated list, or as `-` if there are none.
 fn list(ids: &[DurableFileId]) -> String {
     let ids: Vec<_> = ids.iter().map(DurableFileId::to_string).collect();
     if ids.is_empty() { "-".to_owned() } else { ids.join(",") }

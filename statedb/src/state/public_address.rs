@@ -18,13 +18,13 @@ impl PublicAddress {
     /// The maximum number of public addresses in a cluster. A node has one or a few.
     pub const COUNT_MAX: usize = 256;
 
-    /// The address with this text.
+    /// Creates an address from its textual form, without validating it.
     #[must_use]
     pub fn new(text: &str) -> Self {
         Self(text.into())
     }
 
-    /// Its text.
+    /// Returns the address as text.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0

@@ -57,8 +57,9 @@ with_ntstatus! {
             /// The node's newest incarnation, if it ever registered.
             current: Option<Incarnation>,
         } => FILE_NOT_AVAILABLE,
-        /// The sequence is below the proposer's window. Either the response was acknowledged and evicted from
-        /// the cache, or the request comes from an earlier run of the sidecar.
+        /// The request's sequence number is too old. Either the proposer has already acknowledged the
+        /// response, which was then evicted from the cache, or the request comes from an earlier run of the
+        /// sidecar.
         #[error("the response to request {sequence} is no longer stored")]
         ResponseEvicted {
             /// The sequence of the request.
@@ -82,7 +83,7 @@ with_ntstatus! {
         NotOwner {
             /// The open.
             open: DurableFileId,
-            /// Its owner or keeper, if any.
+            /// The incarnation that holds the open. `None` for an orphan.
             holder: Option<Owner>,
         } => FILE_NOT_AVAILABLE,
         /// The open is connected. Only a disconnected one can be reclaimed.
@@ -93,7 +94,7 @@ with_ntstatus! {
             /// Its owner.
             owner: Owner,
         } => OBJECT_NAME_NOT_FOUND,
-        /// The open has another CreateGuid.
+        /// The CreateGuid in the reclaim does not match the open's CreateGuid.
         #[error("open {0} was made with another CreateGuid")]
         CreateGuidMismatch(DurableFileId) => OBJECT_NAME_NOT_FOUND,
         /// The reported open conflicts with an open of another SMB server.
@@ -121,8 +122,8 @@ with_ntstatus! {
         /// the open.
         #[error("an update must not change the CreateGuid, owner, share or file of open {0}")]
         IdentityChanged(DurableFileId) => INTERNAL_ERROR,
-        /// Another SMB server with the same records has changed the open first. The proposer has to read the
-        /// records again.
+        /// The update is out of date, because another server in the Samba cluster changed the open first. The
+        /// proposer has to read Samba's records again.
         #[error("open {0} has changed in the meantime")]
         OpenChanged(DurableFileId) => INTERNAL_ERROR,
         /// Another node serves the share, or has a connected open in it.
@@ -145,8 +146,8 @@ with_ntstatus! {
             /// The budget.
             limit: u64,
         } => INSUFFICIENT_RESOURCES,
-        /// The proposer's node, or a quorum, has too little disk space for new opens. The proposer's node
-        /// refuses the request locally, without a log entry.
+        /// There is too little disk space for new opens, either on the proposer's node or on nodes that are
+        /// needed for a quorum. The proposer's node refuses the request locally, without a log entry.
         #[error("the disks of the cluster have no space for new opens")]
         DiskFull => INSUFFICIENT_RESOURCES,
         /// The limit on served shares is reached.
@@ -217,7 +218,8 @@ fn reason_of_fence(proposer: Owner, current: Option<Incarnation>) -> String {
 mod tests {
     use super::*;
 
-    /// In `smb.proto`, the comment of each rejection ends with the name of its status.
+    /// Checks each rejection's NTSTATUS against `smb.proto`, which names the status in brackets at the end of
+    /// the rejection's comment.
     #[test]
     fn every_rejection_has_its_documented_status() {
         let proto = include_str!("../../../proto/proto/smb.proto");

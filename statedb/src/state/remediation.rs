@@ -1,4 +1,5 @@
-//! Records the steps that the cluster takes by itself, and refuses those that it must never take.
+//! Records the corrective steps that the cluster takes automatically for a faulty node, and refuses unsafe
+//! steps.
 //!
 //! The leader chooses a step from the nodes' reports, which are not replicated. Its decision may be outdated
 //! when it is committed. This module therefore repeats the checks that need only the replicated state: the
@@ -12,25 +13,25 @@ use crate::state::{
     Remedy, Repeated, State, Step, StorageClient, StorageState, Votes,
 };
 
-/// After this time, a new action no longer counts as a repetition of the previous one. It is about three
-/// times the longest back-off.
+/// A remediation step that comes at least this long after the previous step does not count as a repetition,
+/// so the back-off starts afresh. The value is about three times the longest back-off.
 const SERIES_ENDS_AFTER: Millis = Millis(30 * 60_000);
 
 impl State {
-    /// Whether automatic steps must be committed as a [`Remedy`]. This is true once all nodes support that
-    /// command.
+    /// Whether each automatic corrective step must first be committed to the log as a [`Remedy`]. This is
+    /// true once the cluster version shows that all nodes support that command.
     #[must_use]
     pub fn has_remediation(&self) -> bool {
         self.settings.is_some_and(|settings| settings.version >= ClusterVersion::REMEDIATION)
     }
 
-    /// The harshest step that the cluster may take by itself.
+    /// The configured limit on how disruptive a step remediation may take without an operator.
     #[must_use]
     pub fn remediation_limit(&self) -> RemediationLimit {
         self.settings.map(|settings| settings.remediation).unwrap_or_default()
     }
 
-    /// What remediation has done about a node. `None` if it never had a remedy.
+    /// The record of the corrective steps taken for a node. `None` if no remedy has ever been applied to it.
     #[must_use]
     pub fn remediation(&self, node: NodeId) -> Option<&Remediation> {
         self.node(node)?.remediation.as_deref()
@@ -81,8 +82,8 @@ impl State {
                     |client| StorageClient { state: StorageState::Fencing, is_only_ordered: true, ..client };
                 self.set_storage(owner.node, self.storage(owner.node).cloned().map(fencing));
             }
-            // These steps change nothing else in the state. The node sees them in its record and carries them
-            // out.
+            // For these steps it is enough to store the remediation record below. The affected node reads the
+            // step from there and carries it out.
             Step::Report | Step::Cordon | Step::Yield | Step::EndSmbd | Step::Remount => {}
         }
         self.nodes.get_mut(&owner.node).expect("it was checked").remediation = Some(Box::new(record));
@@ -112,8 +113,9 @@ impl State {
         }
     }
 
-    /// Returns the node's record as it is after a remedy. The repetition counts are reset only by the passage
-    /// of time, so no remedy can cancel a back-off.
+    /// Returns the node's remediation record, updated for `remedy`. The repetition counts, which determine
+    /// the back-off between steps, are reset only after enough time has passed. No kind of remedy resets them
+    /// early.
     fn record_after(&self, remedy: &Remedy) -> Remediation {
         let index = self.applied.expect("a remedy is an applied entry").index;
         let before = self.remediation(remedy.owner.node).cloned().unwrap_or_default();
@@ -127,8 +129,8 @@ impl State {
         match remedy.step {
             Step::Report => record.held_back = Arc::clone(&remedy.reason),
             Step::Restore => record.in_force = None,
-            // A fence need not be recorded as in force. The node's storage state keeps clients away until it
-            // has mounted the storage again.
+            // `in_force` serves to keep clients away from the node. A fence does not need to set it, because
+            // the storage state already keeps clients away until the node has mounted the storage again.
             Step::Fence => {}
             step @ (Step::Cordon | Step::Yield | Step::Drain | Step::EndSmbd | Step::Remount) => {
                 let escalates = record.in_force.as_ref().is_some_and(|in_force| in_force.step < step);
@@ -150,7 +152,8 @@ impl State {
         record
     }
 
-    /// Ends the step in force, because an operator has taken charge of the node.
+    /// Lifts the remediation step that currently applies to the node. Called when the node is drained or
+    /// undrained, which overrides that step.
     pub(super) fn end_step_in_force(&mut self, id: NodeId) {
         if let Some(record) = self.nodes.get_mut(&id).and_then(|node| node.remediation.as_mut()) {
             record.in_force = None;

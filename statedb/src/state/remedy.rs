@@ -13,9 +13,10 @@ use crate::state::{Incarnation, NodeId, Owner, Timestamp};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Display)]
 #[display(rename_all = "kebab-case")]
 pub enum Step {
-    /// Records which step is withheld, and why. An empty reason means that no step is withheld any more.
+    /// Takes no action, and only records why remediation is withholding a step. An empty reason clears the
+    /// previous report.
     Report,
-    /// Ends the steps that are in force: the node may have clients again.
+    /// Lifts the earlier steps, so that the node may accept clients again.
     Restore,
     /// Sends no new clients to the node. Its clients stay.
     Cordon,
@@ -31,7 +32,7 @@ pub enum Step {
     Fence,
 }
 
-/// The harshest step that the cluster may take by itself: the setting `remediation`.
+/// The `remediation` setting, which names the most disruptive step that the cluster may take automatically.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Display)]
 #[display(rename_all = "kebab-case")]
 pub enum RemediationLimit {
@@ -49,7 +50,8 @@ pub enum RemediationLimit {
 }
 
 impl RemediationLimit {
-    /// All limits, from the mildest. The operators' API names a limit by its position here.
+    /// All limits, from the most to the least restrictive. The operators' API identifies a limit by its index
+    /// in this array.
     pub const ALL: [Self; 5] = [Self::Report, Self::Cordon, Self::Drain, Self::EndSmbd, Self::Fence];
 
     /// The limit at a position of [`Self::ALL`].
@@ -72,14 +74,16 @@ impl RemediationLimit {
     }
 }
 
-/// A step that the leader has decided on. Nobody carries it out before it is committed.
+/// A corrective step that the leader has chosen for a faulty node. The step is carried out only after it has
+/// been committed to the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Remedy {
     /// The value of [`State::remediated_at`](super::State::remediated_at) when the leader decided. The remedy
     /// is refused if the value has changed, because the leader then decided without knowing of the latest
     /// remedy.
     pub after: u64,
-    /// The newest incarnation of the node. The remedy is refused if the node has another one by now.
+    /// The faulty node, with its newest incarnation. The remedy is refused if the node has since registered a
+    /// new incarnation.
     pub owner: Owner,
     /// What to do.
     pub step: Step,
@@ -118,11 +122,12 @@ pub struct Remediation {
     pub last_step: Option<Repeated>,
     /// When clients were last moved away from this node, and how often the cluster has moved clients lately.
     pub last_move: Option<Repeated>,
-    /// The failed probe that caused the last move of clients. Empty if the node needed new mounts afterwards.
+    /// The name of the probe whose failure last caused clients to be moved away from this node. It is cleared
+    /// by a later remount or fence.
     pub moved_for: Arc<str>,
 }
 
-/// A step that is in force.
+/// The remediation step that currently applies to a node, and keeps new clients away from it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InForce {
     /// The step.
@@ -135,14 +140,16 @@ pub struct InForce {
     pub reason: Arc<str>,
 }
 
-/// When an action was last taken, and how often it has been repeated. The back-off depends on both.
+/// When a remediation action was last taken, and how often it has been repeated. Together these determine how
+/// long the cluster waits before it acts again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Repeated {
     /// The log index of the latest action.
     pub index: u64,
     /// The cluster time of the latest action.
     pub at: Timestamp,
-    /// How many times the action has been repeated in the current series. 0 for the first action.
+    /// How many times the action has been repeated without a long pause in between. 0 the first time it is
+    /// taken.
     pub repetitions: u32,
 }
 

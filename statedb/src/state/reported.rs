@@ -2,8 +2,9 @@
 //! checks only what the server cannot know: conflicts with opens of other servers ([`conflicts`]), and
 //! whether an open can still be reclaimed through this node.
 //!
-//! Servers with common records ([`Arbiter::SmbCluster`]) need no serving node. Each of them may update or
-//! close any of their opens, and claim any disconnected one. Only the owner reports a lost connection.
+//! Servers that share their records, as in a Samba cluster ([`Arbiter::SmbCluster`]), need no serving node.
+//! Each of them may update or close the opens of the other servers, and may claim any disconnected open. A
+//! lost connection, however, is reported only by the open's owner.
 
 mod conflicts;
 mod file_state;
@@ -24,8 +25,8 @@ impl State {
             return Err(Rejection::DurableFileIdInUse(id));
         }
         let arbiter = self.arbiter_of(owner);
-        // Check conflicts only in protect mode. An observed open is recorded only once, so the cluster does
-        // not learn of later breaks of its lease.
+        // Check for conflicts only in protect mode. In observe mode, an open is recorded once and never
+        // updated, so a lease that has since been broken would show up as a false conflict.
         if self.protects() {
             self.check_serving_node(owner, &description.share)?;
             self.refuse_conflict(owner, arbiter, description)?;
@@ -42,8 +43,9 @@ impl State {
 
     pub(super) fn update(&mut self, owner: Owner, update: &Update) -> Result<Outcome, Rejection> {
         let mut updated = Vec::with_capacity(update.opens.len());
-        // For the budget check, each user is charged with the growth of the whole update. This may refuse an
-        // update that would fit, which is harmless because the proposer splits a refused update.
+        // An update can cover opens of several users. For simplicity, check each user's budget against the
+        // running total of bytes added for all users. This may refuse an update that would fit, which is
+        // harmless because the proposer then retries it in smaller parts.
         let mut added = 0;
         let mut check_growth = |user, bytes| {
             added += bytes;
@@ -61,7 +63,8 @@ impl State {
             self.check_limits(description, open.description.byte_range_locks.len())?;
             let growth = description.held_bytes().saturating_sub(open.description.held_bytes());
             check_growth(&open.description.durable_owner, growth)?;
-            // Keep the file state: only announcements and sync reports change it.
+            // Ignore the file state in the update, and keep the stored value. The server reports changes to
+            // the file separately, with `FileChanging` and `FileSynced`.
             let file_state = open.description.file_state.map(|known| known.kept_for(description));
             let description = OpenDescription { file_state, ..description.clone() };
             updated.push(Open { description, ..open.clone() });
@@ -70,8 +73,8 @@ impl State {
         for change in &update.locks {
             let open = self.reported_open(owner, change.open)?;
             let locks = &open.description.byte_range_locks;
-            // Near the limit, apply the change to a copy and count the result, because the change may release
-            // locks that do not exist.
+            // If the new locks might exceed the limit, get an exact count by applying the change to a copy.
+            // Subtracting the released locks would not do, because some of them may not exist.
             if (locks.len() + change.taken.len()) as u64 > limit {
                 let mut locks = locks.clone();
                 change.apply_to(&mut locks);
@@ -96,8 +99,8 @@ impl State {
         Ok(Outcome::Updated)
     }
 
-    /// Gives a disconnected open to `owner`, which then checks the user, the ClientGuid, the lease context,
-    /// the name and the file.
+    /// Assigns a disconnected open to `owner`, as the first step of a reclaim. It is then up to that SMB
+    /// server to check the user, the ClientGuid, the lease context, the file name and the file itself.
     pub(super) fn claim(&mut self, owner: Owner, reclaim: &Reclaim) -> Result<Outcome, Rejection> {
         let id = reclaim.durable_file_id;
         let open = self.opens.get(id).ok_or(Rejection::OpenNotFound(id))?;
@@ -118,7 +121,8 @@ impl State {
             return Err(Rejection::OpenNotFound(id));
         }
         self.transitions.push(Transition::of(open, TransitionKind::Claimed));
-        // The new owner may be another kind of SMB server than the one that had the open before.
+        // The open may be moving between a separate server and a Samba cluster, so update the record of who
+        // checks it for conflicts.
         let arbiter = self.arbiter_of(owner);
         if open.arbiter != arbiter {
             self.put_open(Open { arbiter, ..open.clone() });
@@ -127,7 +131,8 @@ impl State {
         Ok(Outcome::Reclaimed)
     }
 
-    /// Gives orphans to `owner` before their client asks for them.
+    /// Assigns orphans to `owner` before their client asks for them, so that the later reclaims need not wait
+    /// for one commit each.
     pub(super) fn claim_ahead(
         &mut self,
         owner: Owner,
@@ -176,14 +181,15 @@ impl State {
         Ok(Outcome::Closed)
     }
 
-    /// Whether `owner` has the records of an open, even if another server holds the open. This is true if
-    /// both servers share their records (CTDB). A change to those records is a change to the open.
+    /// Whether `owner` can access Samba's records for an open, whichever server holds that open. This is true
+    /// if both servers are in a Samba cluster, and so share their databases. `owner` can then change the open
+    /// by changing those records.
     pub(super) fn has_records_of(&self, owner: Owner, open: &Open) -> bool {
         open.arbiter == Arbiter::SmbCluster && self.arbiter_of(owner) == Arbiter::SmbCluster
     }
 
-    /// Returns the open if `owner` may report changes of it. The open's holder may, and so may any SMB server
-    /// that shares the holder's records.
+    /// Looks up an open, and checks that `owner` may report changes to it. `owner` must either hold the open,
+    /// or share its databases with the server that does.
     fn reported_open(&self, owner: Owner, id: DurableFileId) -> Result<&Open, Rejection> {
         match self.opens.get(id) {
             Some(open) if self.has_records_of(owner, open) => Ok(open),
@@ -192,8 +198,8 @@ impl State {
     }
 }
 
-/// Runs the checks of MS-SMB2 3.3.5.9.12 that only the cluster can do, in the specified order. Then checks
-/// for expiry.
+/// Checks that an open can be reclaimed. First come the checks from MS-SMB2 3.3.5.9.12 that only the cluster
+/// can perform, in the order of the specification, and then the check for expiry.
 fn check_reclaimable(open: &Open, reclaim: &Reclaim, now: Timestamp) -> Result<(), Rejection> {
     let id = reclaim.durable_file_id;
     // Compare the CreateGuid before the state, so that a client that probes DurableFileIds cannot learn which

@@ -1,9 +1,9 @@
-//! Detects log entries that *revoke* caching. After such an entry, a reclaim returns less caching than
-//! before, or fails.
+//! Detects log entries that *revoke* a client's right to cache a file. After such an entry, the client's
+//! reclaim either fails or returns fewer caching rights than it would have before.
 //!
-//! After a revocation, other clients may change the file. If a power failure undid the entry, the first
-//! client would reclaim its open with a stale cache. So the node needs to know which entries must be synced.
-//! No rule of the state depends on this.
+//! After a revocation, other clients may change the file. If a power failure then undid the entry, the
+//! original client could reclaim its open with a stale cache. Such entries must therefore be synced, and this
+//! module tells the node which they are. It has no effect on the replicated state.
 
 use std::collections::BTreeSet;
 
@@ -17,13 +17,14 @@ impl OpenDescription {
 }
 
 impl State {
-    /// Returns the files on which reclaimable caching has been revoked since the last call.
+    /// Returns the files on which, since the last call, a client has lost caching rights that a reclaim would
+    /// have restored.
     pub fn take_revocations(&mut self) -> BTreeSet<FileKey> {
         std::mem::take(&mut self.revoked)
     }
 
-    /// Returns the one file whose revocations matter to a request. `None` if any file may matter, as for a
-    /// tree connect.
+    /// Returns the file that a request is about, so that the caller can ignore revocations of caching on
+    /// other files. `None` if the request cannot be tied to a single file, as with a tree connect.
     #[must_use]
     pub fn only_file_of(&self, request: &Request) -> Option<FileKey> {
         let of_open = |id| self.open(id).map(|open| open.description.file);
@@ -44,7 +45,8 @@ impl State {
         }
     }
 
-    /// Notes a change of [`OpenDescription::caching_after_reclaim`].
+    /// Records a revocation on `file` if an open has lost any caching right. `before` and `after` are the old
+    /// and new values of [`OpenDescription::caching_after_reclaim`].
     pub(super) fn note_caching(&mut self, file: FileKey, before: LeaseState, after: LeaseState) {
         if !before.is_within(after) {
             self.revoked.insert(file);
@@ -60,7 +62,8 @@ mod tests {
 
     const RH: u32 = LeaseState::READ | LeaseState::HANDLE;
 
-    /// Whether each of the requests revokes caching, after a server like Samba has granted an open.
+    /// Grants `open`, applies the two requests in order, and returns for each request whether it revoked
+    /// caching.
     fn revoke_granted(open: &OpenDescription, requests: [Request; 2]) -> [bool; 2] {
         let mut server = OneServer::new();
         let mut revokes = |request: Request| {

@@ -73,12 +73,13 @@ use crate::state::{ClusterVersion, Limits, Millis, Outcome, Rejection, Remediati
 pub struct Timing {
     /// How often every node sends a heartbeat to every other one.
     pub heartbeat_interval: Millis,
-    /// How long a follower votes for no other node after a heartbeat of its leader.
+    /// How long a follower refuses to vote for another node after it has received a heartbeat from its
+    /// leader.
     pub leader_lease: Millis,
     /// How long a disk may take to sync the log.
     pub disk_sync_max: Millis,
-    /// How long an SMB service may serve, counted from when the leader sent heartbeats that a quorum
-    /// accepted.
+    /// The length of a service lease: how long an SMB service may keep serving without a renewal. It is
+    /// measured from when the leader sent the latest heartbeats that a quorum accepted.
     pub self_fence_after: Millis,
     /// How far the clocks of two nodes may drift apart within `node_down_after`.
     pub clock_skew_max: Millis,
@@ -131,7 +132,8 @@ pub enum Mode {
     Protect,
     /// The cluster only records and counts opens.
     Observe,
-    /// The cluster is switching to `Protect`, and waits until every node serves only under a service lease.
+    /// The cluster is switching to `Protect`. It waits until every node has armed its self-fence, which kills
+    /// `smbd` when the node's service lease expires.
     Arming,
 }
 
@@ -149,7 +151,7 @@ pub struct Settings {
     pub leader_lease_min: Millis,
     /// The limits of the state.
     pub limits: Limits,
-    /// The commands, rules and fields that may be used.
+    /// The cluster version, which determines the commands, rules and fields that the nodes may use.
     pub version: ClusterVersion,
     /// Whether handles are protected.
     pub mode: Mode,
@@ -158,12 +160,12 @@ pub struct Settings {
     /// A bitmap of the nodes that have armed their self-fence since `armed_at`. The bit number is the node's
     /// slot in the membership.
     pub armed_nodes: u32,
-    /// The harshest step that the cluster may take by itself.
+    /// The most disruptive step that remediation may take without an operator.
     pub remediation: RemediationLimit,
 }
 
 impl Settings {
-    /// The timeouts in force.
+    /// The timeouts that currently apply. During a change, each is the safer of its old and new value.
     #[must_use]
     pub fn in_force(&self) -> Timing {
         self.earlier.map_or(self.timing, |earlier| self.timing.safer(&earlier))
@@ -175,8 +177,8 @@ impl Settings {
         Millis(self.in_force().node_down_after.0.saturating_sub(self.leader_lease_min.0))
     }
 
-    /// How long a leader must have led with these settings before it may propose [`SettingsChange::Settle`].
-    /// `None` if there is nothing to settle.
+    /// How long a leader must have been in office with these settings before it may drop the previous
+    /// timeouts by proposing [`SettingsChange::Settle`]. `None` if no previous timeouts apply.
     #[must_use]
     pub fn settles_after(&self) -> Option<Millis> {
         self.earlier.map(|_| self.in_force().node_down_after)
@@ -201,9 +203,11 @@ pub enum SettingsChange {
         timing: Timing,
         /// The limits.
         limits: Limits,
-        /// Whether to use observe mode. If false, the cluster protects handles once all nodes are armed.
+        /// Whether to use observe mode. If false, the cluster protects handles as soon as every node has
+        /// armed its self-fence.
         observes: bool,
-        /// The harshest automatic step. Any value but the default needs [`ClusterVersion::REMEDIATION`].
+        /// The most disruptive step that remediation may take. Any value but the default needs
+        /// [`ClusterVersion::REMEDIATION`].
         remediation: RemediationLimit,
     },
     /// A node has armed its self-fence: its `smbd` processes now serve only while they have a service lease.
@@ -213,8 +217,9 @@ pub enum SettingsChange {
         /// The number of nodes.
         nodes: u32,
     },
-    /// From now on only the new timeouts apply, because all leases granted under the earlier timeouts have
-    /// expired. Only the leader can know that: see the module's documentation.
+    /// Completes a change of the timeouts by dropping the previous values. Only the leader may propose this,
+    /// because only it can tell that all leases granted under those values have expired. See the module's
+    /// documentation.
     Settle,
     /// Raises the cluster version. The leader proposes this once every node supports the new version.
     Upgrade(ClusterVersion),
@@ -317,7 +322,7 @@ mod tests {
     use crate::fixtures::TIMING;
     use crate::state::{Command, Timestamp};
 
-    /// Ten times as long as the default.
+    /// Returns timeouts that are ten times as long as those in `TIMING`, except for the clock skew.
     fn slow() -> Timing {
         let ten = |time: Millis| Millis(10 * time.0);
         Timing {

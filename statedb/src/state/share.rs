@@ -11,8 +11,8 @@
 //! servers. One reason is that a `takeover` hook receives only the name, so two serving nodes would mount the
 //! same volume. Another is that different paths may lead to the same files.
 //!
-//! SMB servers that agree among themselves need no serving node, and never ask for one. Their opens are in
-//! the same tables.
+//! The servers of a Samba cluster see each other's opens, so they need no serving node and never ask for one.
+//! Their opens are stored in the same tables as those of separate servers.
 
 use std::collections::BTreeSet;
 
@@ -77,8 +77,8 @@ impl State {
         if !self.serves(owner, share) {
             return Outcome::ShareReleased;
         }
-        // Do not release a share that still has a connected open. Such an open implies a tree connect, even
-        // if the proposer believes that none is left.
+        // Do not release a share that still has a connected open. The open's client must still be connected
+        // to the share, even if the proposer believes that the last tree connect has ended.
         if self.opens.holders_in_share(share).any(|(_, held)| held.connected > 0) {
             return Outcome::ShareServed;
         }
@@ -97,7 +97,7 @@ impl State {
         self.directories.iter()
     }
 
-    /// The shares in use that have files in these directories.
+    /// The shares in use whose directories overlap with any of `directories`.
     #[must_use]
     pub fn shares_at(&self, directories: &BTreeSet<Directory>) -> BTreeSet<ShareName> {
         let meets =
@@ -152,7 +152,7 @@ impl State {
         serving.filter(|other| *other != owner).or_else(|| in_use.next().map(|(other, _)| other))
     }
 
-    /// Refuses a proposer while another node serves the share.
+    /// Returns an error if an incarnation other than `owner` serves the share.
     pub(super) fn check_serving_node(&self, owner: Owner, share: &ShareName) -> Result<(), Rejection> {
         match self.serving_node(share) {
             Some(serving) if serving != owner => {
@@ -169,7 +169,8 @@ impl State {
     }
 }
 
-/// The union of two sets of directories, without those that lie below another directory of the union.
+/// Merges two sets of directories, and omits each directory that lies inside another. If too many remain,
+/// their common ancestor replaces them.
 fn merged(known: &BTreeSet<Directory>, more: &BTreeSet<Directory>) -> BTreeSet<Directory> {
     let mut merged = known.clone();
     for directory in more {

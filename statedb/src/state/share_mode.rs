@@ -25,7 +25,8 @@ impl AccessMask {
     /// SYNCHRONIZE.
     pub const SYNCHRONIZE: u32 = 0x0010_0000;
 
-    /// Access that does not reach the data, and so does not affect what others cache.
+    /// The access rights that do not touch the file's data, and so do not affect what other clients may
+    /// cache.
     const STAT: u32 = Self::READ_ATTRIBUTES | Self::WRITE_ATTRIBUTES | Self::SYNCHRONIZE;
 
     /// Whether this is access to attributes only. Such an open never conflicts with another open's caching.
@@ -66,7 +67,7 @@ pub fn excludes(one: ShareMode, other: ShareMode) -> bool {
         && (does_not_share(one, other) || does_not_share(other, one))
 }
 
-/// Each share bit, with the access that needs it.
+/// Pairs each `FILE_SHARE_*` bit with the access rights that it allows other opens to have.
 const SHARED_FOR: [(u32, u32); 3] = [
     (ShareAccess::READ, AccessMask::READ_DATA | AccessMask::EXECUTE),
     (ShareAccess::WRITE, AccessMask::WRITE_DATA | AccessMask::APPEND_DATA),
@@ -87,7 +88,8 @@ mod tests {
     use crate::fixtures::lease;
     use crate::state::LeaseState;
 
-    /// The kinds of access that matter, each with the share bit that it needs.
+    /// The access rights that can cause a sharing violation, each with the `FILE_SHARE_*` bit that permits
+    /// it.
     const KINDS: [(u32, u32); 5] = [
         (AccessMask::READ_DATA, ShareAccess::READ),
         (AccessMask::EXECUTE, ShareAccess::READ),
@@ -95,7 +97,7 @@ mod tests {
         (AccessMask::APPEND_DATA, ShareAccess::WRITE),
         (AccessMask::DELETE, ShareAccess::DELETE),
     ];
-    /// All other access.
+    /// All access rights that cannot cause a sharing violation.
     const REST: u32 = !(AccessMask::READ_DATA
         | AccessMask::EXECUTE
         | AccessMask::WRITE_DATA
@@ -104,7 +106,7 @@ mod tests {
 
     #[test]
     fn opens_exclude_each_other_unless_each_shares_what_the_other_may_do() {
-        // Every set of access and every set of shared access, on both sides.
+        // Try every combination of access rights and share access for both opens.
         let kinds = |set: u32| (0..KINDS.len()).filter(move |bit| set & 1 << bit != 0).map(|bit| KINDS[bit]);
         let access = |set| kinds(set).fold(0, |mask, (access, _)| mask | access);
         let needs = |set| kinds(set).fold(0, |mask, (_, shared)| mask | shared);
@@ -133,7 +135,7 @@ mod tests {
         assert!(AccessMask(0).is_stat_only());
     }
 
-    /// As in smbtorture's lease.statopen4 and oplock.statopen1.
+    /// The expected results follow smbtorture's tests `lease.statopen4` and `oplock.statopen1`.
     #[test]
     fn read_control_breaks_oplocks_but_not_leases() {
         let attributes = AccessMask::READ_ATTRIBUTES | AccessMask::SYNCHRONIZE;

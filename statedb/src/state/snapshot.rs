@@ -8,8 +8,8 @@ use crate::state::{
     Node, NodeId, Open, Owner, PublicAddress, RowKey, Settings, ShareName, State, Timestamp, Transaction,
 };
 
-/// A row of one of the tables. A snapshot is the stream of all rows. A checkpoint keeps the rows by
-/// key.
+/// A row in one of the state's tables. A snapshot transfers the state as a stream of these records, and a
+/// checkpoint stores each record on disk under its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
     /// The position of the state in the log. A snapshot has exactly one such record.
@@ -124,7 +124,8 @@ impl State {
         self.snapshot().into_records()
     }
 
-    /// Builds the state from its records, in any order. `limits` apply if there are no settings among them.
+    /// Builds a state from its records, which may come in any order. `limits` is used only if there is no
+    /// settings record.
     ///
     /// # Errors
     ///

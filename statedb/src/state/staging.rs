@@ -31,8 +31,8 @@ pub fn first_part(rows: &[SealedRow]) -> &[SealedRow] {
 }
 
 impl Databases {
-    /// Whether a staged transaction of this database is committed, so that its rows count as part of the
-    /// database.
+    /// Whether the staging area holds a committed transaction for `database`. Its rows then count as part of
+    /// the database, although they have not all been moved there yet.
     pub(super) fn has_staged_rows(&self, database: &str) -> bool {
         self.cluster
             .staged
@@ -42,7 +42,8 @@ impl Databases {
 }
 
 impl State {
-    /// Applies [`DatabaseChange::Stage`](super::DatabaseChange::Stage) of a member.
+    /// Stores one part of a large transaction, and commits the transaction if it was the last part. See
+    /// [`DatabaseChange::Stage`](super::DatabaseChange::Stage).
     pub(super) fn stage(&mut self, writer: Instance, part: &Transaction, missing: u64, is_first: bool) {
         // Only the part that is expected next has an effect, so that a retry is harmless.
         let earlier_growth = match &self.databases.cluster.staged {

@@ -1,4 +1,5 @@
-//! The storage fence: the step of a failover between `NodeDown` and the first orphan.
+//! The storage fence. In a failover, it comes after a node is declared down and before its opens are
+//! orphaned.
 //!
 //! When an SMB service ends, its machine may still have writes to the storage in flight. So a dead
 //! incarnation keeps its opens and shares until its node has released the storage or another node has fenced
@@ -52,8 +53,9 @@ impl State {
         self.awaiting_fence().filter(|dead| !self.fence_terms(dead.node).orders_writes)
     }
 
-    /// Returns up to `max` opens of each incarnation that awaits a fence and has `orders_writes` set. On such
-    /// storage, clients wait for the fence only if they use one of the dead incarnation's files.
+    /// Returns up to `max` opens of each dead incarnation that awaits its fence, but only where the storage
+    /// itself keeps delayed writes from overwriting newer data (`orders_writes`). On such storage, clients
+    /// wait for the fence only if they use a file that the dead incarnation had open.
     pub fn opens_awaiting_fence(&self, max: usize) -> impl Iterator<Item = &Open> {
         let ordered = self.awaiting_fence().filter(|dead| self.fence_terms(dead.node).orders_writes);
         ordered.flat_map(move |dead| self.opens.some_held_by(dead).take(max))
@@ -80,7 +82,8 @@ impl State {
         Outcome::Updated
     }
 
-    /// Whether an incarnation is up, or [awaits its fence](Self::awaiting_fence).
+    /// Whether an incarnation's writes may still reach the storage: it is either up, or down and [awaiting
+    /// its fence](Self::awaiting_fence).
     #[must_use]
     pub fn may_write(&self, owner: Owner) -> bool {
         self.is_up(owner) || self.awaiting_fence().any(|dead| dead == owner)
@@ -93,8 +96,9 @@ impl State {
         self.storage(node).is_some_and(|client| client.fencer.is_some())
     }
 
-    /// Whether clients wait for a fence, for a sidecar or for the storage. The leader then stops cluster
-    /// time, as it does [without a service](Self::has_service).
+    /// Whether any clients are being held up by a fence, a sidecar or the storage. The leader then stops
+    /// cluster time so that their opens do not expire, as it does when [no node can
+    /// serve](Self::has_service).
     #[must_use]
     pub fn clients_wait(&self) -> bool {
         self.awaiting_fence().next().is_some() || self.nodes.values().any(|node| node.clients_wait)
@@ -145,7 +149,8 @@ impl State {
             (Fencing, Change::Release) if client.is_some_and(|client| client.is_only_ordered) => {
                 to(Released, None, "")
             }
-            // Once the cluster has remediation, only a `Remedy` may start a fence, so ignore these changes.
+            // If the cluster version supports remediation, only a `Remedy` from the leader may start a fence,
+            // so ignore a node's own attempt to start it.
             (Due, Change::RequestFence | Change::BeginFence { .. }) if self.has_remediation() => {
                 return Outcome::Updated;
             }
@@ -161,22 +166,24 @@ impl State {
         let dead = self.awaiting_fence().find(|dead| dead.node == id);
         self.set_storage(id, changed);
         self.assign_unassigned_deletes();
-        // If the failover was waiting for this change, it continues now.
+        // If this change has ended the wait for a dead incarnation's fence, continue the failover by handing
+        // over its opens and shares.
         let Some(dead) = dead.filter(|dead| !self.may_write(*dead)) else { return Outcome::Updated };
         let (disconnected, closed) = self.hand_over(dead);
         self.remove_expelled();
         Outcome::NodeDown { disconnected, closed }
     }
 
-    /// Sets the storage state of a node that is attached. Even setting `Attached` again has an effect: it
-    /// advances `changed_at`, so any change that is still in flight fails its compare-and-swap.
+    /// Sets a node's storage state to `state`, provided that it is currently `Attached`. Even setting
+    /// `Attached` again has an effect: it advances `changed_at`, so any storage change that is still in
+    /// flight is ignored as outdated.
     pub(super) fn restate_attached(&mut self, id: NodeId, state: StorageState) {
         if let Some(client) = self.storage(id).filter(|client| client.state == StorageState::Attached) {
             self.set_storage(id, Some(StorageClient { state, ..client.clone() }));
         }
     }
 
-    /// Gives up all fences, at the switch to observe mode.
+    /// Abandons all unfinished storage fences. Called when the cluster switches to observe mode.
     pub(super) fn abandon_fences(&mut self) {
         for Owner { node, .. } in self.awaiting_fence().collect::<Vec<_>>() {
             let after = self.storage(node).map_or(0, |client| client.changed_at);
@@ -184,7 +191,7 @@ impl State {
         }
     }
 
-    /// Whether the fence of an open's holder has failed.
+    /// Whether the open is held by a dead incarnation that could not be fenced from the storage.
     pub(super) fn is_unfenced(&self, open: &Open) -> bool {
         open.holder().is_some_and(|Owner { node, incarnation }| {
             self.storage(node).is_some_and(|client| {

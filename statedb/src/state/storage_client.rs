@@ -13,12 +13,12 @@ pub struct StorageClient {
     pub host: Arc<str>,
     /// Whether the node may be writing to the storage.
     pub state: StorageState,
-    /// The newest incarnation that was attached.
+    /// The most recent incarnation of the node that was attached to the storage.
     pub incarnation: Incarnation,
     /// The node that is currently trying to fence this node, if any.
     pub fencer: Option<NodeId>,
-    /// Whether a remedy has ordered the fence, but no attempt has begun. Until one begins, the node may still
-    /// release the storage by itself.
+    /// Whether the leader has ordered a fence that no node has started to carry out yet. During that time,
+    /// this node can still avoid the fence by releasing the storage itself.
     pub is_only_ordered: bool,
     /// Opaque data that the node needs to lift its fence. Empty unless the state is [`StorageState::Fenced`].
     pub receipt: Arc<str>,
@@ -79,8 +79,9 @@ pub enum StorageChange {
 }
 
 impl StorageClient {
-    /// Whether the node's fence target is frozen, except that sessions may be added. It is frozen from the
-    /// start of a fence until the node has replaced the sessions that were cut off.
+    /// Whether the node's `FenceTarget`, which says what a fence cuts off, is frozen. It is frozen from the
+    /// start of a fence until the node has replaced the sessions that were cut off. Adding sessions is still
+    /// allowed.
     #[must_use]
     pub fn keeps_target(&self) -> bool {
         matches!(self.state, StorageState::Fencing | StorageState::Fenced | StorageState::Unfenced)

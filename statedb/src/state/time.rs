@@ -17,7 +17,8 @@ pub struct Timestamp(pub u64);
 pub struct Millis(pub u64);
 
 impl Timestamp {
-    /// The instant `length` later. Saturates, so that a hostile timeout cannot wrap into the past.
+    /// Returns this time plus `length`. The sum saturates, so that a huge timeout from a malicious client
+    /// cannot wrap around into the past.
     #[must_use]
     pub fn after(self, length: Millis) -> Self {
         Self(self.0.saturating_add(length.0))
@@ -31,7 +32,7 @@ impl Timestamp {
 }
 
 impl From<Duration> for Millis {
-    /// Rounds down. Saturates.
+    /// Rounds down to whole milliseconds, and saturates at `u64::MAX`.
     fn from(length: Duration) -> Self {
         Self(u64::try_from(length.as_millis()).unwrap_or(u64::MAX))
     }

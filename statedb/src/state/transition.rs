@@ -1,8 +1,9 @@
 //! Transitions in the life of an open: it is disconnected, reclaimed or closed.
 //!
-//! Transitions are output for operators: they feed the history of failovers and of single opens, and
-//! statistics. No rule depends on them. Unlike events, transitions have no numbers, and are not sent to SMB
-//! servers. Most closes emit no event, because a busy cluster closes thousands of opens in a second.
+//! Transitions exist only to inform operators: they feed the statistics, and the histories of failovers and
+//! of individual opens. They do not affect the state machine. Unlike events, transitions are not numbered and
+//! are not sent to SMB servers. Most closes produce a transition but no event, because a busy cluster closes
+//! thousands of opens per second.
 
 use crate::state::{CloseReason, DurableFileId, Millis, Open, OpenState, Owner, State, Subject};
 
@@ -20,12 +21,12 @@ pub struct Transition {
 /// What can happen to an open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TransitionKind {
-    /// It is an orphan now, because its SMB service was declared down.
+    /// The open has become an orphan, because its SMB service was declared down.
     Orphaned {
         /// The SMB service that was declared down.
         from: Owner,
     },
-    /// Its client was disconnected because its node is drained.
+    /// The open's client was disconnected, because its node is being drained.
     Disconnected {
         /// The SMB service of the drained node.
         from: Owner,
@@ -34,11 +35,11 @@ pub enum TransitionKind {
     Claimed,
     /// An SMB server has claimed the open, although its client has not asked for it yet.
     ClaimedAhead,
-    /// Its client has reclaimed it.
+    /// The client has reclaimed the open.
     Reclaimed {
         /// The new owner.
         by: Owner,
-        /// The time that was left until the deadline.
+        /// How much time remained before the open would have expired.
         left: Millis,
     },
     /// It was closed.
@@ -92,7 +93,7 @@ mod tests {
         Arbiter, Command, Incarnation, Instance, NodeId, OpenDescription, Oplock, Reclaim, Request, Timestamp,
     };
 
-    /// The transitions since the last call, by open.
+    /// Returns the transitions since the last call, sorted by the id of the open.
     fn transitions(server: &mut OneServer) -> Vec<(u64, TransitionKind)> {
         let mut transitions = server.state.take_transitions();
         transitions.sort_by_key(|transition| transition.open);

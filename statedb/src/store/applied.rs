@@ -1,6 +1,6 @@
-//! The *checkpoint*: the applied state after one log entry, in sled. It is read only at a start, and the log
-//! is replayed from there. Only committed entries are applied, but after a power loss the checkpoint may be
-//! ahead of the synced part of the log.
+//! The *checkpoint*: a copy of the state as of one log entry, stored in a sled database. It is read only at
+//! startup, after which the later log entries are replayed. Only committed entries are applied, but after a
+//! power loss the checkpoint may be ahead of the synced part of the log.
 //!
 //! Each checkpoint is a new database, because sled may be unable to read a database after a failed write. The
 //! new database is synced before it replaces the old one, so after a crash or a full disk one of the two is
@@ -30,21 +30,22 @@ use super::{free_bytes, open_unlocked};
 /// and a checkpoint that is being written.
 const DIRECTORIES: [&str; 3] = ["applied", "applied.next", "applied.new"];
 
-/// The key that stores the number of the sled tree which holds the records. The number is 0, except in data
-/// from release 0.1.0.
+/// The records are in a sled tree whose name ends in a number, and that number is stored under this key. It
+/// is always 0, except in data from release 0.1.0.
 const GENERATION_KEY: &[u8] = b"generation";
 
 /// The tree that holds the records is named by this prefix and its number.
 const GENERATION_TREE_PREFIX: &str = "applied-";
 
-/// The key of the meta record. All other keys begin with another byte.
+/// The key of the meta record. It cannot clash with other keys, which begin with a nonzero table number.
 const META_KEY: &[u8] = &[0];
 
 /// The size of sled's cache in bytes. The cache matters only for writing, because readers use the state in
 /// memory.
 const CACHE_CAPACITY: u64 = 16 * 1024 * 1024;
 
-/// The free bytes that sled needs besides the records, even to open a database.
+/// The free disk space, in bytes, that sled needs on top of the space for the records. It needs this much
+/// even to open a database.
 const FREE_MIN: u64 = 8 * 1024 * 1024;
 
 /// The maximum ratio of a checkpoint's size on disk to the size of its records. sled needs the extra space
@@ -83,27 +84,28 @@ pub struct StoredRecord {
     pub value: Vec<u8>,
 }
 
-/// Everything that is stored.
+/// The complete contents of a checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Applied {
-    /// The position in the log; opaque here.
+    /// The log position of the checkpoint, as encoded by the caller. The store does not interpret it.
     pub meta: Vec<u8>,
-    /// Every record, by table and key.
+    /// All records, sorted by table and key.
     pub records: Vec<StoredRecord>,
 }
 
 /// The checkpoint of one node.
 #[derive(Debug)]
 pub struct AppliedStore {
-    /// The [`DIRECTORIES`].
+    /// The paths of the current checkpoint, its finished replacement and an unfinished one: see
+    /// [`DIRECTORIES`].
     paths: [PathBuf; 3],
     /// The data directory, which is kept open to hold its lock.
     data_dir: File,
-    /// How many checkpoints this store has begun.
+    /// How many checkpoints this store has started to write. The count gives each a unique directory name.
     begun: u64,
 }
 
-/// A summary of all records.
+/// The count and combined checksum of a checkpoint's records, used to detect missing or extra records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Summary {
     /// The number of records.
@@ -137,7 +139,7 @@ impl AppliedStore {
         &self.paths[0]
     }
 
-    /// Reads and checks everything. `None` if nothing was ever written.
+    /// Reads and verifies the whole checkpoint. Returns `None` if no checkpoint has been written.
     ///
     /// # Errors
     ///
@@ -246,8 +248,8 @@ fn write(db: &Db, meta: &[u8], records: impl IntoIterator<Item = StoredRecord>) 
     tree.insert(META_KEY, summary.seal_with(meta)).map(drop)
 }
 
-/// Opens or creates a database, uses it, and then syncs and closes it. The sync is always needed, because
-/// sled writes even when it is only read.
+/// Opens or creates a sled database, calls `run` on it, and then closes and syncs it. The sync is needed even
+/// if `run` only reads, because sled writes to its files anyway.
 fn with_database<T>(
     dir: &Path,
     operation: &'static str,
@@ -294,7 +296,7 @@ impl Summary {
         self.digest = self.digest.wrapping_add(format::stored_checksum(framed).unwrap_or_default().into());
     }
 
-    /// The meta record: the summary, and then the caller's value.
+    /// Encodes the meta record as a checksummed frame that contains this summary, followed by `meta`.
     fn seal_with(self, meta: &[u8]) -> Vec<u8> {
         let payload = [&self.records.to_le_bytes()[..], &self.digest.to_le_bytes(), meta].concat();
         format::seal(Kind::AppliedMeta, META_KEY, &payload)

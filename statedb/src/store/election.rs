@@ -35,27 +35,27 @@ use crate::LogId;
 /// The name of the file with the [`Record`].
 const ELECTION_FILE: &str = "election";
 
-/// How many terms are reserved at once. An election uses one term, so the next reservation is synced long
-/// before the reserved terms run out.
+/// How many Raft terms are reserved on disk at a time, so that votes in those terms need no sync. An election
+/// uses one term, so the next reservation is synced long before the reserved terms run out.
 const TERMS_AHEAD: u64 = 1000;
 
-/// How far [`ElectionStore::exclude`] advances a peer's start number. The peer's own number then looks stale,
-/// which forces a rebuild. To catch up by restarting instead, the peer would need half a year at one start
-/// per second.
+/// How much [`ElectionStore::exclude`] adds to the start count that this node remembers for a peer. The
+/// peer's real count is then lower, so its data directory looks stale and has to be rebuilt. The gap is too
+/// large to close by restarting: that would take half a year at one restart per second.
 const STARTS_AWAY: u64 = 1 << 24;
 
-/// The maximum number of peers whose starts are stored. A cluster has at most 8 nodes.
+/// The maximum number of peers for which the latest `Start` is stored. A cluster has at most 8 nodes.
 const PEERS_MAX: usize = 14;
 
 /// The length of a vote in its file: the term, the node voted for, and the `committed` flag.
 const VOTE_LEN: usize = 8 + 8 + 1;
 
-/// The offset at which the peers end in an encoded [`Record`]. They follow `start`, `terms_end`, `boot`,
-/// `is_stopped` and `forgotten`.
+/// The offset at which the table of peers ends in an encoded [`Record`]. The table comes after the fields
+/// `start`, `terms_end`, `boot`, `is_stopped` and `forgotten`.
 const PEERS_END: usize = 8 + 8 + 16 + 1 + 1 + PEERS_MAX * 16;
 
-/// The length of an encoded [`Record`]. The peers are followed by two flags, `oldest_log`, another flag, and
-/// 13 unused bytes.
+/// The length of an encoded [`Record`]. The table of peers is followed by `acknowledges_early`, a presence
+/// flag for `oldest_log`, `oldest_log` itself, `is_start_untold`, and 13 unused bytes.
 const RECORD_LEN: usize = PEERS_END + 1 + 1 + 16 + 1 + 13;
 
 /// Which votes and acknowledged entries a node may have lost.
@@ -64,7 +64,7 @@ pub enum LostState {
     /// Nothing.
     #[default]
     Nothing,
-    /// The node may have lost votes in any of its reserved terms. Its log is complete.
+    /// The node may have lost votes that it sent but had not yet synced. Its log is complete.
     Votes,
     /// The node may have lost votes as in [`Self::Votes`], and entries that it acknowledged before syncing
     /// them.
@@ -73,15 +73,15 @@ pub enum LostState {
     Everything,
 }
 
-/// One start of a node on its data directory: a number and a random nonce. A node with a stale copy of the
-/// directory continues from an old number, and so repeats the number of another start. The nonce tells the
-/// two apart.
+/// Identifies one start of a node by a counter and a random nonce. A node that starts from a stale copy of
+/// its data directory continues from an old counter value, and so reuses the number of an earlier start. The
+/// nonce tells the two starts apart.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Display, From)]
 #[display("{}", self.count())]
 pub struct Start(u64);
 
 impl Start {
-    /// Stands for no start.
+    /// The placeholder for a node that is not known to have ever started.
     pub const NONE: Self = Self(0);
 
     const NONCE_BITS: u32 = 32;
@@ -101,15 +101,15 @@ impl Start {
         self.0 as u32
     }
 
-    /// Whether `known` is a different start with the same or a greater number. If so, the data directory of
-    /// `self` is stale.
+    /// Whether `known`, a start that a peer remembers, differs from `self` and has the same or a higher
+    /// number. If so, the node is running on a stale copy of its data directory.
     #[must_use]
     pub fn is_superseded_by(self, known: Self) -> bool {
         known != self && known.count() >= self.count()
     }
 }
 
-/// Converts a start for a protocol message, in which 0 means no start.
+/// Encodes a start as an integer for protocol messages. `Start::NONE` becomes 0.
 impl From<Start> for u64 {
     fn from(start: Start) -> Self {
         start.0
@@ -121,7 +121,7 @@ impl From<Start> for u64 {
 pub struct ElectionStore {
     dir: PathBuf,
     vote: Mutex<VoteFile>,
-    /// This lock is held while the file is synced.
+    /// The file that stores the record. Its lock is held during a sync, so readers use `record` instead.
     file: Mutex<RecordFile>,
     /// A copy of the synced record in the file. This lock is held only briefly.
     record: Mutex<Record>,
@@ -136,16 +136,17 @@ struct VoteFile {
 #[derive(Debug)]
 struct RecordFile {
     slots: SlotFile<RECORD_LEN>,
-    /// The first failure of a write. After it the content of the disk is unknown, and nothing more is
-    /// written.
+    /// The error of the first failed write. After a failure, the contents of the file are unknown, so all
+    /// further writes are refused.
     failure: Option<StoreError>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Record {
-    /// The newest start on this directory.
+    /// Identifies the node's most recent start with this data directory.
     start: Start,
-    /// True until a peer is told of this start.
+    /// True until a peer has been told about `start`. While this is true, a restart reuses the start's
+    /// number.
     is_start_untold: bool,
     /// The end of the reserved terms. The node may vote only in lower terms.
     terms_end: u64,
@@ -154,7 +155,7 @@ struct Record {
     /// Whether the node has stopped cleanly since its last start, with all its votes synced.
     is_stopped: bool,
     forgotten: LostState,
-    /// The newest start of each peer that this node knows.
+    /// For each peer's node id, the most recent start of that peer that this node has heard of.
     peers: BTreeMap<u64, Start>,
     /// Whether the node may have acknowledged entries that are not synced.
     acknowledges_early: bool,
@@ -162,7 +163,8 @@ struct Record {
     oldest_log: Option<LogId>,
 }
 
-/// The newest start of the node that has its files in `dir`. [`Start::NONE`] if there was none.
+/// Reads the identifier of the node's most recent start from `dir`. Returns [`Start::NONE`] if no start is
+/// recorded there.
 ///
 /// # Errors
 ///
@@ -204,7 +206,8 @@ impl ElectionStore {
         if let Some(newest) = newest.filter(|_| voted != newest) {
             slots.write(&encode_vote(newest))?;
         }
-        // Without a record, the directory is new, or was written by an earlier build that synced each vote.
+        // If no record is stored, the directory is either new or from an earlier build that synced every
+        // vote. Neither can have lost unsynced votes, so treat this like a clean stop.
         let before = stored.unwrap_or_else(|| Record { boot, is_stopped: true, ..Record::default() });
         let forgotten = match before.forgotten {
             _ if newest.is_none() && log.last.is_none() => LostState::Everything,
@@ -233,25 +236,27 @@ impl ElectionStore {
         Ok(store)
     }
 
-    /// What this node may have forgotten.
+    /// Which of its votes and acknowledged log entries this node may have lost.
     #[must_use]
     pub fn forgotten(&self) -> LostState {
         self.record().forgotten
     }
 
-    /// The current start of this node.
+    /// The identifier of this node's current run.
     #[must_use]
     pub fn start(&self) -> Start {
         self.record().start
     }
 
-    /// True until [`Self::tell_start`] is called for the current start.
+    /// Whether the peers have yet to be told that this node has started. True until [`Self::tell_start`] is
+    /// called.
     #[must_use]
     pub fn is_start_untold(&self) -> bool {
         self.record().is_start_untold
     }
 
-    /// Records that a peer is about to store this start. The next start gets a greater number.
+    /// Records that a peer is about to learn this node's current start number, so that the next restart uses
+    /// a higher number.
     ///
     /// # Errors
     ///
@@ -260,7 +265,7 @@ impl ElectionStore {
         self.change(|record| record.is_start_untold = false)
     }
 
-    /// The newest start of a peer that this node knows, or [`Start::NONE`].
+    /// The most recent start of `peer` that this node has heard of, or [`Start::NONE`].
     #[must_use]
     pub fn start_of(&self, peer: u64) -> Start {
         self.record().peers.get(&peer).copied().unwrap_or_default()
@@ -272,8 +277,8 @@ impl ElectionStore {
         self.vote_file().newest
     }
 
-    /// Writes a vote, which may be sent when this returns. Waits for the disk only if the vote's term is not
-    /// reserved, see [`Self::reserve_terms`].
+    /// Writes a vote, which the caller may send as soon as this returns. This waits for a sync only if the
+    /// vote's term has not been reserved in advance by [`Self::reserve_terms`].
     ///
     /// # Errors
     ///
@@ -288,8 +293,9 @@ impl ElectionStore {
         Ok(())
     }
 
-    /// Reserves more terms if few are left after the newest vote. Call this after each vote, in the
-    /// background, because it may wait for a sync.
+    /// Reserves another block of Raft terms on disk if few are left, so that later votes need not wait for a
+    /// sync. Call this after each vote, and do so in the background, because the reservation itself is
+    /// synced.
     ///
     /// # Errors
     ///
@@ -304,7 +310,8 @@ impl ElectionStore {
         self.change(|record| record.terms_end = record.terms_end.max(term.saturating_add(TERMS_AHEAD)))
     }
 
-    /// A vote for `node` that is newer than any vote that this node may have given.
+    /// Returns a vote for `node` in a higher term than any vote that this node may have cast and then lost in
+    /// a crash.
     #[must_use]
     pub fn vote_beyond_forgotten(&self, node: u64) -> Vote {
         Vote { term: self.record().terms_end, committed: false, voted_for: node }
@@ -327,7 +334,8 @@ impl ElectionStore {
         })
     }
 
-    /// Forgets the starts of removed peers. There is room for the starts of 14 peers.
+    /// Forgets the recorded starts of peers that have been removed from the cluster. This makes room for new
+    /// peers, since the file can hold only 14.
     ///
     /// # Errors
     ///
@@ -340,8 +348,8 @@ impl ElectionStore {
     }
 
     /// Records that this data directory is stale, because a peer remembers something about this node that the
-    /// directory lacks. `known` is the newest start that the peer remembers. If it supersedes the current
-    /// start, the current start is renumbered to follow it.
+    /// directory lacks. `known` is this node's most recent start according to that peer. If it supersedes the
+    /// current start, the current start gets the next number after `known`.
     ///
     /// # Errors
     ///
@@ -365,7 +373,7 @@ impl ElectionStore {
         self.change(|record| record.acknowledges_early = may_do_so)
     }
 
-    /// What [`Self::acknowledge_early`] has last recorded.
+    /// Whether this node may acknowledge entries before syncing them, as set by [`Self::acknowledge_early`].
     #[must_use]
     pub fn acknowledges_early(&self) -> bool {
         self.record().acknowledges_early
@@ -378,8 +386,9 @@ impl ElectionStore {
         self.record().oldest_log
     }
 
-    /// Records that this node votes only for candidates whose log is at least as new as `newest_log`. That
-    /// completes the recovery of a node that had forgotten only the newest entries.
+    /// Records that this node votes only for candidates whose log is at least as new as `newest_log`. If the
+    /// node's state was `LostState::NewestEntries`, this restriction makes it safe to vote again, so the node
+    /// counts as recovered.
     ///
     /// # Errors
     ///
@@ -393,7 +402,7 @@ impl ElectionStore {
         })
     }
 
-    /// Lifts the restriction of `elect_from` on the candidates for which this node may vote.
+    /// Removes the minimum log position that `elect_from` has set for candidates to get this node's vote.
     ///
     /// # Errors
     ///
@@ -402,7 +411,8 @@ impl ElectionStore {
         self.change(|record| record.oldest_log = None)
     }
 
-    /// Records that a peer is excluded. When that peer returns, it learns that it has to be rebuilt.
+    /// Marks a peer's data as stale, by raising the start number that this node remembers for it. When the
+    /// peer returns, it learns that it has to be rebuilt.
     ///
     /// # Errors
     ///
@@ -428,7 +438,7 @@ impl ElectionStore {
         self.change(|record| record.forgotten = LostState::Nothing)
     }
 
-    /// Records that the node has stopped: it gives no more votes, and its log is synced.
+    /// Records a clean shutdown. The node must have synced its log, and must not vote after this call.
     ///
     /// # Errors
     ///
@@ -555,7 +565,7 @@ impl Record {
     }
 }
 
-/// Reads one field after the other.
+/// A cursor that reads consecutive fields from an encoded record or vote.
 struct Fields<'a>(&'a [u8]);
 
 impl Fields<'_> {

@@ -101,7 +101,7 @@ impl StoreError {
     }
 }
 
-/// The advice that is appended to an I/O error. Empty unless the remedy is certain.
+/// Returns advice for the operator, to be appended to an I/O error. Empty unless the fix is obvious.
 fn remedy(error: &io::Error) -> &'static str {
     use io::ErrorKind::{FileTooLarge, QuotaExceeded, StorageFull};
     match error.kind() {

@@ -37,18 +37,19 @@ pub enum Kind {
     AppliedRecord = 2,
     /// The meta record of the applied state: the log position, and the number and digest of its records.
     AppliedMeta = 3,
-    /// The number of the current generation of the applied state.
+    /// The number that identifies which sled tree holds the records of the applied state.
     Generation = 4,
     /// The newest vote of a node.
     Vote = 5,
     /// A node's election state besides its vote.
     Election = 6,
-    /// A change of the log, in the tail on tmpfs.
+    /// A change to the Raft log, as stored in the copy of recent changes on tmpfs (see `tail`).
     TailChange = 7,
     // Do not reuse 8: release 0.1.0 used it.
 }
 
-/// Frames `payload`. `context` is the key that it will be stored under.
+/// Wraps `payload` in a checksummed frame. `context` is the key under which the frame will be stored, and is
+/// covered by the checksum.
 ///
 /// # Panics
 ///

@@ -55,8 +55,8 @@ use crate::LogId;
 /// The format version of the whole directory. Written once, when the directory is created.
 const LOG_FORMAT_VERSION: u32 = 1;
 
-/// The size at which a chunk file is closed and the next one begun. Purging removes whole chunks, so the log
-/// takes up to one chunk more than it needs. The entries of the open chunk are always held in memory.
+/// The size at which a chunk file is closed and a new one is started. Purging removes only whole chunks, so
+/// the log can waste up to one chunk of disk space. The entries of the open chunk are always held in memory.
 const CHUNK_SIZE_MAX: usize = 16 * 1024 * 1024;
 
 /// The extra space that is allocated for a chunk, because its last append can exceed the size limit.
@@ -76,7 +76,7 @@ const CACHE_SIZE_MAX: usize = 2 * CHUNK_SIZE_MAX;
 /// 64 bytes.
 const CACHE_ITEMS_MAX: usize = CACHE_SIZE_MAX / 64;
 
-/// The buffer with which a chunk is read at start. It is allocated once per chunk.
+/// The size of the buffer for reading a chunk file at startup. One buffer is allocated for each chunk.
 const READ_BUFFER_SIZE: usize = 1024 * 1024;
 
 /// The pause between two syncs if no caller waits for them. It limits a busy log to a hundred syncs a second,
@@ -108,12 +108,12 @@ pub struct Entry {
     pub payload: Arc<[u8]>,
 }
 
-/// The state of the log. Always `purged ≤ last`; `committed ≤ last`.
+/// The vote and the key positions of the log. Neither `purged` nor `committed` is ever greater than `last`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogState {
     /// The newest vote.
     pub vote: Option<Vote>,
-    /// The newest committed entry that was recorded. There may be later ones.
+    /// The newest entry that is recorded as committed. Later entries may have been committed too.
     pub committed: Option<LogId>,
     /// The newest entry that was removed, because the applied state contains its effects.
     pub purged: Option<LogId>,
@@ -129,13 +129,14 @@ pub struct LogStore {
     shared: Arc<Shared>,
 }
 
-/// What the sync thread shares with the store. The thread must never hold the last reference to the
-/// `RaftLog`, whose drop waits for that thread. So the store takes the `RaftLog` out when it is dropped.
+/// The data that the store shares with its sync thread. Dropping the `RaftLog` waits for that thread, so it
+/// would deadlock if the thread held the last reference. The store's `drop` therefore removes the `RaftLog`
+/// from here and drops it itself.
 struct Shared {
     dir: PathBuf,
     wal: WalConfig,
     inner: Mutex<Inner>,
-    /// Notified when the next sync has to begin at once.
+    /// Wakes the sync thread from its pause between syncs, when the next sync has to begin at once.
     hurried: Condvar,
 }
 
@@ -160,7 +161,7 @@ struct Inner {
     syncing: bool,
     /// The callbacks for the next sync.
     waiting: Vec<OnSynced>,
-    /// Whether somebody waits for the next sync.
+    /// Whether a caller is waiting for the next sync, which must then begin without a pause.
     is_awaited: bool,
     /// The error of the first failed write. Once it is set, the store refuses all further writes.
     failure: Option<StoreError>,
@@ -184,8 +185,9 @@ impl LogStore {
     fn try_open(dir: &Path, chunk_size_max: usize) -> Result<Self, StoreError> {
         fs::create_dir_all(dir).map_err(|error| StoreError::io("create the log directory", dir, error))?;
         let config = config(dir, chunk_size_max)?;
-        // Sync first: a killed process may have left its newest chunk unsynced. raft-log begins a new chunk,
-        // which must not reach the disk before the end of the previous chunk does.
+        // Sync the existing files first, because a killed process may have left its newest chunk unsynced.
+        // When raft-log starts a new chunk, that chunk must not reach the disk before the end of the previous
+        // one.
         sync_files(dir, &config.wal)?;
         let mut raft_log = RaftLog::open(Arc::new(config.clone()))
             .map_err(|error| explain_open_error(dir, &config, error))?;
@@ -207,7 +209,7 @@ impl LogStore {
     ///
     /// # Errors
     ///
-    /// [`StoreError::Stopped`] after a failed write.
+    /// [`StoreError::Stopped`] if the log is closed.
     pub fn state(&self) -> Result<LogState, StoreError> {
         self.shared.read(|raft_log| {
             let state = raft_log.log_state();
@@ -227,7 +229,7 @@ impl LogStore {
     /// # Errors
     ///
     /// [`StoreError::Damaged`] or [`StoreError::Io`] if an entry cannot be read, [`StoreError::Stopped`]
-    /// after a failed write.
+    /// if the log is closed.
     pub fn read(&self, range: Range<u64>, payload_len_max: usize) -> Result<Vec<Entry>, StoreError> {
         self.shared.read(|raft_log| {
             let end = raft_log.log_state().last().map_or(0, |last| last.index + 1).min(range.end);
@@ -347,15 +349,17 @@ impl LogStore {
         })
     }
 
-    /// Removes every entry up to `upto`. If that is beyond the last entry, the log continues after it.
+    /// Removes all entries up to and including `upto`. If `upto` is beyond the last entry, the log becomes
+    /// empty, and the next entry must follow `upto`.
     ///
     /// # Errors
     ///
     /// As for [`Self::append`].
     pub fn purge(&self, upto: LogId, on_synced: OnSynced) -> Result<(), StoreError> {
         self.shared.write("purge the log", Some(on_synced), |raft_log| {
-            // Entries of an earlier term cannot validly follow a purged position of a later term. raft-log
-            // would keep them, so truncate them here.
+            // If `upto` has a later term than the last entry, any entries after its index are obsolete,
+            // because terms never decrease along a log. raft-log would keep those entries, so truncate them
+            // here.
             let contradicts_last =
                 raft_log.log_state().last().is_some_and(|last| upto > *last && upto.index < last.index);
             if contradicts_last {
@@ -380,7 +384,7 @@ impl LogStore {
     ///
     /// # Errors
     ///
-    /// [`StoreError::Stopped`] after a failed write.
+    /// [`StoreError::Stopped`] if the log is closed.
     pub fn size_on_disk(&self) -> Result<u64, StoreError> {
         self.shared.read(|raft_log| Ok(raft_log.on_disk_size()))
     }
@@ -430,8 +434,8 @@ impl Shared {
         }
     }
 
-    /// Runs one write in memory. With `on_synced`, the write requests a sync. Without it, the write reaches
-    /// the disk with a later sync.
+    /// Applies `write` to the log in memory. If `on_synced` is given, also requests a sync. Otherwise the
+    /// change reaches the disk with the sync of a later write.
     fn write(
         self: &Arc<Self>,
         operation: &'static str,
@@ -477,7 +481,8 @@ impl Shared {
         if inner.syncing { Ok(()) } else { self.start_sync(&mut inner) }
     }
 
-    /// Allocates the space of the open chunk, if that chunk is new.
+    /// Updates `left_in_chunk`, and preallocates disk space for the current chunk file unless that has
+    /// already been tried.
     fn allocate_chunk(&self, inner: &mut Inner) {
         let Some(chunk) = inner.raft_log.as_ref().map(|raft_log| raft_log.stat().open_chunk) else { return };
         let len = self.wal.chunk_max_size.unwrap_or(CHUNK_SIZE_MAX) as u64;
@@ -519,7 +524,8 @@ impl Shared {
         let mut next_result = result.clone();
         match result {
             Ok(_) if inner.waiting.is_empty() => {}
-            // The error can be dropped: on failure, the waiting callbacks have already been called.
+            // Start the next sync. Its error can be ignored here, because a failure is also reported to the
+            // waiting callbacks.
             Ok(_) if inner.raft_log.is_some() => drop(self.start_sync(&mut inner)),
             Ok(_) => {
                 next_result = Err(inner.why_stopped(&self.dir));
@@ -569,8 +575,8 @@ impl Callback for Sync {
 }
 
 impl Drop for Sync {
-    /// Fails the remaining callbacks. A sync thread that stops does not call the callbacks in its queue, so
-    /// their callers would otherwise wait forever.
+    /// Reports an error to any callbacks that have not run. When the sync thread stops, it drops its queued
+    /// syncs without completing them, so their callers would otherwise wait forever.
     fn drop(&mut self) {
         if self.callbacks.is_empty() {
             return;
@@ -592,8 +598,9 @@ fn config(dir: &Path, chunk_size_max: usize) -> Result<Config, StoreError> {
             truncate_incomplete_record: Some(true),
             // Group commit already batches the writes, so waiting in raft-log would only add latency.
             flush_batch_wait: Some(Duration::ZERO),
-            // The queue needs no limit, because at most one sync is queued. A limit would also block a
-            // callback that starts the next sync, since the bytes of its own sync are not released yet.
+            // Effectively disable the size limit of the flush queue, which never holds more than one sync. A
+            // limit could block a callback that starts the next sync, because the finished sync still counts
+            // against the limit while its callback runs.
             flush_queue_max_bytes: Some(usize::MAX / 2),
             ..WalConfig::new(dir_name)
         },
@@ -602,7 +609,7 @@ fn config(dir: &Path, chunk_size_max: usize) -> Result<Config, StoreError> {
     })
 }
 
-/// Reads the format version of the directory, or writes it into a new one.
+/// Checks the format version of an existing log, or records the current version in a new log.
 fn check_version(dir: &Path, raft_log: &mut RaftLog<WalTypes>) -> Result<(), StoreError> {
     let state = raft_log.log_state();
     match state.user_data {
@@ -611,7 +618,7 @@ fn check_version(dir: &Path, raft_log: &mut RaftLog<WalTypes>) -> Result<(), Sto
             Err(StoreError::UnknownVersion { path: dir.to_owned(), found, supported: LOG_FORMAT_VERSION })
         }
         None if state.vote().is_none() && state.last().is_none() => {
-            // The version reaches the disk with the first sync.
+            // The log is new, so record its format version. It reaches the disk with the first sync.
             raft_log
                 .save_user_data(Some(StoreHeader { version: LOG_FORMAT_VERSION }))
                 .map_err(|error| StoreError::io("write the format version of", dir, error))?;
@@ -649,7 +656,7 @@ fn explain_open_error(dir: &Path, config: &Config, error: io::Error) -> StoreErr
     }
 }
 
-/// The file and offset of the first record that does not decode.
+/// Scans the log for the first record that cannot be decoded, and returns an error with its file and offset.
 fn locate_damage(config: &WalConfig) -> Option<StoreError> {
     let mut damage = None;
     let lock = ChunkedWal::<RaftWalTypes<WalTypes>>::acquire_lock(config).ok()?;
@@ -690,7 +697,8 @@ fn sync_files(dir: &Path, config: &WalConfig) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Rewrites a synced file if its content on disk differs from the page cache.
+/// Rewrites a file if its contents on disk differ from the page cache. They can differ even after a
+/// successful sync, because Linux does not retry pages that an earlier sync failed to write.
 fn retry_failed_writes(path: &Path) -> io::Result<()> {
     let cached = fs::read(path)?;
     fadvise(File::open(path)?, 0, None, Advice::DontNeed)?;

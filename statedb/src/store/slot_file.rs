@@ -12,19 +12,20 @@ use std::path::{Path, PathBuf};
 use super::error::StoreError;
 use super::format::{self, HEADER_LEN, Kind};
 
-/// The length of a sector.
+/// The length of a slot. It is one disk sector, so that a slot is written atomically.
 const SLOT_LEN: usize = 512;
 
 /// The length of the sequence number, by which the newer of two values is recognised.
 const SEQUENCE_LEN: usize = size_of::<u64>();
 
-/// The file of a value of `LEN` bytes.
+/// A file that stores a single value of `LEN` bytes, alternating between two slots.
 #[derive(Debug)]
 pub(super) struct SlotFile<const LEN: usize> {
     path: PathBuf,
     file: File,
     kind: Kind,
-    /// The sequence number of the newest value, which is in slot `sequence % 2`. 0 before the first.
+    /// The sequence number of the newest value, which is in slot `sequence % 2`. It is 0 until a value is
+    /// written.
     sequence: u64,
 }
 
@@ -80,8 +81,8 @@ impl<const LEN: usize> SlotFile<LEN> {
         Ok(Some((u64::from_le_bytes(*sequence), value)))
     }
 
-    /// Replaces the value. The new value survives a process crash at once, and a machine crash after
-    /// [`Self::sync`].
+    /// Replaces the value. Once this returns, the new value survives a crash of the process. It survives a
+    /// crash of the machine only after [`Self::sync`].
     pub(super) fn write(&mut self, value: &[u8; LEN]) -> Result<(), StoreError> {
         let sequence = self.sequence + 1;
         let slot = sequence % 2;

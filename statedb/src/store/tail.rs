@@ -24,7 +24,8 @@ use super::log::{Entry, LogStore};
 use super::open_unlocked;
 use crate::LogId;
 
-/// The file size at which the tail switches to the other file, if all changes in that file are synced.
+/// The tail alternates between two files. It switches once the current file has reached this size and the log
+/// has synced all changes in the other file.
 const FILE_LEN_MAX: u64 = 8 * 1024 * 1024;
 
 /// The names of the two files.
@@ -35,7 +36,7 @@ const FILES: [&str; 2] = ["tail-0", "tail-1"];
 pub struct Writer {
     /// The boot id of the writer's machine.
     pub boot: u128,
-    /// The random value of the writer's start ([`Start::nonce`](super::election::Start::nonce)).
+    /// The random number that the writer chose at startup ([`Start::nonce`](super::election::Start::nonce)).
     pub nonce: u32,
 }
 
@@ -49,13 +50,13 @@ pub enum Change {
         /// The index.
         from: u64,
     },
-    /// All entries up to this position are removed. If it is beyond the last entry, the log continues after
-    /// it.
+    /// All entries up to this position are removed. If the position is beyond the last entry, the log becomes
+    /// empty, and the next entry must follow that position.
     Purge(LogId),
 }
 
 impl Change {
-    /// Appends its frame to `frames`.
+    /// Encodes the change as a checksummed frame, and appends it to `frames`.
     fn encode(&self, frames: &mut Vec<u8>) {
         let (tag, LogId { term, index }, payload) = match self {
             Self::Append(Entry { position, payload }) => (1, *position, &payload[..]),
@@ -85,7 +86,7 @@ impl Change {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Header {
     writer: Writer,
-    /// The sequence number of the file among the files of its writer.
+    /// A counter that increases whenever the writer starts a file. It shows which of the two files is newer.
     number: u64,
 }
 
@@ -106,7 +107,8 @@ impl Header {
     }
 }
 
-/// Splits off the payload of the first frame. `None` if there is no complete one.
+/// Removes the first frame from `frames`, and returns its payload. `None` if that frame is incomplete or
+/// damaged.
 fn split_payload<'a>(frames: &mut &'a [u8]) -> Option<&'a [u8]> {
     let (first, rest) = format::split_first(frames)?;
     let payload = format::open(Kind::TailChange, &[], first).ok()?;
@@ -114,7 +116,8 @@ fn split_payload<'a>(frames: &mut &'a [u8]) -> Option<&'a [u8]> {
     Some(payload)
 }
 
-/// The tail that an earlier process has left behind. This value holds the lock on the tail's directory.
+/// The recent log changes that an earlier process left behind on tmpfs. This value holds the lock on their
+/// directory.
 #[derive(Debug)]
 pub struct LeftTail {
     dir: PathBuf,
@@ -163,7 +166,8 @@ impl LeftTail {
         Ok(true)
     }
 
-    /// The changes of `writer`, in order. `None` if they are not complete.
+    /// Reads the log changes that `writer` left in the tail files, oldest first. `None` if the files are
+    /// missing or incomplete.
     fn read(&self, writer: Writer) -> Result<Option<Vec<Change>>, StoreError> {
         let mut files = Vec::new();
         for name in FILES {
@@ -187,7 +191,9 @@ impl LeftTail {
             while let Some(change) = split_payload(&mut frames).and_then(Change::decode) {
                 changes.push(change);
             }
-            // Only the newest file may end in a torn change, which the killed process never acknowledged.
+            // A partial record at the end of the newest file is harmless: the process was killed while
+            // writing it, and never acknowledged it. In the older file, a partial record means that changes
+            // are missing.
             if !frames.is_empty() && Some(place) != newest {
                 return Ok(None);
             }
@@ -234,7 +240,8 @@ impl LogEnd {
             Change::Purge(upto) => {
                 self.purged = self.purged.max(Some(upto));
                 let Some(last) = self.entries.last().map(|entry| entry.position) else { return };
-                // As in `LogStore::purge`: entries of an earlier term cannot follow the purged position.
+                // Drop all entries if the purge covers them, or if its term is later than theirs. As in
+                // `LogStore::purge`, entries of an earlier term cannot follow the purged position.
                 if upto.index >= last.index || upto > last {
                     self.first = Some(upto.index + 1);
                     self.entries = Vec::new();
@@ -262,7 +269,8 @@ impl LogEnd {
         if first > next(state.last) {
             return Ok(false);
         }
-        // Do not rewrite entries that the log already has: they may be synced and acknowledged.
+        // Keep the entries that are already identical in the log. They may have been synced and acknowledged,
+        // and rewriting them would risk losing them in a crash.
         let entries: Vec<_> =
             self.entries.into_iter().filter(|entry| entry.position.index >= first).collect();
         let found = log.read(first..u64::MAX, usize::MAX)?;
@@ -280,7 +288,7 @@ impl LogEnd {
     }
 }
 
-/// The tail of the log of a running process.
+/// The running process's copy of its newest log changes, kept on tmpfs so that it survives the process.
 #[derive(Debug)]
 pub struct Tail {
     dir: PathBuf,
@@ -307,7 +315,7 @@ struct TailFile {
     path: PathBuf,
     file: File,
     len: u64,
-    /// The number of its newest change.
+    /// The sequence number of the last change that was written to this file.
     newest: u64,
 }
 

@@ -11,14 +11,14 @@ use statedb::{
     Rejection, Request,
 };
 
-/// What proposers know from their answers.
+/// The state of the cluster as far as it can be deduced from the commands, their answers and their events.
 #[derive(Default)]
 pub(crate) struct Reference {
     pub(crate) owners: BTreeMap<DurableFileId, Owner>,
     live: BTreeMap<NodeId, Incarnation>,
     fenced: Vec<Owner>,
     instances: BTreeMap<(NodeId, Instance), Incarnation>,
-    /// The incarnations that share their records.
+    /// The incarnations that belong to a Samba cluster, and may therefore change each other's opens.
     together: BTreeSet<Owner>,
     answers: BTreeMap<(Owner, u64), Outcome>,
     events: u64,
@@ -50,8 +50,8 @@ impl Reference {
                 let Outcome::Expired { closed } = outcome else { panic!("{command}: {outcome}") };
                 assert!(closed.iter().all(|open| !self.owners.contains_key(open)), "an owned open expired");
             }
-            // The reference drops a dead owner's opens at its `NodeDown`, so none of these opens may still
-            // have an owner.
+            // We already removed the dead node's opens from `owners` when we saw its `NodeDown`. If this
+            // command affects an open that is still in `owners`, it has taken the open from a live node.
             Command::OrphanOpens { .. } => {
                 let Outcome::NodeDown { disconnected, closed } = outcome else {
                     panic!("{command}: {outcome}")

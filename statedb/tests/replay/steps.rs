@@ -19,16 +19,18 @@ const ARBITERS: [Arbiter; 4] =
 /// The number of different open ids that requests use.
 const OPENS: u64 = 12;
 const SHARES: [&str; 2] = ["data", "scratch"];
-/// A share without a serving node.
+/// A share that no node ever asks to serve exclusively, unlike those in `SHARES`.
 const SHARED_BY_ALL: &str = "projects";
 const FILES: u64 = 3;
 const CLIENTS: u8 = 3;
 const COMMANDS_PER_LOG: usize = 100;
 
-/// An entry of the log. It is generated before the state is known.
+/// One step of a random log. Steps are generated in advance, and each is turned into a command later, when
+/// the state to which it applies is known.
 #[derive(Clone, Debug)]
 pub(crate) struct Step {
-    /// The time since the newest entry. It may be negative after a change of the leader.
+    /// The time since the newest log entry, in ms. A negative value simulates a new leader whose clock is
+    /// behind.
     pub(crate) elapsed: i64,
     pub(crate) action: Action,
     pub(crate) restore: bool,
@@ -48,7 +50,7 @@ pub(crate) enum Action {
         incarnations_ago: u64,
     },
     Expire,
-    /// The leader handles the next opens of dead nodes.
+    /// The leader turns the next batch of dead nodes' opens into orphans.
     Orphan,
     /// An operator closes an open.
     CloseOpen(Index),
@@ -71,11 +73,11 @@ pub(crate) enum Action {
         unseen: u64,
         request: Request,
     },
-    /// A repeated command.
+    /// An earlier command is proposed again, as in a retry.
     Repeat(Index),
 }
 
-/// A log begins with the registration of all nodes.
+/// Generates the steps of a random log. The first steps register all nodes.
 pub(crate) fn steps() -> impl Strategy<Value = Vec<Step>> {
     let registration = |node| Step {
         elapsed: 0,
@@ -191,7 +193,7 @@ fn open() -> impl Strategy<Value = DurableFileId> {
     (1..=OPENS).prop_map(DurableFileId)
 }
 
-/// A share with a serving node.
+/// Generates the name of a share that nodes can ask to serve.
 fn share() -> impl Strategy<Value = ShareName> {
     select(&SHARES[..]).prop_map(ShareName::new)
 }
@@ -337,7 +339,8 @@ impl Proposers {
     }
 }
 
-/// Changes the request so that it has an existing target and a suitable owner.
+/// Makes a random request more likely to succeed, by pointing it at an existing open or file and choosing a
+/// sender that is entitled to make the request. Returns the sender and the adjusted request.
 fn aimed(which: Index, owner: Owner, request: Request, state: &State) -> (Owner, Request) {
     let is_lost = |open: &&Open| open.connected_through().is_none();
     let Some(open) = pick(which, state.opens()) else { return (owner, request) };
@@ -378,8 +381,8 @@ fn aimed(which: Index, owner: Owner, request: Request, state: &State) -> (Owner,
             (by, Request::Claim(Reclaim { durable_file_id: id(open), ..reclaim }))
         }
         Request::Update(mut update) => {
-            // Give the first open of the update the identity of the target, so that it can be accepted. A
-            // second open stays random.
+            // Make the first open in the update refer to the existing open `target`, so that the update can
+            // be accepted. If the update has a second open, leave that one random.
             if let Some(first) = update.opens.first_mut() {
                 first.durable_file_id = id(open);
                 first.create_guid = target.create_guid;

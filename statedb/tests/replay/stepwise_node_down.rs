@@ -33,7 +33,7 @@ impl Comparison {
         }
     }
 
-    /// Applies a command to both, and compares the answers.
+    /// Applies a command to both states, and checks that they give the same answer.
     fn apply(&mut self, command: &Command) -> Result<Outcome, TestCaseError> {
         let log_id = self.at_once.next_log_id(1);
         let at_once = self.at_once.apply(log_id, self.now, command);
@@ -47,7 +47,7 @@ impl Comparison {
         Ok(at_once)
     }
 
-    /// Handles all opens of dead nodes, as the leader does.
+    /// Applies `OrphanOpens` commands, as the leader would, until no dead node holds an open any more.
     fn orphan_all(&mut self) -> Result<(), TestCaseError> {
         while let Some(open) = self.stepwise.opens_to_orphan(1).pop() {
             self.apply(&Command::OrphanOpens { opens: vec![open] })?;
@@ -90,8 +90,8 @@ impl Comparison {
     }
 }
 
-/// Applies a log. Returns the number of entries that were applied before all opens of a dead node were
-/// handled.
+/// Applies a log to both states and compares them. Returns how many entries left the stepwise state with
+/// opens that still belonged to a dead node.
 pub(crate) fn check(steps: Vec<Step>) -> Result<u64, TestCaseError> {
     let mut states = Comparison::new();
     let mut proposers = Proposers::default();
@@ -103,8 +103,9 @@ pub(crate) fn check(steps: Vec<Step>) -> Result<u64, TestCaseError> {
         if matches!(action, Action::Expire) {
             continue;
         }
-        // If two dead nodes have delete-on-close opens of one file, the deletion is recorded from whichever
-        // open is handled first. Catch up now, so that both states use the same order.
+        // If two dead nodes have delete-on-close opens of the same file, the recorded deletion depends on
+        // which open is processed first. Let the stepwise state process its pending opens now, so that both
+        // states use the same order.
         if states.is_deleted_by_two_nodes() {
             states.orphan_all()?;
         }
@@ -113,14 +114,15 @@ pub(crate) fn check(steps: Vec<Step>) -> Result<u64, TestCaseError> {
             Command::ExpireOpens => continue,
             // Skip this request, because the two states may have assigned the deletion to different nodes.
             Command::FromSmbServer { request: Request::FileDeleted(_), .. } => continue,
-            // A node cannot serve a share until all opens of dead nodes in it are handled, so catch up first.
+            // A node cannot take over a share while dead nodes still hold opens in it, so let the stepwise
+            // state turn those opens into orphans first.
             Command::FromSmbServer {
                 request: Request::ServeShare(_) | Request::ServeShareAt { .. }, ..
             } => {
                 states.orphan_all()?;
             }
-            // An unserved share's directories are forgotten when its last open is closed. The stepwise state
-            // has not reached that point yet, so catch up before adding an open.
+            // When the last open of an unserved share is closed, the state forgets the share's directories.
+            // If only `at_once` has done so yet, let `stepwise` catch up before a new open is granted.
             Command::FromSmbServer { request: Request::Grant(open), .. }
                 if states.at_once.directories_of(&open.share).is_none()
                     && states.stepwise.directories_of(&open.share).is_some() =>
@@ -131,7 +133,8 @@ pub(crate) fn check(steps: Vec<Step>) -> Result<u64, TestCaseError> {
         }
         let outcome = states.apply(&command)?;
         if restore {
-            // The next leader may have installed a snapshot meanwhile.
+            // Rebuild the state from a snapshot, to check that a new leader that has installed one can
+            // continue orphaning the opens.
             states.stepwise = states.stepwise.restored();
         }
         proposers.learn(&command, &outcome);

@@ -8,7 +8,7 @@ use statedb::{AccessMask, DurableFileId, Millis, NodeId};
 
 use super::Result;
 
-/// The remaining arguments. A command with unknown arguments is refused.
+/// The arguments of a command that have not been consumed yet. Any that are left at the end cause an error.
 pub(crate) struct Arguments<'a> {
     pairs: ArgumentConsumer<'a>,
     words: VecDeque<&'a str>,
@@ -21,7 +21,7 @@ impl<'a> Arguments<'a> {
         Self { pairs, words }
     }
 
-    /// The first remaining word.
+    /// Removes and returns the next word. `what` describes the word in the error message if there is none.
     pub(crate) fn next_word(&mut self, what: &str) -> Result<&'a str> {
         self.words.pop_front().ok_or_else(|| format!("{what} is missing").into())
     }
@@ -40,7 +40,7 @@ impl<'a> Arguments<'a> {
         self.take(key, parse)?.ok_or_else(|| format!("{key}= is missing").into())
     }
 
-    /// Refuses remaining arguments.
+    /// Returns an error if any argument has not been consumed.
     pub(crate) fn finish(self) -> Result<()> {
         self.pairs.reject_next()?;
         match self.words.front() {

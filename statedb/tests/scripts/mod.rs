@@ -484,7 +484,7 @@ fn arbiter(value: &str) -> Result<Arbiter> {
     one_of(&[Arbiter::SmbServer, Arbiter::SmbCluster], value)
 }
 
-/// The NTSTATUS of a refusal.
+/// Formats the NTSTATUS of a rejection for the script's output. Returns an empty string for other outcomes.
 fn status(outcome: &Outcome) -> String {
     let Outcome::Rejected(rejection) = outcome else { return String::new() };
     format!(" ({:#010X})", rejection.ntstatus())

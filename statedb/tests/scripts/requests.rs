@@ -1,4 +1,4 @@
-//! The requests of a script's commands.
+//! Parses the script commands that stand for requests from an SMB server.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,12 +12,12 @@ use statedb::{
 use super::Result;
 use super::arguments::{Arguments, access, bytes16, length, number, one_of, open_id, text};
 
-/// The files of a script: inode numbers by name.
+/// Maps the file names that a script uses to made-up inode numbers.
 #[derive(Default)]
 pub(crate) struct Files(BTreeMap<String, u64>);
 
 impl Files {
-    /// The file with this name. It is created at its first use.
+    /// Returns the key of the named file. A name that is used for the first time gets the next inode number.
     fn key(&mut self, name: &str) -> FileKey {
         let next = self.0.len() as u64 + 1;
         FileKey { device: 1, inode: *self.0.entry(name.to_owned()).or_insert(next), extid: 0 }

@@ -17,7 +17,7 @@ pub fn check(input: &[u8]) {
     message::<pb::JoinResponse>(input, converts::<_, Response>);
 }
 
-/// A token, and the messages of a granted and of a refused join.
+/// Returns the initial fuzz inputs: a token, a join request, and responses that grant and refuse the join.
 #[must_use]
 pub fn seeds() -> Vec<Seed> {
     let address = || "192.0.2.2:7400".to_owned();

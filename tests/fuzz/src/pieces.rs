@@ -3,7 +3,7 @@
 /// The size of each piece's length prefix, which is a little-endian u16.
 const LENGTH_LEN: usize = size_of::<u16>();
 
-/// The pieces of an input. The last one may be shorter than its length says.
+/// An iterator over the length-prefixed pieces of a fuzz input. The last piece may be truncated.
 pub(crate) struct Pieces<'a>(pub(crate) &'a [u8]);
 
 impl<'a> Iterator for Pieces<'a> {
@@ -18,7 +18,7 @@ impl<'a> Iterator for Pieces<'a> {
     }
 }
 
-/// Makes an input of these pieces.
+/// Builds a fuzz input by concatenating the pieces, each preceded by its length.
 pub(crate) fn join<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> Vec<u8> {
     let mut input = Vec::new();
     for piece in pieces {

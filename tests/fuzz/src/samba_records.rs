@@ -28,7 +28,8 @@ const IMAGE: u8 = 0x10;
 /// piece is a *store* (a write to a database), and consists of the database's number and the value.
 const STORES: u8 = 0x11;
 
-/// How many times a capture may request more records: once for the file, and once for the lease.
+/// How many times `OpenImage::capture` may ask for more records: once for those of the open's file, and once
+/// for that of its lease.
 const NEEDS_MAX: usize = 2;
 
 /// Runs the check that the first byte of the input selects.
@@ -75,7 +76,8 @@ fn round_trip(layout: Layout, database: Database, value: &[u8]) -> Result<Vec<u8
     })
 }
 
-/// Captures an open from the first store in the input, and then applies the remaining stores to it.
+/// Builds the image of an open from the records in a `STORES` input. Then updates the image with each
+/// database write in the input, and checks the result.
 fn check_stores(layout: Layout, input: &[u8]) {
     let mut pieces = Pieces(input);
     let Some(open_global) = pieces.next() else { return };
@@ -183,8 +185,8 @@ fn check_placing(image: &OpenImage, locking: LockingRecord) {
     }
 }
 
-/// Returns seeds made from the records of a real smbd. Each durable open also contributes its image and its
-/// stores.
+/// Returns the initial fuzz inputs, which are made from the records of a real `smbd`. There is one input for
+/// each record, plus an `IMAGE` and a `STORES` input for each durable open.
 #[must_use]
 pub fn seeds() -> Vec<Seed> {
     let mut seeds = Vec::new();

@@ -1,4 +1,4 @@
-//! Sample logs for seeds, with most kinds of commands and their outcomes.
+//! Sample Raft logs from which the initial fuzz inputs are made. They contain most kinds of commands.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ pub(crate) type Log = Vec<(Timestamp, Command)>;
 /// The time between two commands.
 const STEP: Millis = Millis(1000);
 
-/// A time that exceeds every deadline.
+/// A pause that is long enough for every disconnected open to expire.
 const LONG: Millis = Millis(600_000);
 
 /// The file that all sample opens refer to.
@@ -43,7 +43,7 @@ impl LogBuilder {
         self.propose(Command::RegisterNode { node: NodeId(node), instance, arbiter });
     }
 
-    /// Adds a request of a node's first incarnation.
+    /// Appends a request from the SMB server of `node`, which is assumed to be in its first incarnation.
     fn ask(&mut self, node: u64, request: Request) {
         let sequence = self.sequences.entry(node).or_default();
         *sequence += 1;
@@ -85,7 +85,8 @@ fn changes() -> Log {
     log.entries
 }
 
-/// An open moves to another kind of SMB server, which reports a contradiction.
+/// A log in which an open fails over from a separate server to a node of a Samba cluster. That node then
+/// reports a second open of the file, which is incompatible with the first.
 fn reports() -> Log {
     let mut log = LogBuilder::default();
     log.register(1, Arbiter::SmbServer);

@@ -8,7 +8,8 @@ use shim_protocol::{FrameBuffer, FrameError, Reply, Request, fixtures};
 
 use crate::Seed;
 
-/// The number of piece lengths at the start of an input. The lengths are used in rotation.
+/// The number of bytes at the start of a fuzz input that determine how the stream is split. Each byte sets
+/// the length of one piece, and the bytes are used in rotation.
 const CUTS_LEN: usize = 4;
 
 /// Reads the stream in pieces, and decodes each frame both as a request and as a reply.
@@ -23,7 +24,7 @@ pub fn check(input: &[u8]) {
     }
 }
 
-/// A stream that is split at the given lengths.
+/// Splits `stream` into pieces, cycling through `cuts`. A value of `n` gives a piece of `n + 1` bytes.
 fn in_pieces<'a>(cuts: &'a [u8; CUTS_LEN], mut stream: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
     cuts.iter().cycle().map_while(move |cut| {
         let (piece, rest) = stream.split_at(stream.len().min(1 + usize::from(*cut)));
@@ -32,7 +33,7 @@ fn in_pieces<'a>(cuts: &'a [u8; CUTS_LEN], mut stream: &'a [u8]) -> impl Iterato
     })
 }
 
-/// The frames of a stream, and the error that ends it.
+/// Reassembles frames from the pieces of a stream. Stops at the first error, and returns it with the frames.
 fn cut_into_frames<'a>(pieces: impl Iterator<Item = &'a [u8]>) -> (Vec<Vec<u8>>, Option<FrameError>) {
     let mut buffer = FrameBuffer::new();
     let mut frames = Vec::new();

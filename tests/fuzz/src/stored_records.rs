@@ -85,8 +85,8 @@ fn replay(input: &[u8]) {
             _ => {}
         }
     }
-    // An input without records starts from the initial state. That state is valid, so every state derived
-    // from it must be valid too.
+    // If the input has no records, we start from the initial state. Only then do we know that the starting
+    // point is fully valid, so only then do we check the invariants after each entry.
     let is_first = records.is_empty();
     let mut state = if is_first {
         State::new(LIMITS)

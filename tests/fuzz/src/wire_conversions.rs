@@ -137,7 +137,8 @@ fn entry_converts(entry: storage::LogEntry) {
     }
 }
 
-/// The golden files, the messages of the sample logs, and one message of every other kind.
+/// Returns the initial fuzz inputs: the golden files, the messages that the sample logs produce, and
+/// handwritten samples of other message types.
 #[must_use]
 pub fn seeds() -> Vec<Seed> {
     let mut seeds = Seeds::default();
@@ -157,7 +158,8 @@ pub fn seeds() -> Vec<Seed> {
     seeds.0
 }
 
-/// The commands of the sample logs, and their outcomes, events and records.
+/// Replays a sample log, and adds a seed for each command, outcome and event, and for each record of the
+/// final state.
 fn add_sample_log(seeds: &mut Seeds, name: &str, log: &sample_logs::Log) {
     let mut state = State::new(Limits::DEFAULT);
     for (index, (at, command)) in (0..).zip(log) {
@@ -184,7 +186,7 @@ fn add_sample_log(seeds: &mut Seeds, name: &str, log: &sample_logs::Log) {
     }
 }
 
-/// Messages that are not stored and do not come from the state.
+/// Adds handwritten seeds for message types that occur neither in the golden files nor in the sample logs.
 fn add_others(seeds: &mut Seeds) {
     let vote = Some(raft::Vote { term: 3, voted_for: 1, committed: true });
     let log_id = Some(storage::LogId { term: 3, index: 99 });

@@ -1,4 +1,4 @@
-//! What the nodes do, and what can happen to them.
+//! The transitions of the model: the steps that nodes take, and the faults that can hit them.
 
 use std::time::Duration;
 
@@ -51,7 +51,8 @@ pub(crate) enum Flaw {
     TrustsAnOldCopy,
     /// A recovering node acknowledges entries.
     AcknowledgesWhileRecovering,
-    /// A recovering node's own acknowledgement counts towards the commit of its barrier entry.
+    /// A recovering node's own acknowledgement counts towards committing the barrier, which is the entry
+    /// whose commit ends that node's recovery.
     CountsItself,
     /// With `Recovery::ByReports`, a node trusts a single report from any leader, instead of waiting for a
     /// quorum.
@@ -61,16 +62,18 @@ pub(crate) enum Flaw {
     AsksDuringElections,
     /// After a power cut, a node resumes although the report of one peer is still missing.
     ContinuesWithoutOneNode,
-    /// No terms are reserved, so a node can vote again in a term after a crash of its machine.
+    /// Nodes do not reserve terms on disk before using them, so a node whose machine has crashed can vote
+    /// twice in the same term.
     VotesAgain,
     /// A node acknowledges entries before syncing them even if it is the only voter. Doing so is safe only
     /// while all nodes vote.
     SoleVoterAcknowledgesEarly,
-    /// The remaining nodes become the voters without a commit by the old voters.
+    /// The leader switches to the new set of voters in one step, without the agreement of a quorum of the old
+    /// set.
     SkipsJointConsensus,
-    /// A node that is shut down has not synced the membership that it has acknowledged.
+    /// A follower acknowledges a membership entry without syncing it, and can therefore lose it in a crash.
     ForgetsMembership,
-    /// A recovering node asks only the nodes with which the cluster was formed.
+    /// A recovering node asks the cluster's original members for reports, instead of the current members.
     AsksFormerMembers,
     /// Followers keep acknowledging unsynced entries to a leader that has been removed from the cluster.
     TrustsRemovedLeader,
@@ -116,7 +119,7 @@ pub(crate) enum Action {
         node: usize,
         leader: usize,
     },
-    /// A node reports to a recovering one.
+    /// Node `from` tells the recovering node `to` how far its own log reaches.
     Report {
         from: usize,
         to: usize,
@@ -195,8 +198,9 @@ impl Cluster {
         Some(())
     }
 
-    /// Syncs the entries that a node must not acknowledge early. Memberships are always synced. The whole log
-    /// is synced if not all nodes vote, or if the node has no peers.
+    /// Syncs the entries that must be on disk before the node acknowledges them. This always includes
+    /// membership entries. It includes the whole log if some members do not vote, or if the node has no
+    /// peers.
     fn sync_if_required(&self, node: &mut Node) {
         let has_no_peers = self.members(&node.log).count() == 1;
         let syncs_all =
@@ -310,8 +314,8 @@ impl Cluster {
                 && let Some(barrier) = log.first(asked.log_len).last()
                 && is_rebuilt(node, barrier)
             {
-                // The votes that this node has forgotten can no longer elect a leader. The crate
-                // documentation explains why.
+                // It is safe to reset the node's voting history. A candidate for which it voted before the
+                // data loss lacks the barrier entry, and so can no longer win (see the crate documentation).
                 node.voted_in = 0;
                 node.follow(term, log);
                 self.sync_if_required(node);
@@ -378,7 +382,8 @@ impl Cluster {
                 }
             }
         }
-        // If a quorum of the nodes has lost data, an entry can survive only if some node still has it.
+        // If the nodes that still have their data no longer form a majority, committed entries may
+        // legitimately be lost. From then on, count an entry as committed only if some node still has it.
         let members = self.members(&state.nodes[at].log);
         let remembering = members.clone().filter(|node| state.nodes[*node].is_voting()).count();
         if remembering <= members.clone().count() / 2 {
@@ -464,14 +469,14 @@ impl Cluster {
         (0..self.nodes).filter(move |other| *other != at)
     }
 
-    /// Returns what the recovery rule decides if the current round of reports ends now, and the nodes that
-    /// have not reported are unreachable. The model does not store the rule's internal state, so it rebuilds
-    /// that state by replaying the previous round.
+    /// Returns what the sidecar's recovery rule would decide for `node` on the basis of `reports`, treating
+    /// all peers that have not reported as unreachable. The model does not store the rule's internal state,
+    /// so we rebuild that state by first replaying the previous round of reports.
     fn decide(&self, node: &Node, at: usize, reports: &Reports) -> Decision {
         let mut recovery = rule::Recovery::default();
         let mut decide = |from: Nodes| {
-            // The sidecar also waits while a peer leads. The model omits this restriction, and so covers more
-            // histories.
+            // In the sidecar, a recovering node keeps waiting if a peer reports that it is the leader. The
+            // model always reports `leads: false`, and so covers more histories.
             let report =
                 Response::Report { start: 0, last: reports.newest_log, leads: false, needs_leader: false };
             let ignored = self.others(at).find(|peer| !from.contains(*peer));
@@ -533,7 +538,8 @@ impl Cluster {
         false
     }
 
-    /// The state after one more message that is not part of an election.
+    /// Delivers one message that is not part of an election, and returns the resulting state. Returns `None`
+    /// if no such message can be delivered.
     fn next_message(&self, state: &State) -> Option<State> {
         let mut actions = Vec::new();
         self.actions(state, &mut actions);
@@ -551,8 +557,8 @@ fn is_rebuilt(node: &Node, barrier: LogId) -> bool {
     matches!(decision, Decision::Rebuild { .. })
 }
 
-/// Discards the reports that recovering nodes have collected. A restarted node has a new start number, which
-/// invalidates its earlier report.
+/// Discards the reports that recovering nodes have collected. This is called whenever a node restarts,
+/// because a report is valid only as long as its sender keeps running.
 fn restart_reports(state: &mut State) {
     for node in &mut state.nodes {
         if let Role::Recovering { reports: Reports { has_log, .. }, asked } = node.role {

@@ -8,7 +8,7 @@ use crate::voters::Voters;
 /// The maximum number of nodes in a cluster.
 pub(crate) const NODES_MAX: usize = 5;
 
-/// Terms are below this number.
+/// The exclusive upper bound on term numbers.
 pub(crate) const TERMS: usize = 8;
 
 /// The maximum number of entries in a log.
@@ -33,8 +33,8 @@ pub(crate) enum LostState {
     Everything,
 }
 
-/// A log, as the terms of its entries. A term and an index identify an entry, because a leader appends only
-/// one entry at an index.
+/// A Raft log. Entries have no payload, and are represented by their terms. This is enough to identify an
+/// entry, because the leader of a term appends at most one entry at each index.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct Log {
     len: u8,
@@ -69,7 +69,7 @@ impl Log {
         log
     }
 
-    /// Makes the newest entry a membership.
+    /// Turns the last entry of the log into a membership entry with these voters and non-members.
     pub(crate) fn set_voters(&mut self, voters: &Voters, outsiders: Nodes) {
         self.outsiders[usize::from(self.len) - 1] = outsiders;
         for (nodes, set) in self.memberships[usize::from(self.len) - 1].iter_mut().zip(&voters.0) {
@@ -77,7 +77,7 @@ impl Log {
         }
     }
 
-    /// The length of the log up to its newest membership. 0 if there is none.
+    /// The length of the log up to and including its last membership entry, or 0 if it has no such entry.
     pub(crate) fn membership_len(&self) -> usize {
         self.memberships.iter().rposition(|[first, _]| first.len() > 0).map_or(0, |index| index + 1)
     }
@@ -89,7 +89,7 @@ impl Log {
         Voters(self.memberships[index].into_iter().filter(|set| set.len() > 0).map(ids).collect())
     }
 
-    /// The nodes that are not regular members.
+    /// The nodes that have been removed or not yet added, according to the last membership entry.
     pub(crate) fn outsiders(&self) -> Nodes {
         self.outsiders[self.membership_len().saturating_sub(1)]
     }
@@ -151,7 +151,7 @@ impl fmt::Debug for Nodes {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct State {
     pub(crate) nodes: Vec<Node>,
-    /// What the leader of each term has sent. A node can receive it at any later time.
+    /// For each term, the log that its leader has sent to the followers. It can arrive after any delay.
     pub(crate) sent: [Log; TERMS],
     /// For each term, how many entries of `sent` are committed and thus acknowledged to clients.
     pub(crate) committed: [usize; TERMS],
@@ -217,11 +217,11 @@ pub(crate) struct Reports {
     pub(crate) remembering: usize,
     /// The newest last entry among the reported logs and the recovering node's own log.
     pub(crate) newest_log: Option<LogId>,
-    /// The report with the greatest term among the nodes that have lost nothing.
+    /// The report with the highest term among the reports from nodes that have lost no data.
     pub(crate) newest: PeerReport,
 }
 
-/// The report of a node that has lost nothing. Reports are ordered by their fields, the term first.
+/// What a peer with intact data reports to a recovering node. The derived ordering compares the terms first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct PeerReport {
     pub(crate) term: Term,
@@ -238,7 +238,7 @@ pub(crate) struct Barrier {
 }
 
 impl Node {
-    /// Whether the node has lost nothing, or has recovered.
+    /// Whether the node takes part in elections, which it does unless it is recovering from data loss.
     pub(crate) fn is_voting(&self) -> bool {
         !matches!(self.role, Role::Recovering { .. })
     }

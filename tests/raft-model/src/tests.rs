@@ -31,7 +31,7 @@ const THREE_NODES: Cluster = Cluster {
 
 const FIVE_NODES: Cluster = Cluster { nodes: 5, entries_max: 2, ..THREE_NODES };
 
-/// Tries everything that can happen within the bounds.
+/// Explores every reachable state of `cluster`, and asserts that all properties of the model hold.
 fn check_all(cluster: Cluster) {
     let began_at = Instant::now();
     let checker = cluster.checker().threads(2).symmetry_fn(State::representative).spawn_dfs().join();
@@ -82,8 +82,8 @@ fn nothing_acknowledged_is_lost_when_a_node_is_added_or_removed_and_a_machine_cr
     check_all(Cluster { faults: RESIZE, entries_max: 4, ..THREE_NODES });
 }
 
-/// Node 1 acknowledges an entry, loses it, and is then elected. The test spells out these histories, because
-/// searching for them would take minutes.
+/// Checks two flaws that let node 1 be elected after it has lost an entry that it had acknowledged. The
+/// sequences of actions are written out by hand, because the model checker would need minutes to find them.
 #[test]
 fn a_recovery_that_does_not_ask_the_leader_loses_an_entry() {
     use Action::*;
@@ -134,9 +134,10 @@ fn the_model_checker_finds_every_planted_flaw() {
         (Flaw::SkipsJointConsensus, ByCommit, SHUTDOWN),
         (Flaw::ForgetsMembership, ByCommit, SHUTDOWN),
     ] {
-        // This flaw needs five nodes. With three, a recovering node always gets a report from the candidate.
+        // `AsksDuringElections` does harm only with five nodes. With three, a recovering node always gets a
+        // report from the candidate, and so learns of the election.
         let cluster = if flaw == Flaw::AsksDuringElections { FIVE_NODES } else { THREE_NODES };
-        // A change of the voters takes two entries.
+        // Allow a longer log if the voters change, because such a change takes two log entries.
         let entries_max = cluster.entries_max + usize::from(faults.changes);
         let cluster = Cluster { flaw: Some(flaw), recovery, faults, entries_max, ..cluster };
         let harm = HasDiscoveries::AnyOf(BTreeSet::from(SAFETY));

@@ -26,7 +26,7 @@ use stateright::{Checker, HasDiscoveries, Model, Property, UniformChooser};
 type Value = u32;
 const MARK: Value = 1;
 
-/// Messages on their way, each with the sender's view.
+/// The messages in flight from one member to another, each with the sender's view number at the time.
 type Channel = VecDeque<(u64, Packet)>;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -37,7 +37,7 @@ enum Packet {
     Answer,
 }
 
-/// A write to a file that a client of another member caches.
+/// A write by a client of `writer` to a file that a client of `reader` has cached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Write {
     writer: MemberId,
@@ -83,13 +83,13 @@ struct Member {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct World {
-    /// The members of each view, as bits.
+    /// The members of each view as a bit mask, indexed by view number.
     views: Vec<Value>,
     living: BTreeMap<MemberId, Member>,
     /// The messages in flight, by sender and receiver.
     channels: BTreeMap<(MemberId, MemberId), Channel>,
-    /// The bits that the record must contain: the entries of living members, and the rename mark if a living
-    /// member relies on it.
+    /// The bits that a correct record must contain: one for each living member that has an entry, and `MARK`
+    /// if there was a rename on which a living member relies.
     truth: Value,
     write: Option<Write>,
     left: Budget,
@@ -189,7 +189,8 @@ impl World {
     fn change(&mut self, id: MemberId, bits: Value, mirrors: bool) {
         let view = self.view_of(id);
         let Record { rsn, role, value } = self.living[&id].record.clone().unwrap();
-        // Samba removes the entries of dead processes, and deletes the record with its last entry.
+        // Imitate Samba, which drops the entries of dead processes when it changes a record, and deletes the
+        // record when no entry is left.
         let removed = self.views[..=view.number as usize].iter().fold(0, |all, members| all | members)
             & !self.views[view.number as usize];
         let value = Some((value ^ bits) & !removed).filter(|value| *value != MARK).unwrap_or(0);
@@ -287,7 +288,8 @@ impl Model for Cluster {
         actions.extend(world.progress());
         let Budget { pulls, changes, vacuums, deaths, joins } = world.left;
         let mut allow = |is_possible: bool, action| actions.extend(is_possible.then_some(action));
-        // In a long run, deaths and joins are spread out. Otherwise a random schedule would begin with them.
+        // Allow a join or a death only after enough of the budget for pulls has been spent. Otherwise a
+        // random schedule would use up all joins and deaths at its very beginning.
         allow(joins > 0 && pulls <= 4 * joins, Action::Join);
         for (&id, member) in &world.living {
             allow(deaths > 0 && pulls <= 4 * deaths && world.living.len() > 1, Action::Die(id));

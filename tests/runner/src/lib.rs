@@ -36,7 +36,8 @@ pub use runner_macros::test;
 /// The environment variable that tells a child process which test to run.
 const TEST_VARIABLE: &str = "HOLDFAST_TEST";
 
-/// The exit code of a child process that has called [`ignore`]. Automake uses the same.
+/// The exit code of a child process that has called [`ignore`]. Automake uses the same code for skipped
+/// tests.
 const IGNORED: i32 = 77;
 
 /// The needs that the running test has declared. This is set only in a child process.
@@ -48,7 +49,7 @@ static MACHINE: RwLock<()> = RwLock::new(());
 
 static LEFT_OUT: Mutex<Vec<LeftOut>> = Mutex::new(Vec::new());
 
-/// What `#[test]` registers.
+/// A test function and its needs, as registered by the `#[test]` attribute.
 #[doc(hidden)]
 pub struct Test {
     pub path: &'static str,
@@ -58,7 +59,7 @@ pub struct Test {
 
 inventory::collect!(Test);
 
-/// A test with one version of Samba.
+/// One run of a test. A test that runs with several versions of Samba has a separate case for each version.
 struct Case {
     name: String,
     needs: Vec<Need>,
@@ -87,7 +88,8 @@ impl Test {
     }
 }
 
-/// Runs the tests of this program, and prints what was left out. Takes the arguments of libtest.
+/// Runs the tests of this program, and prints a summary of those that were skipped. Accepts the same
+/// command-line arguments as libtest.
 pub fn main() -> ExitCode {
     let mut cases: Vec<_> = inventory::iter::<Test>().flat_map(Test::cases).collect();
     if let Ok(name) = env::var(TEST_VARIABLE) {
@@ -105,7 +107,8 @@ pub fn main() -> ExitCode {
     if !arguments.list && std::mem::take(&mut arguments.ignored) {
         cases.retain(|case| !need::label(&case.needs).is_empty());
     }
-    // Exclusive tests come last, so that the other threads become idle only once.
+    // Run the tests that need the whole machine last. All other threads are idle during such a test, so these
+    // tests should not be mixed with the rest.
     cases.sort_by_key(|case| (case.needs.contains(&Need::Alone), case.name.clone()));
     let capture = !arguments.nocapture;
     let trial = |case: Case| {
@@ -141,7 +144,8 @@ impl Case {
                 None => return Ok(Completion::Completed),
             },
         };
-        // Fail the test, because cargo-nextest would report it as passed if it were ignored this late.
+        // cargo-nextest cannot ignore a test that it has already started, and would report it as passed. Fail
+        // the test instead.
         if is_under_nextest() {
             return Err(format!("the test cannot run: {}", left_out.reason).into());
         }

@@ -9,8 +9,8 @@ use std::{
 
 use crate::report::LeftOut;
 
-/// The Samba versions that tests look for in root directories. These are all known versions except the
-/// oldest, which CI installs directly.
+/// The additional Samba versions that tests can use, each installed in a separate root directory. These are
+/// all known versions except the oldest, which CI installs on the machine itself.
 pub fn root_versions() -> impl Iterator<Item = &'static str> {
     static VERSIONS: LazyLock<Vec<String>> =
         LazyLock::new(|| shim_protocol::Release::ALL.iter().skip(1).map(ToString::to_string).collect());
@@ -30,8 +30,9 @@ const REQUIRE_SAMBA_ROOTS: &str = "HOLDFAST_REQUIRE_SAMBA_ROOTS";
 pub enum Need {
     /// CI runs the test. Use this if no other CI test covers the same guarantee in the same topology.
     Ci,
-    /// The test starts a cluster for a special case, or takes more than about ten seconds. `make test-long`
-    /// runs it, and every privileged or exclusive test that is not marked otherwise.
+    /// The test takes more than about ten seconds, or starts a cluster just to cover a special case. It runs
+    /// in `make test-long`. Tests that need privileges or `Alone` count as `Long` unless they are marked `Ci`
+    /// or `Manual`.
     Long,
     /// The test is too long for `make test-long`. It runs only if a filter names it, with `--ignored`.
     Manual,
@@ -58,7 +59,7 @@ pub enum Need {
     Libtdb,
     /// `git`.
     Git,
-    /// These packages of Debian. `tests/production/install` installs them.
+    /// The listed Debian packages, which `tests/production/install` installs.
     Packages(&'static [&'static str]),
     /// The test must run as root. This need and all the following ones count as privileged.
     Root,
@@ -72,7 +73,7 @@ pub enum Need {
     Btrfs,
     /// FUSE mounts.
     Fuse,
-    /// Control groups with a CPU quota, in either version.
+    /// Control groups (v1 or v2) that support a CPU quota.
     CpuLimits,
     /// Network namespaces.
     Networks,
@@ -90,7 +91,8 @@ pub enum Need {
 struct Software {
     /// A shell command that succeeds if the software is installed. It changes nothing.
     probe: String,
-    /// Debian's packages, or nothing if a script of this repository installs the software.
+    /// The Debian packages that provide the software. Empty if a script in this repository installs it
+    /// instead.
     packages: &'static [&'static str],
     name: String,
 }
@@ -207,7 +209,7 @@ impl Need {
 /// Which tests the command line asks for.
 #[derive(Clone, Copy)]
 pub(crate) struct Selection {
-    /// The tests with a [`label`] are included.
+    /// Whether to include the tests that have a [`label`], which a plain `cargo test` skips.
     pub(crate) labelled: bool,
     /// Whether the command line selects tests by name.
     pub(crate) by_name: bool,

@@ -13,15 +13,16 @@ use std::{
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct LeftOut {
     pub(crate) reason: String,
-    /// The Debian packages that it lacks.
+    /// The Debian packages that the test needs but that are not installed.
     pub(crate) packages: Vec<String>,
 }
 
 /// Prints a summary of the tests that have been skipped so far in this run of `cargo test`.
 pub(crate) fn print(left_out: &[LeftOut]) {
     let file = env::current_exe().expect("this program exists").with_file_name("left-out");
-    // The first line of the file identifies the run by the id of the parent process. Earlier results are used
-    // only under cargo, because a shell can be the parent of many separate runs.
+    // The file begins with the parent's process id, which tells us whether its contents come from the same
+    // run of `cargo test`. Outside cargo we ignore the contents, because one shell can start many separate
+    // runs.
     let run = format!("{}\n", parent_id());
     let earlier = fs::read_to_string(&file).ok().filter(|_| env::var_os("CARGO").is_some());
     let mut lines = earlier.as_ref().and_then(|text| text.strip_prefix(&run)).unwrap_or_default().to_owned();

@@ -32,7 +32,7 @@ thread_local! {
     static RANDOM: Cell<u64> = const { Cell::new(0) };
 }
 
-/// What the clocks of a machine show.
+/// The current readings of a simulated machine's clocks.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     /// The monotonic time, in milliseconds since the beginning of the simulation.
@@ -41,7 +41,7 @@ pub struct Clock {
     pub wrong_s: i64,
 }
 
-/// The seeds in `HOLDFAST_SEEDS`, or else `usual`.
+/// Returns the seeds that `HOLDFAST_SEEDS` selects, or `usual` if that variable is not set.
 pub fn named_or(usual: impl IntoIterator<Item = u64>) -> Vec<u64> {
     let Ok(named) = env::var(SEEDS_VARIABLE) else {
         return usual.into_iter().collect();

@@ -32,7 +32,8 @@ use crate::{
     smb_client::Opened,
 };
 
-/// The work is divided into this many turns, which alternate between the shares.
+/// The number of parts into which each share's work is divided. The shares take turns, one part at a time, so
+/// that other load on the machine affects them equally.
 const TURNS: u32 = 5;
 
 /// The address of the harness in the network of a [`Guest`].
@@ -57,9 +58,9 @@ impl EverydayBenchmark {
     /// durability modes.
     pub const SHARES: [&str; 4] = ["plain", "sync_always", "strict", "relaxed"];
 
-    /// Starts the servers. The syncs of the `smbd`s are delayed like those of the sidecars. Unless
-    /// `round_trip` is zero, relays delay all traffic between clients and nodes, and between nodes. If
-    /// `storage` is given, all nodes are active, and the plain `smbd` runs with CTDB.
+    /// Starts plain Samba and a Holdfast cluster. The sync delay in `disks` applies to `smbd` as well as to
+    /// the sidecars. Unless `round_trip` is zero, relays delay all traffic between clients and nodes, and
+    /// between nodes. If `storage` is given, all Holdfast nodes are active, and plain Samba runs with CTDB.
     pub async fn start(
         program: PathBuf,
         tools: &SambaTools,
@@ -83,7 +84,8 @@ impl EverydayBenchmark {
         let [plain, sync_always, strict, relaxed] = Self::SHARES;
         let alone = smbd([plain, sync_always], format!("[{sync_always}]\n\tsync always = yes\n"));
         let modes = DurabilityMode::Strict.section(strict) + &DurabilityMode::Relaxed.section(relaxed);
-        // Copying keeps all processors busy. The load must not cause a node to be declared down.
+        // The copy workloads keep all processors busy, so the timeouts in `profile` must be long enough that
+        // no node is declared down under that load.
         let topology =
             if storage.is_some() { ClusterOptions::all_active } else { ClusterOptions::with_samba };
         let cluster = ClusterOptions {
@@ -116,7 +118,8 @@ impl EverydayBenchmark {
         Ok(())
     }
 
-    /// Divides a workload among one or more clients. Returns the cost of one unit on each share.
+    /// Runs a workload on each share, divided among `clients` clients. Returns each share's cost per unit of
+    /// work (a file, a save or a MiB).
     pub async fn run(&self, workload: Workload, files: u32, clients: u32) -> Result<[Cost; 4]> {
         let units = (workload.units(files) / TURNS / clients).max(1);
         let mut trees = Vec::new();
@@ -139,8 +142,8 @@ impl EverydayBenchmark {
                 .measure(share, units * clients, try_join_all(workers.iter_mut().map(Worker::run)))
                 .await?;
             try_join_all(workers.into_iter().map(Worker::finish)).await?;
-            // Free the space of the large files, but keep the small files. If those were deleted, new files
-            // would reuse their inodes and count as recently changed.
+            // Truncate the large files to free their space. Do not delete any files: new files would reuse
+            // the inode numbers and be treated as recently changed, which would distort the next measurement.
             if workload == Workload::LargeCopy {
                 homes.iter().try_for_each(|home| fs::write(root.join(home).join("file"), []))?;
             }
@@ -156,7 +159,8 @@ impl EverydayBenchmark {
             let (server, address) = self.server_of(share);
             let mut options = format!("{MOUNT_OPTIONS},port={}", forward_from_bridge(*address).await?);
             if !server.cluster.has_holdfast() {
-                // Plain Samba does not announce persistent handles, so a mount with this option would fail.
+                // Drop the `persistenthandles` option. Plain Samba does not offer them, so the mount would
+                // fail.
                 options = options.replace("persistenthandles,", "");
             }
             let credentials = server.cluster.credentials();
@@ -256,8 +260,9 @@ pub struct Cost {
     pub commits: f64,
 }
 
-/// Measures each share several times, and returns the median time and the lowest counts. The lowest counts
-/// are the most accurate, because timers cause additional syncs and commits on a slow machine.
+/// Measures each share several times. Returns, for each share, the median time and the lowest numbers of
+/// syncs and commits. We take the lowest numbers because timers cause extra syncs and commits on a slow
+/// machine.
 async fn in_turns(mut measure: impl AsyncFnMut(usize) -> Result<Cost>) -> Result<[Cost; 4]> {
     let mut costs = <[Vec<Cost>; 4]>::default();
     for turn in 0..TURNS as usize {
@@ -278,7 +283,8 @@ fn median(mut times: Vec<Duration>) -> Duration {
     times[times.len() / 2]
 }
 
-/// Lets a guest reach a server on loopback. Returns the port at [`BRIDGE`].
+/// Forwards a port on [`BRIDGE`] to `server`, so that the Linux guest can reach a server that listens on the
+/// host's loopback interface. Returns the port.
 async fn forward_from_bridge(server: SocketAddr) -> io::Result<u16> {
     let listener = TcpListener::bind((BRIDGE, 0)).await?;
     let port = listener.local_addr()?.port();
@@ -295,7 +301,8 @@ async fn forward_from_bridge(server: SocketAddr) -> io::Result<u16> {
     Ok(port)
 }
 
-/// The address through which `target` is reached with the delay of `network`.
+/// Starts a relay that delays the traffic to `target`, and returns its address. If `delay` is zero, returns
+/// `target` itself.
 fn reach(network: &mut RelayNetwork, target: SocketAddr, delay: Duration) -> io::Result<SocketAddr> {
     if delay.is_zero() {
         return Ok(target);
@@ -304,7 +311,8 @@ fn reach(network: &mut RelayNetwork, target: SocketAddr, delay: Duration) -> io:
     network.lead_to(0, address, target, Callers::Processes).map(|()| address)
 }
 
-/// The median time for 1 KiB, the size of an open, to get to another thread and back.
+/// Measures the median TCP round-trip time through a relay with the given one-way delay. The messages are 1
+/// KiB long, which is about the size of a replicated open.
 async fn measure_round_trip(delay: Duration) -> io::Result<Duration> {
     let listener = TcpListener::bind(net::free_endpoint()).await?;
     let mut network = RelayNetwork::with_delay(delay);

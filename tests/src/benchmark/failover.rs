@@ -23,14 +23,14 @@ use crate::{
 /// Number of files that the client has open.
 const FILES: usize = 10;
 
-/// Time limit for one session setup. CTDB keeps the client waiting during its recovery, so a shorter limit
-/// would make the client start over just before the end. Real clients are patient too.
+/// Time limit for one session setup. CTDB keeps clients waiting while it recovers, so with a shorter limit
+/// the client could give up just before the recovery ends. Real clients also wait a long time.
 const LOG_IN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long a client tries to reclaim its handles before they count as lost.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(90);
 
-/// Pause between two attempts.
+/// The pause before the client retries a failed reconnect or reclaim.
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Time limit for `ctdbd` to report its recovery state.
@@ -53,7 +53,7 @@ pub enum Fault {
     Hang,
 }
 
-/// The result of one trial. Times are counted from the signal.
+/// The result of one failover. Times are measured from the moment when the node was killed or stopped.
 #[derive(Clone, Debug)]
 pub struct TrialResult {
     /// The time until the client had reclaimed all its handles, or `None` if it lost any.
@@ -151,7 +151,7 @@ impl FailoverBenchmark {
         Ok((session, files))
     }
 
-    /// Tries one survivor after the other until all handles are reclaimed.
+    /// Tries the surviving nodes in turn until the client has reclaimed all its handles, or its time is up.
     async fn reclaim(
         &self,
         survivors: &[usize],

@@ -1,4 +1,4 @@
-//! What a cluster does while its clients do nothing.
+//! Measures the resources that a cluster uses while its clients are idle.
 
 use std::{fs, path::Path, process::Command, time::Duration};
 
@@ -19,7 +19,7 @@ const BECOMES_IDLE_AFTER: Duration = Duration::from_secs(15);
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// What an idle leader does in a day. Its followers do less.
+/// The resources that the leader of an idle cluster uses in one day. Followers use less.
 #[derive(Clone, Copy, Debug)]
 pub struct IdleDay {
     /// The bytes that the leader's sidecar writes to the disk, without the journal of the file system.
@@ -30,12 +30,13 @@ pub struct IdleDay {
     pub headers: f64,
     /// The processor time of the leader's sidecar, in seconds.
     pub processor_seconds: f64,
-    /// The wake-ups of an `smbd` process with an open file.
+    /// How many times an `smbd` process wakes up while its idle client holds a file open.
     pub wake_ups: f64,
 }
 
 impl IdleDay {
-    /// Watches a cluster for a while, and extrapolates.
+    /// Starts a cluster, measures its idle resource usage for the time `watched`, and extrapolates to one
+    /// day.
     pub async fn measure(options: ClusterOptions, watched: Duration) -> Result<Self> {
         let server = Server::start(options.with_tls()).await?;
         let share = server.connect().await?;
@@ -57,7 +58,7 @@ impl IdleDay {
         })
     }
 
-    /// The wake-ups of the `smbd` process in a second.
+    /// How many times per second the idle `smbd` process wakes up.
     pub fn wake_ups_per_second(&self) -> f64 {
         self.wake_ups / DAY.as_secs_f64()
     }

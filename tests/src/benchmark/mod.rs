@@ -62,7 +62,7 @@ impl Comparison {
         if self.is_holdfast() { Ok(given.clone()) } else { SambaTools::in_root(PERSISTENT_SINCE) }
     }
 
-    /// The cluster with the feature.
+    /// Returns the options for the cluster under test, as opposed to the baseline with which it is compared.
     pub fn cluster(self, program: PathBuf, tools: SambaTools) -> ClusterOptions {
         match self {
             Self::Holdfast => ClusterOptions::with_samba(program, tools),
@@ -75,7 +75,7 @@ impl Comparison {
         }
     }
 
-    /// Whether this comparison is about durable handles with Holdfast.
+    /// Whether this comparison uses Holdfast's durable handles, as opposed to Samba's own persistent handles.
     pub fn is_holdfast(self) -> bool {
         self != Self::PersistentAllActive
     }
@@ -160,7 +160,8 @@ impl Server {
         Ok(Self { cluster, node })
     }
 
-    /// The same Samba without Holdfast: a cluster with ctdbd, or a single `smbd`.
+    /// Starts the baseline for a comparison, which is the same Samba without Holdfast. Depending on
+    /// `options`, this is a CTDB cluster or a single `smbd`.
     async fn control(options: ClusterOptions) -> Result<Self> {
         let nodes = if options.clustering == Clustering::Ctdb { options.nodes } else { 1 };
         Self::start(ClusterOptions { nodes, ..options.unprotected() }).await
@@ -182,7 +183,7 @@ impl Server {
         Ok(self.cluster.connect(&self.client(), self.node).await?.1)
     }
 
-    /// The processes of each of [`WORKERS`].
+    /// Returns the process ids for each of the groups in [`WORKERS`].
     fn processes(&self) -> [Vec<i32>; WORKERS.len()] {
         let Self { cluster, node } = self;
         let others = (0..cluster.len()).filter(|other| other != node);

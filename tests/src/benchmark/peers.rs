@@ -32,7 +32,7 @@ use crate::{
     smb_server::SmbServer,
 };
 
-/// The program, from Debian's package `etcd-server`.
+/// The name of etcd's executable, which Debian's package `etcd-server` provides.
 const ETCD: &str = "etcd";
 
 /// The number of nodes of each system.
@@ -70,7 +70,7 @@ async fn put(channel: Channel, key: Vec<u8>) -> Result<(), tonic::Status> {
 /// The measurements of one system at one level of concurrency.
 #[derive(Clone, Debug, Default)]
 pub struct Commits {
-    /// The time of each commit.
+    /// The latency of each commit.
     pub times: Vec<Duration>,
     /// How long the system was under load.
     pub elapsed: Duration,

@@ -31,8 +31,8 @@ async fn operate(opens: &[Opened], node: usize, writes: bool) -> Result<(), SmbE
     open.lock(&[LockElement::unlock(at, 1)]).await
 }
 
-/// Runs one turn, and returns the mean number of operations per client. `work` is an index into
-/// [`SHARED_FILE_WORK`].
+/// Repeats the operation with index `work` in [`SHARED_FILE_WORK`] for the time `TURN`. Returns how many
+/// operations a client has completed, on average.
 async fn turn(opens: &[Opened], work: usize) -> Result<f64, SmbError> {
     let began = Instant::now();
     let is_in_turn = work < 2;
@@ -59,9 +59,9 @@ async fn misses_a_lock(opens: &[Opened]) -> Result<bool, SmbError> {
 }
 
 impl Pair {
-    /// Measures each of [`SHARED_FILE_WORK`] on both clusters. Each result is the mean time in ms, and the
-    /// number of turns after which a reader had stale locks in its cache. Such a reader is faster, because it
-    /// does not compete for the record.
+    /// Measures each operation in [`SHARED_FILE_WORK`] on both clusters. Each result holds the mean time in
+    /// ms, and how often a client was able to read a locked byte. Such a read shows that `smbd` used a stale
+    /// copy of the locks, which makes it look faster because it does not compete for the lock record.
     pub async fn shared_file(&self, turns: u32) -> Result<Vec<[(f64, u32); 2]>, SmbError> {
         let mut files = Vec::new();
         for Server { cluster, .. } in &self.servers {

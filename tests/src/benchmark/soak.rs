@@ -15,16 +15,16 @@ use crate::{
     workload::reclaim,
 };
 
-/// The node that never dies, and whose memory is read.
+/// The node whose sidecar's memory usage is measured. This node is never killed.
 const WATCHED: usize = 0;
 
 /// How long the client works at a node before it has to move.
 const STAY: Duration = Duration::from_secs(90);
 
-/// The handles that the client keeps through all failovers.
+/// The number of handles that the client keeps open across all failovers.
 const HELD: u32 = 100;
 
-/// The units of work between two pauses.
+/// The size of each workload, in files or saves. The client pauses after each workload.
 const UNITS: u32 = 10;
 
 /// The pause between two workloads. It keeps the load as light as that of one person.
@@ -42,7 +42,7 @@ pub struct Heap {
 }
 
 impl Heap {
-    /// The second and the last quarter of the peaks.
+    /// Returns the peak heap sizes from the second quarter of the run, and those from the last quarter.
     fn quarters(&self) -> [&[f64]; 2] {
         let count = self.peaks.len();
         [&self.peaks[count / 4..count / 2], &self.peaks[count * 3 / 4..]]

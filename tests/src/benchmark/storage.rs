@@ -1,4 +1,4 @@
-//! The death of a node on a cluster file system, with or without Holdfast.
+//! Measures how a client recovers from a node's death on a cluster file system, with or without Holdfast.
 
 use std::{
     error::Error,
@@ -34,7 +34,7 @@ impl TenFiles {
         Ok(Self { client, share, opens })
     }
 
-    /// The present tree connect.
+    /// The client's current connection to the share.
     pub fn share(&self) -> &Tree {
         &self.share
     }

@@ -15,13 +15,13 @@ const SMALL: [u8; 4096] = [1; _];
 /// The size of the writes of a large copy.
 const MEBIBYTE: usize = 1 << 20;
 
-/// The writes that a large copy has in flight.
+/// The number of concurrent writes while a large file is copied.
 const IN_FLIGHT: usize = 8;
 
-/// The files in each directory of a tree.
+/// The number of files in each directory that `make_tree` creates.
 const PER_DIRECTORY: u32 = 100;
 
-/// The write time that a copy takes from its source, in seconds since 1970.
+/// The write time that is set on each copied file, as if taken from the original, in seconds since 1970.
 const SOURCE_TIME: u32 = 1_000_000_000;
 
 /// A kind of everyday work. Each client works in its own directory, and uses only durable opens.
@@ -44,19 +44,21 @@ pub enum Workload {
 }
 
 impl Workload {
-    /// Scales the number of small files in a run to this workload's unit: files, saves or MiB.
+    /// Converts the size of a run, given as a number of small files, into the number of files, saves or MiB
+    /// that this workload should process.
     pub(super) fn units(self, files: u32) -> u32 {
         if self == Self::Save { files / 2 } else { files }
     }
 }
 
-/// A client that is ready to do some units of a workload.
+/// A client that is ready to run a workload on `units` files, saves or MiB.
 pub(super) struct Worker<'a> {
     workload: Workload,
     units: u32,
     share: &'a Tree,
     home: String,
-    /// The document or the large file, which is open before and after the work.
+    /// The file that stays open before and after the measurement. `Save` replaces it, and `LargeCopy` writes
+    /// to it.
     held: Option<Opened>,
 }
 
@@ -83,7 +85,7 @@ impl<'a> Worker<'a> {
         Ok(worker)
     }
 
-    /// Does the work.
+    /// Runs the workload. This is the part that the benchmark times.
     pub(super) async fn run(&mut self) -> Result<()> {
         match self.workload {
             Workload::LargeCopy => self.copy_large_file().await,

@@ -295,8 +295,8 @@ async fn measure_comparison(
         let time = Duration::from_secs(arguments.seconds);
         figures["per_second"] = throughput(&pair, arguments.connections, time).await?;
     }
-    // Beside ctdbd, the shim keeps the readers' lock caches valid. `HoldfastCtdb` is included to measure what
-    // that costs.
+    // This part needs nodes that share their locks. `HoldfastCtdb` is included because the shim does extra
+    // work under `ctdbd` to keep each reader's cached locks valid, and we want to know what that costs.
     let shares_locks = matches!(comparison, Comparison::AllActive | Comparison::HoldfastCtdb);
     if arguments.wants(Part::SharedFile) && arguments.seconds > 0 && shares_locks {
         let times = start().await?.shared_file(arguments.seconds.try_into()?).await?;
@@ -382,7 +382,7 @@ async fn time_operations(
     Ok(times)
 }
 
-/// The names of the two servers in each table.
+/// The column headings for the server without Holdfast and the server with it.
 const SERVERS: [&str; 2] = ["without", "with"];
 
 async fn latency(pair: &Pair, samples: usize) -> Result<Value, Box<dyn Error>> {
@@ -568,8 +568,7 @@ async fn everyday_table(
         }
     }
     for (&program, guest) in arguments.programs.iter().zip(guest.iter().cycle()) {
-        // The other programs get fewer steps, because each of their steps takes many times as long as
-        // SQLite's.
+        // Give all programs except SQLite fewer steps, because their steps take many times as long.
         let steps = arguments.files / if program == Program::Sqlite { 4 } else { 20 };
         add_row(program.to_string(), 1, benchmark.run_program(guest, mounts, program, steps).await?);
     }

@@ -111,7 +111,7 @@ struct Arguments {
 const RANDOM_ONLY: [&str; 10] =
     ["only", "drain", "gray", "resize", "upgrade_from", "upgrade", "users", "shares", "unprotected", "seed"];
 
-/// Arguments that do not work with real programs.
+/// The arguments that cannot be combined with `--programs`.
 const OWN_CLIENTS_ONLY: [&str; 13] = [
     "clients",
     "opens_by_grpc",

@@ -55,8 +55,8 @@ pub(super) struct ContestedOpen {
     pub(super) open: Opened,
     pub(super) id: u64,
     pub(super) history: History,
-    /// The number of [`Visits`] known to precede the grant of this open. Any further visit may conflict with
-    /// it.
+    /// How many conflicting requests ([`Visits`]) are known to have ended before this open was granted. Any
+    /// request beyond that count may have caused the server to purge the open.
     pub(super) visits_before: u64,
     pub(super) changes: Changes,
     pub(super) node: usize,

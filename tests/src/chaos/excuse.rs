@@ -29,7 +29,7 @@ pub enum Excuse {
     /// died.
     #[display("dirty")]
     Dirty,
-    /// A power cut may have undone an unsynced change that an earlier open of its file had made.
+    /// The file had an unsynced change from an earlier open, and a power cut may have undone that change.
     #[display("earlier change undone")]
     EarlierChangeUndone,
 }

@@ -16,8 +16,8 @@ use super::{
 /// A file that a client has used, and its expected state.
 #[derive(Clone, Debug)]
 pub(super) struct KnownFile {
-    /// Possible names. The file has exactly one of them; there are several while the result of a rename is
-    /// unknown.
+    /// The names that the file may have. The list has several entries while the result of a rename is
+    /// unknown, but only one of them may exist on disk.
     pub(super) paths: Vec<String>,
     /// The contents that the file may have. There are several while the result of a write is unknown. If the
     /// list is empty, the contents are not checked.
@@ -53,7 +53,8 @@ impl KnownFile {
         Self { contents: vec![Vec::new()], ..Self::new(path, presence, history) }
     }
 
-    /// Gives up all expectations: the file may be in any state that it ever had.
+    /// Relaxes the checks for this file: it may now be missing, or have any contents and any of its former
+    /// names.
     pub(super) fn doubt_all(&mut self) {
         self.paths.append(&mut self.former_paths);
         self.contents = Vec::new();

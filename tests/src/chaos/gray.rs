@@ -22,8 +22,8 @@ const NOTICED_WITHIN: Duration = Duration::from_secs(10);
 /// How often the nodes' status is polled during a gray fault.
 const ASK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Time limit for a failover that the status has promised. It is shorter than the durable timeout of the
-/// handles.
+/// Time limit for a failover after `holdfast status` has reported that the cluster can survive one. The limit
+/// is shorter than the handles' durable timeout.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// The size of each run directory, in MiB.
@@ -42,7 +42,9 @@ pub(super) async fn mount_run_dirs(cluster: &mut Cluster) -> Result<Vec<Storage>
 }
 
 impl Chaos {
-    /// Injects a gray fault, tests the verdict, and ends the fault.
+    /// Injects a gray fault (one that heartbeats do not reveal), and removes it at the end. If the status
+    /// meanwhile still claims that the cluster can survive a node failure, kills another node to test that
+    /// claim.
     pub(super) async fn gray_round(&mut self, number: usize, round: Round) -> Result<()> {
         let gray = round.aim % self.cluster.len();
         // The cluster may still be recovering from the previous round, so wait until it can tolerate a

@@ -16,7 +16,7 @@ use crate::smb_client::{
     OplockLevel,
 };
 
-/// The lock that clients take, and its release.
+/// The byte-range lock that clients take, and the matching unlock request.
 const LOCK: LockElement = LockElement::exclusive(10, 5);
 const UNLOCK: LockElement = LockElement::unlock(LOCK.offset, LOCK.length);
 
@@ -139,7 +139,7 @@ pub(super) struct Handle {
     kind: Kind,
     open: Opened,
     contents: Vec<u8>,
-    /// The write time that the client has set. Later changes through this open leave it as it is.
+    /// The write time that the client has set explicitly. Later writes through this open must not change it.
     write_time: Option<u32>,
     /// Whether the contents may have changed since `write_time` was set. In that case, Samba 4.22 restores
     /// the write time only at the CLOSE.
@@ -150,7 +150,7 @@ pub(super) struct Handle {
     /// The file is deleted at the close.
     deletes: bool,
     doubt: Option<Doubt>,
-    /// The node that confirmed the open last, and when.
+    /// The node that most recently granted or reclaimed this open. `confirmed` is the time of its response.
     node: usize,
     confirmed: Instant,
 }
@@ -158,7 +158,7 @@ pub(super) struct Handle {
 /// The result of claiming an open.
 #[derive(Debug)]
 pub(super) enum Claim {
-    /// The open is as before.
+    /// The open was reclaimed unchanged.
     Held,
     /// The open is gone, for a valid reason.
     Excused(Excuse),
@@ -167,8 +167,8 @@ pub(super) enum Claim {
 }
 
 impl Handle {
-    /// Records an open of `file` that was just granted. `creation` tracks the change that the CREATE may have
-    /// made.
+    /// Starts tracking an open of `file` that was just granted. If the CREATE made a new file, `creation`
+    /// tracks whether a power cut may have undone that.
     pub(super) fn granted(
         shared: &SharedState,
         connected: &Connected,
@@ -248,8 +248,8 @@ impl Handle {
             let request = CreateRequest { path: name, ..self.open.reconnect_request() };
             match answer(connected.tree.create(request).await)? {
                 Ok(open) => return Ok(self.claimed(connected, open)),
-                // This status may mean that only the name was wrong: Samba checks the name last, and only for
-                // a lease. Try the next possible name.
+                // `INVALID_PARAMETER` may mean that the open exists under another name, so try the next
+                // possible name. (Samba checks the name last, and only if the open has a lease.)
                 Err(err) if err.status() == Some(NtStatus::INVALID_PARAMETER) => refusal = Some(err),
                 Err(err) => {
                     refusal = Some(err);
@@ -293,8 +293,9 @@ impl Handle {
         } else if self.kind.shared && !shared.shared_opens_come_back {
             Some(Excuse::OthersHadItOpen)
         } else if opened.is_some_and(|opened| opened >= lost_at) {
-            // Any new open of a file makes Samba drop the file's disconnected opens. Plain Samba does this
-            // too: it fails smbtorture's durable-v2-open.keep-disconnected-rh-with-rh-open.
+            // Another client opened the file while we were disconnected, which makes Samba drop the file's
+            // disconnected opens. Plain Samba does the same: it fails smbtorture's
+            // durable-v2-open.keep-disconnected-rh-with-rh-open.
             Some(Excuse::Intruder)
         } else {
             shared.oracle.excuse_for(&self.changes, (self.node, self.confirmed), lost_at)
@@ -380,8 +381,8 @@ impl Handle {
             return Err(format!("write time {time} instead of {expected}"));
         }
         if matches!(self.doubt, Some(Doubt::WriteTime(_))) {
-            // Stop checking the write time. Even if the file has the new time, the open may not preserve it
-            // across later writes.
+            // The request to set the write time went unanswered, so stop checking that time. Even if the file
+            // has the new time, the open may not preserve it across later writes.
             self.write_time = None;
         }
         Ok(())
@@ -496,7 +497,8 @@ impl Handle {
         Ok(result.map_err(|err| format!("{} ({}): close: {err}", self.path, self.kind)))
     }
 
-    /// The expected state of the file while the open exists. Not even a power cut excuses a difference.
+    /// Returns the expected state of the file while this open exists. The file must be in this state even
+    /// after a power cut.
     pub(super) fn file(&self) -> KnownFile {
         let mut file = KnownFile {
             contents: vec![self.contents.clone()],
@@ -516,11 +518,12 @@ impl Handle {
         let deleted = self.deletes || matches!(self.doubt, Some(Doubt::Delete));
         let presence = match deleted {
             false => Presence::Must,
-            // The reclaim may have been refused because the open was dirty, and the unanswered request may
-            // not yet have marked the file for deletion.
+            // The request to mark the file for deletion went unanswered. In a relaxed share, the loss of the
+            // open does not prove that the request took effect: the open may just have been dirty.
             true if !closed && !self.deletes && self.changes.is_relaxed() => Presence::May,
             true if closed || self.open.is_durable() => Presence::MustNot,
-            // The open was not durable, so the file may survive the death of the node.
+            // The cluster does not replicate an open that is not durable, so the pending deletion may have
+            // been lost with the node.
             true => Presence::May,
         };
         let write_time = self.write_time.filter(|_| closed);

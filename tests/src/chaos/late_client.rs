@@ -60,7 +60,7 @@ pub(super) struct LateClient {
     files: Vec<KnownFile>,
 }
 
-/// An open that may be claimed late.
+/// An open that the client will leave disconnected until just before or just after its timeout.
 #[derive(Debug)]
 struct Abandoned {
     open: Opened,
@@ -114,8 +114,9 @@ impl LateClient {
         }
     }
 
-    /// Stays away until just before or just after the timeout. Returns false if it is unknown whether the
-    /// opens have expired. `left` says that the client disconnected by itself.
+    /// Waits until just before the opens expire or, if `too_late` is set, until just after. Returns false if
+    /// a fault has made it uncertain whether they have expired. `left` means that the client disconnected
+    /// voluntarily.
     async fn stay_away(&self, shared: &SharedState, too_late: bool, left: bool) -> bool {
         let Some((lost, node)) = self.opens.iter().map(|open| (open.confirmed, open.node)).min() else {
             return true;
@@ -136,15 +137,16 @@ impl LateClient {
             })
         };
         let others = async {
-            // A living node notices a disconnect at once, so there is no need to wait for the others.
+            // If our node has died, wait for the other clients to reconnect, which shows that the cluster has
+            // noticed the death. A live node notices our disconnect at once.
             while !lives && !others_are_in() {
                 time::sleep(PAUSE).await;
             }
         };
         let _ = time::timeout(OTHERS_TIMEOUT, others).await;
-        // The reconnection of the other clients proves that the cluster has noticed the death only if one of
-        // them was connected to the dead node. A drain may have moved them all away earlier. In that case,
-        // wait for `LEAD` instead.
+        // The opens start to expire only once the cluster has noticed the node's death. Normally we can tell
+        // because another client has reconnected. But a drain may have moved all other clients away before
+        // the death, and then we have to wait for the fixed time `LEAD` instead.
         let has_witness = shared.client_states(|states| {
             let others = states.iter().filter(|state| !state.comes_late);
             others.filter_map(|state| state.connected.as_ref()).any(|connected| connected.at > lost)
@@ -155,8 +157,8 @@ impl LateClient {
         {
             time::sleep_until((injected.at + LEAD).into()).await;
         }
-        // The death of any node stops cluster time for a moment, so a recent fault can delay the expiry even
-        // if this client's node is alive.
+        // The clock by which opens expire stands still for a moment when any node dies. Even if our own node
+        // is alive, a fault within the last `lead` can therefore delay the expiry.
         let lead = match (lives, shared.clustered) {
             (false, _) => Duration::ZERO,
             (true, false) => LEAD,

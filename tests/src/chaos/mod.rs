@@ -67,7 +67,8 @@ use crate::{
     volume::FileSystem,
 };
 
-/// Time limit for all clients to hold their opens, to be back, or to stop.
+/// Time limit for all clients to reach a given state, such as having opened their files, reconnected or
+/// stopped.
 const ALL_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// How often the state of the clients is polled.
@@ -82,7 +83,7 @@ const TIMEOUT: Duration = Duration::from_millis(500);
 /// How long clients work before they are moved to one node.
 const WORK_BEFORE_MOVE: Duration = Duration::from_secs(1);
 
-/// Time limit for a node to stop serving after a pause.
+/// How long a node that resumes after a pause may keep accepting connections before it must have self-fenced.
 const SELF_FENCE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a one-way link failure lasts. This is long enough for one of the two nodes to be expelled.
@@ -105,11 +106,11 @@ enum Role {
     LateClient,
 }
 
-/// Clients with a special task in each share.
+/// The clients that each share gets in addition to its ordinary workers.
 const SPECIALISTS: [Role; 6] =
     [Role::Rival, Role::Rival, Role::Rival, Role::Reader, Role::Writer, Role::LateClient];
 
-/// All clients, each with the number of its share.
+/// Returns the share index and the role of each client in a run.
 fn roles(workers: usize, shares: usize) -> Vec<(usize, Role)> {
     let workers = (0..workers).map(|number| (number % shares, Role::Worker));
     let specialists = (0..shares).flat_map(|share| SPECIALISTS.map(|role| (share, role)));
@@ -245,7 +246,8 @@ impl Chaos {
         // module the SMB user must own the files.
         let has_ceph_module = options.cluster.fs.is_some_and(|fs| fs.kind == FsKind::CephfsModule);
         let owner = User::from_name(&site.credentials().user).ok().flatten().filter(|_| has_ceph_module);
-        // Files that several clients use exist from the start, so that no power cut undoes their creation.
+        // Create and sync the files that several clients use in advance, so that no power cut can undo their
+        // creation.
         for (number, share) in shares.iter().enumerate() {
             let contested = registers[number].iter().map(Register::path).chain([pages[number].path()]);
             for name in worker::shared_files(share).chain(contested.map(str::to_owned)) {
@@ -337,13 +339,14 @@ impl Chaos {
         self.cluster.wait_for_members().await
     }
 
-    /// Moves all clients of a Samba cluster to one node, and keeps them there. Afterwards the page cache
-    /// contains only what this node changes.
+    /// Prepares a Samba cluster for a power cut by moving all clients to one node. All test nodes share one
+    /// page cache, so we can drop it only if it holds no unsynced changes from other nodes.
     async fn move_to_one_node(&mut self, round: Round) -> Result<()> {
         self.all("all clients connected", are_settled).await;
-        // Let every client send a request first. `claim_again` has ended some tree connects, and smbd 4.17
-        // then stays outside the share's directory until the next request. If it lost its client now, it
-        // would not find the files that it must delete.
+        // Give every client time to send a request first, to work around a quirk of smbd 4.17. After a tree
+        // connect ends, as some did in `claim_again`, the process stays outside the share's directory until
+        // the next request. If its client disconnected in that state, it would not find the files to delete
+        // on close.
         time::sleep(WORK_BEFORE_MOVE).await;
         let node = self.serving(round.aim);
         self.say(format!("             all clients move to node {node}"));
@@ -473,8 +476,9 @@ impl Chaos {
         Ok(())
     }
 
-    /// Sets the node that the victims' clients try first. They either all go to one node, as when an address
-    /// moves, or spread over the survivors.
+    /// Chooses the node to which the clients of the failing nodes will reconnect first. Depending on the
+    /// round, the clients either all go to one node, as when an IP address moves, or spread over the
+    /// survivors.
     fn move_addresses(&self, round: Round, victims: &[usize]) {
         let nodes = self.cluster.len();
         let members = self.cluster.members();
@@ -514,8 +518,8 @@ impl Chaos {
         );
         self.move_addresses(round, if stays { &[] } else { victims });
         let mut displaced: Vec<usize> = there.iter().map(|(client, _)| *client).collect();
-        // Record the fault before injecting it, so that no response after the fault is mistaken for one
-        // before it.
+        // Record the fault before injecting it. Otherwise a response that arrives just after the fault could
+        // appear to predate it.
         let at = Instant::now();
         self.shared.oracle.injected(InjectedFault { fault: round.fault, at, victims: victims.to_vec() });
         let is_of_process = matches!(round.fault, Fault::Smbd | Fault::Child | Fault::SlowStorage);
@@ -612,7 +616,8 @@ impl Chaos {
         Ok(())
     }
 
-    /// Stops all clients, compares the account with the cluster, and syncs the shares.
+    /// Stops all clients, checks that the opens and files match what the clients were promised, and syncs the
+    /// shares.
     async fn check(&mut self) -> Result<()> {
         if !self.stop_all_clients().await {
             return Ok(());
@@ -700,11 +705,12 @@ impl Chaos {
         Ok(())
     }
 
-    /// Ends all clients, keeps the evidence if a promise was broken, and reports.
+    /// Ends all clients and returns the report. If any violation was found, also saves the logs and
+    /// histories.
     async fn end(mut self, power_cuts_left_out: bool) -> Result<Report> {
         self.shared.set_phase(Phase::End);
         for client in self.clients.drain(..) {
-            // A client that panicked has not completed its work.
+            // Report a client's panic as a violation, because that client has not completed its checks.
             if let Err(err) = client.await {
                 self.shared.oracle.violation(
                     ViolationKind::Unavailable,
@@ -800,7 +806,8 @@ async fn claim_again(shared: &SharedState, connected: &Connected, held: &[(u64, 
             if shared.clustered && node != connected.node { &somebody_else } else { &connected.client };
         let entered =
             async { client.connect(address).await?.tree_connect(&share_at(address, &connected.share)).await };
-        // A node that is dead or does not serve the share cannot grant the claim.
+        // Skip a node that we cannot connect to. It is dead or does not serve the share, so it cannot wrongly
+        // grant a reclaim.
         let Ok(Ok(tree)) = time::timeout(SECOND_CLAIM_TIMEOUT, entered).await else { continue };
         stream::iter(held)
             .for_each_concurrent(PIPELINED, async |(id, request)| {

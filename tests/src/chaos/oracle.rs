@@ -30,10 +30,10 @@ use crate::{
 /// The number of events that are kept for each open. This covers the last few rounds.
 const HISTORY_MAX: usize = 40;
 
-/// Lines kept in the journal.
+/// The maximum number of lines in the journal of a run. Later lines are dropped.
 const JOURNAL_MAX: usize = 20_000;
 
-/// The number of violations that are kept in full. Nobody would read more.
+/// The maximum number of violations whose details are kept. Further violations are only counted.
 const VIOLATIONS_MAX: usize = 200;
 
 /// What happened to one open, in order.
@@ -106,11 +106,12 @@ impl fmt::Display for ViolationKind {
 pub struct Violation {
     /// The round, counted from 1.
     pub round: usize,
-    /// The kind of promise.
+    /// The kind of promise that was broken.
     pub breach: ViolationKind,
     /// What happened, in words.
     pub what: String,
-    /// The history of the open, or empty.
+    /// The events in the life of the affected open. Empty if the violation does not concern a particular
+    /// open.
     pub history: String,
 }
 
@@ -139,7 +140,7 @@ pub(super) struct Oracle {
     account: Mutex<Account>,
 }
 
-/// All counters.
+/// Everything that is recorded during a chaos run: counters, results for each fault, and violations.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Account {
     pub(super) round: usize,
@@ -155,8 +156,8 @@ pub(super) struct Account {
     pub(super) lease_checks: u64,
     pub(super) exclusive_grants: u64,
     pub(super) expiries: u64,
-    /// How many nodes were killed during a gray fault because the status said that the cluster could survive
-    /// it.
+    /// How many nodes were killed during a gray fault (one that heartbeats do not reveal), to test the status
+    /// report's claim that the cluster could still survive a node failure.
     pub(super) verdicts_tested: u64,
     /// The results for each kind of fault. The key `None` counts connections that were lost without a fault.
     pub(super) tallies: BTreeMap<Option<Fault>, Tally>,
@@ -171,18 +172,18 @@ impl Oracle {
         Self { started: Instant::now(), next_id: AtomicU64::new(1), account: Mutex::default() }
     }
 
-    /// A number for a new open, and its empty history.
+    /// Allocates a number for a new open, and returns it together with an empty history.
     pub(super) fn register(&self) -> (u64, History) {
         let history = History { started: self.started, events: VecDeque::new() };
         (self.next_id.fetch_add(1, Ordering::Relaxed), history)
     }
 
-    /// Changes the account.
+    /// Locks the run's counters and results, and calls `change` to read or update them.
     pub(super) fn count<T>(&self, change: impl FnOnce(&mut Account) -> T) -> T {
         change(&mut self.account.lock().expect("no thread panics while counting"))
     }
 
-    /// A copy of the account.
+    /// Returns a copy of the counters and results so far.
     pub(super) fn account(&self) -> Account {
         self.count(|account| account.clone())
     }
@@ -223,7 +224,8 @@ impl Oracle {
         });
     }
 
-    /// Counts a reclaimed open that `node` had last confirmed at `held_until`.
+    /// Counts a successful reclaim. The open was last known to be held on `node` at the time `held_until`,
+    /// which determines the fault to which the reclaim is attributed.
     pub(super) fn reclaimed(&self, node: usize, held_until: Instant) {
         let now = Instant::now();
         self.count(|account| {
@@ -285,10 +287,12 @@ pub(super) fn is_gone(refusal: &SmbError) -> bool {
 }
 
 impl Account {
-    /// Returns the current fault if it affected an open that `node` last confirmed at `held_until`.
+    /// Returns the current round's fault if it can have disconnected an open that was last known to be held
+    /// on `node` at the time `held_until`.
     pub(super) fn fault_at(&self, node: usize, held_until: Instant) -> Option<&InjectedFault> {
         self.injected.as_ref().filter(|injected| {
-            // These faults leave the node running, so it can still confirm opens after the fault has begun.
+            // Normally, an open that was still held after the fault was not affected by it. These faults are
+            // exceptions, because the node keeps answering requests for a while.
             let lives =
                 injected.fault.is_a_drain() || injected.fault.is_gray() || injected.fault == Fault::Move;
             injected.victims.contains(&node) && (lives || held_until <= injected.at)

@@ -21,7 +21,8 @@ pub struct Report {
     pub(super) options: Options,
     /// The version of `smbd`.
     pub(super) samba: Option<String>,
-    /// The schedule had power cuts, but this machine cannot mount a file system.
+    /// Whether the scheduled power cuts were replaced by plain node deaths, because this machine cannot mount
+    /// a file system.
     pub(super) power_cuts_left_out: bool,
     pub(super) account: Account,
     pub(super) elapsed: Duration,
@@ -33,13 +34,14 @@ impl Report {
         self.account.breaches.is_empty()
     }
 
-    /// How many nodes were killed during a gray fault because `holdfast status` said that the cluster could
-    /// survive it.
+    /// How many nodes were killed during a gray fault (one that heartbeats do not reveal), to test the claim
+    /// of `holdfast status` that the cluster could still survive a node failure.
     pub fn verdicts_tested(&self) -> u64 {
         self.account.verdicts_tested
     }
 
-    /// Opens in relaxed shares that were rightly refused because of their unsynced changes.
+    /// The number of reclaims in relaxed shares that were rightly refused because the open had unsynced
+    /// changes.
     fn refused_as_dirty(&self) -> u64 {
         self.account.tallies.values().filter_map(|tally| tally.excused.get(&Excuse::Dirty)).sum()
     }

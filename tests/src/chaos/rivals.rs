@@ -26,17 +26,18 @@ use crate::smb_client::{
     Break, Breaks, CreateRequest, Lease, LeaseState, NtStatus, OplockLevel, ShareAccess,
 };
 
-/// Contested files in each share.
+/// The number of files in each share for which the clients compete.
 const FILES: usize = 3;
 
 /// Pause between two actions of a rival.
 const PAUSE_MS: std::ops::Range<u64> = 5..40;
 
-/// The grants of one contested file.
+/// Tracks the exclusive opens that have been granted on one of the files for which clients compete.
 #[derive(Debug)]
 pub(super) struct Register {
     path: String,
-    /// Number of grants so far, which is also the number of the newest one.
+    /// How many opens of the file have been granted so far. This is also the serial number of the newest
+    /// open.
     grants: AtomicU64,
     visits: Visits,
     /// The unsynced changes that former owners have made to the file.
@@ -44,7 +45,7 @@ pub(super) struct Register {
 }
 
 impl Register {
-    /// The registers of a share.
+    /// Creates a `Register` for each of the share's contested files.
     pub(super) fn of_share(share: &str) -> Vec<Self> {
         (0..FILES)
             .map(|number| Self {
@@ -82,7 +83,8 @@ pub(super) struct Rival {
 struct Own {
     held: ContestedOpen,
     register: usize,
-    /// The number of the grant that created this open.
+    /// The value of `Register::grants` when this open was granted. If that counter has moved on, the file has
+    /// since been granted to another client.
     grant: u64,
 }
 
@@ -157,8 +159,8 @@ impl Rival {
             _ => request.with_lease(Lease::request(LeaseState::READ_WRITE_HANDLE)),
         };
         let visit = register.visits.begin();
-        // Count the visits now, because the server may grant the open long before the response arrives. Add
-        // one for this request, which does not conflict with itself.
+        // Note how many requests for the file have ended before we send ours, because the server may grant
+        // our open long before the response arrives. Add one for our own request, which is not a conflict.
         let visits_before = register.visits.ended() + 1;
         let granted = answer(connected.tree.create(request.durable_v2()).await)?;
         drop(visit);
@@ -193,8 +195,8 @@ impl Rival {
     async fn write(&mut self, shared: &SharedState) -> Result<(), Interrupted> {
         let Some(own) = &mut self.own else { return Ok(()) };
         let register = &self.registers[own.register];
-        // Check the ownership before the request is sent, because the answer to a later grant may overtake
-        // the answer to this write.
+        // Check that we own the file before sending the WRITE. Checking afterwards could raise a false alarm,
+        // because the response to another client's later CREATE may overtake the response to our WRITE.
         let was_owner = register.grants() == own.grant;
         own.held.changes.begin();
         match answer(own.held.open.write(0, &own.grant.to_le_bytes()).await)? {
@@ -241,7 +243,7 @@ impl Rival {
             Break::Lease { key, new, .. } => connected.tree.acknowledge_lease_break(key, new).await,
             Break::Oplock { level, .. } => own.held.open.acknowledge_oplock_break(level).await,
         };
-        // A refusal is harmless: it means that the broken open has already been closed.
+        // Ignore a refusal of the acknowledgement. It only means that the open has already been closed.
         answer(acknowledged).map(drop)
     }
 

@@ -198,12 +198,14 @@ impl Fault {
 pub struct Round {
     /// The fault.
     pub fault: Fault,
-    /// Selects the target, modulo the number of candidates.
+    /// A random number that selects the share, node or client that the fault hits, modulo the number of
+    /// candidates.
     pub aim: usize,
     /// Whether the clients of the failed node spread over the others. Otherwise they all go to the same node,
     /// as when an address moves.
     pub scattered: bool,
-    /// How long the clients continue to work after they hold the requested opens.
+    /// The delay before the fault, counted from the moment when the clients hold the requested number of
+    /// opens.
     pub after: Duration,
     /// How long after the first fault the node is started again, or the second fault is injected.
     pub meanwhile: Duration,

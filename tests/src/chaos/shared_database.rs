@@ -16,7 +16,8 @@ use super::{
 };
 use crate::smb_client::{Client, CreateRequest, Lease, LeaseState, LockElement, NtStatus, Opened, SmbError};
 
-/// These clients have their own share, because they stay at their nodes during a power cut.
+/// The share for this module's clients. They need a separate share because, unlike the other clients, they do
+/// not move to a single node before a power cut.
 pub(super) const SHARE: &str = "database";
 
 const PAUSE: Duration = Duration::from_millis(50);
@@ -25,7 +26,8 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// wait is enough, because the break reaches the reader's node before the write is acknowledged.
 const TURNS_FOR_BREAK: u32 = 20;
 
-/// The leases of one client on the file that it caches. They are numbered from 1.
+/// Tracks the successive leases that one client gets on the file that it caches. The first lease has number
+/// 1.
 #[derive(Clone, Copy, Debug, Default)]
 struct Leases {
     /// The number of the newest lease.
@@ -92,8 +94,8 @@ impl Database {
                     return Ok(());
                 }
                 self.increment(&counter, shared).await?;
-                // Write only once for each lease. A second write would send the break again, and so hide a
-                // lost break.
+                // Write to the next client's file only once for each lease that it gets. A second write would
+                // trigger the lease break again, and so hide the loss of the first break.
                 let Leases { granted, written } = *lock(&self.leases[next]);
                 if written < granted {
                     let file = tree.create(CreateRequest::new(next.to_string())).await?;

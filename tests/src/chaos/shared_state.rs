@@ -35,22 +35,22 @@ pub(super) enum Phase {
     Work,
     /// Reconnect, and stay connected. Busy clients pause.
     Gather,
-    /// Stop, so that the account can be compared with the cluster.
+    /// Stop working, so that the test can check the opens and files against what the clients were promised.
     Still,
-    /// End.
+    /// Exit, because the run is over.
     End,
 }
 
 /// Time limit for one session setup. A paused node accepts connections but does not answer.
 const LOG_IN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Time limit for a tree connect, which may have to wait at the gate.
+/// Time limit for a tree connect, which a node may hold back until it has taken over the share.
 const TREE_CONNECT_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// How long a client tries to reconnect. With a quorum, reconnecting should take only seconds.
 const COME_BACK_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Pause between two attempts.
+/// The pause between two attempts to connect.
 const CONNECT_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The state that all clients of a run share.
@@ -104,7 +104,8 @@ pub(super) struct ClientState {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Known {
     pub(super) files: Vec<KnownFile>,
-    /// The opens that the client holds: their numbers in the account, and the requests that would claim them.
+    /// The opens that the client holds, each with its number from the oracle and the request that would
+    /// reclaim it.
     pub(super) held: Vec<(u64, CreateRequest)>,
 }
 
@@ -162,8 +163,8 @@ impl SharedState {
     }
 
     pub(super) fn set_phase(&self, phase: Phase) {
-        // Change the phase and reset the clients' states under one lock, so that no client can store the
-        // state of the previous phase in the next one.
+        // Change the phase and clear the clients' `still` reports under one lock. Otherwise a slow client
+        // could store an outdated report after we have cleared them.
         self.client_states(|states| {
             self.phase.send_replace(phase);
             if matches!(phase, Phase::Work | Phase::Gather) {
@@ -172,7 +173,8 @@ impl SharedState {
         });
     }
 
-    /// Stores the state of a client that has stopped, unless it is stored already or the phase is over.
+    /// Stores the files and opens that a stopped client reports. Does nothing if the client has already
+    /// reported, or if the phase is no longer `Still`.
     pub(super) fn report_stopped(&self, client: usize, known: impl FnOnce() -> Known) {
         self.client_state(client, |state| {
             if self.phase() == Phase::Still {
@@ -184,7 +186,7 @@ impl SharedState {
     /// Waits until the phase is no longer `phase`, and returns the new one.
     pub(super) async fn phase_after(&self, phase: Phase) -> Phase {
         let mut phases = self.phase.subscribe();
-        *phases.wait_for(|now| *now != phase).await.expect("the shared keeps the sender")
+        *phases.wait_for(|now| *now != phase).await.expect("the shared state keeps the sender")
     }
 
     /// Sets the node that the clients of each share try first. If a share has no such node, its clients try
@@ -204,7 +206,7 @@ impl SharedState {
     /// Waits until clients are told to leave this node.
     pub(super) async fn suspected(&self, node: usize) {
         let mut suspects = self.suspects.subscribe();
-        suspects.wait_for(|suspects| suspects.contains(&node)).await.expect("the shared keeps the sender");
+        suspects.wait_for(|suspects| suspects.contains(&node)).await.expect("the shared state keeps the sender");
     }
 
     /// Runs `stay`, the work of one client, until the work finishes, the connection is lost, or the client is
@@ -275,7 +277,8 @@ impl ReconnectingClient {
     /// Tries one node after the other until a tree connect succeeds. Returns `None` at the end of the test,
     /// or after [`COME_BACK_TIMEOUT`], which is recorded as a violation.
     pub(super) async fn connect(&mut self, shared: &SharedState) -> Option<Connected> {
-        // No client may change anything while the account is compared with the cluster.
+        // Do not connect during `Phase::Still`, because nothing may change while the test checks the opens
+        // and files.
         shared.phase_after(Phase::Still).await;
         let began = Instant::now();
         let mut attempts = 0;
@@ -325,7 +328,7 @@ impl ReconnectingClient {
         shared.oracle.violation(
             ViolationKind::Unavailable,
             format!(
-                "client {} could not connect to {}  within {COME_BACK_TIMEOUT:?}: {}",
+                "client {} could not connect to {} within {COME_BACK_TIMEOUT:?}: {}",
                 self.number,
                 self.share,
                 last_problem.unwrap_or_default(),

@@ -39,7 +39,7 @@ const VERSION_LEN: u32 = 8;
 #[derive(Debug)]
 pub(super) struct Page {
     path: String,
-    /// The requests of the writer.
+    /// Counts the writer's accesses to the file, each of which conflicts with the reader's lease.
     visits: Visits,
     /// Number of writes that were started.
     begun: AtomicU64,
@@ -87,7 +87,7 @@ pub(super) struct Reader {
 struct Cached {
     held: ContestedOpen,
     contents: Vec<u8>,
-    /// [`Page::written`] when the contents were read.
+    /// The value of [`Page::written`] at the time when `contents` was read.
     written: u64,
 }
 
@@ -119,7 +119,8 @@ impl Reader {
 
     async fn claim(&mut self, shared: &SharedState, connected: &Connected) -> Result<(), Interrupted> {
         let Some(own) = &mut self.own else { return Ok(()) };
-        // Read the counter before the reclaim is sent. Any later write breaks the lease in the normal way.
+        // Note the last acknowledged write before sending the reclaim. Only writes up to that one prove a
+        // stale cache, because a later write may break the reclaimed lease in the normal way.
         let written = self.page.written();
         if !own.held.claim(shared, connected, &self.page.visits).await? {
             self.own = None;
@@ -177,7 +178,8 @@ impl Reader {
 
     async fn open(&mut self, shared: &SharedState, connected: &Connected) -> Result<(), Interrupted> {
         let request = CreateRequest::durable_v2_with_lease(&self.page.path);
-        // Count the visits now, because the server may grant the open long before the response arrives.
+        // Count the writer's completed accesses before sending the CREATE, because the server may grant the
+        // open long before the response arrives.
         let visits_before = self.page.visits.ended();
         let open = match answer(connected.tree.create(request).await)? {
             Ok(open) => open,
@@ -192,8 +194,8 @@ impl Reader {
             answer(open.close().await)?.ok();
             return Ok(());
         }
-        // With a WRITE lease, no other client can change the file before this client has acknowledged a
-        // break.
+        // We hold a WRITE lease, so nobody can change the file until we acknowledge a break. The write
+        // counter therefore matches the contents that we read below.
         let written = self.page.written();
         let changes = Changes::new(&connected.storage, open.is_durable(), self.page.unsynced().clone());
         let contents = answer(open.read(0, VERSION_LEN).await)?.unwrap_or_default();

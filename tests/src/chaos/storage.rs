@@ -39,7 +39,8 @@ impl Storage {
         Self { mode, loses_power, has_old_release: AtomicBool::default(), cached: Mutex::default() }
     }
 
-    /// A change whose request is about to be sent.
+    /// Starts tracking a change, so that we can tell later whether a power cut may have undone it. Call this
+    /// before sending the request.
     pub(super) fn change(&self) -> Unsynced {
         Unsynced(vec![Arc::clone(&self.cached.lock().expect("no thread panics while holding it"))])
     }
@@ -49,7 +50,7 @@ impl Storage {
         self.take_cached();
     }
 
-    /// Notes that the page cache is gone.
+    /// Notes that a power cut has dropped the page cache, and may have undone any change since the last sync.
     pub(super) fn lost_power(&self) {
         self.take_cached().store(true, Ordering::SeqCst);
     }
@@ -74,7 +75,7 @@ impl Unsynced {
         self.0.iter().any(|undone| undone.load(Ordering::SeqCst))
     }
 
-    /// Adds other changes.
+    /// Adds the changes in `others` to this set.
     pub(super) fn add(&mut self, others: &Self) {
         for other in &others.0 {
             if !self.0.iter().any(|known| Arc::ptr_eq(known, other)) {
@@ -83,7 +84,7 @@ impl Unsynced {
         }
     }
 
-    /// Forgets the changes that were exposed to an earlier power cut, because it is known by now whether they
+    /// Removes the changes that a past power cut may have undone. Call this once it is known whether they
     /// survived.
     pub(super) fn forget_past_cuts(&mut self) {
         self.0.retain(|undone| !undone.load(Ordering::SeqCst));
@@ -151,9 +152,10 @@ impl Changes {
         }
     }
 
-    /// Notes an acknowledged CLOSE, which counts as a sync in two cases. In a strict share, a CLOSE always
-    /// syncs. In a run without power cuts, changes can be lost only to a fence or a killed VFS module, and
-    /// where that is possible a CLOSE syncs in relaxed shares too.
+    /// Notes an acknowledged CLOSE, and treats the open's changes as safe in two cases. The first is a strict
+    /// share, where a CLOSE always syncs. The second is a run without power cuts. There, only a fence or a
+    /// killed VFS module can discard changes, and on storage with that risk a CLOSE syncs even in a relaxed
+    /// share.
     pub(super) fn closed(&mut self) {
         let is_promised = !self.storage.has_old_release.load(Ordering::SeqCst);
         if is_promised && (!self.storage.loses_power || !self.is_relaxed()) {

@@ -140,21 +140,22 @@ struct Application {
     handles: Vec<Handle>,
     /// The files that the application no longer has open.
     closed: VecDeque<KnownFile>,
-    /// Files whose CREATE was not answered, so that an unknown open may exist.
+    /// The files whose CREATE went unanswered. The server may hold an open of each that the client does not
+    /// know of.
     unanswered: Vec<Unanswered>,
 }
 
 /// A CREATE without an answer.
 #[derive(Debug)]
 struct Unanswered {
-    /// The expected file.
+    /// The expected state of the file that the CREATE was to open.
     file: KnownFile,
     /// Whether the CREATE asked for the file to be deleted on close.
     deletes: bool,
 }
 
 impl Application {
-    /// A name that was never used.
+    /// Returns a file name that has not been used before.
     fn new_name(&mut self) -> String {
         self.names_used += 1;
         format!("{}-{}", self.name, self.names_used)
@@ -264,8 +265,8 @@ impl Application {
         let created = connected.tree.create(kind.request(&path)).await;
         note_create();
         match answer(created) {
-            // Do not record this CREATE as unanswered: `settle` would purge other clients' opens too. A
-            // leftover open of a shared file does no harm.
+            // If other clients have this file open too, do not record the CREATE as unanswered. The cleanup
+            // in `settle` would purge their opens as well, and a leftover open of such a file does no harm.
             Err(interrupted) if kind.shared => Err(interrupted),
             Err(interrupted) => {
                 file.presence = if kind.delete_on_close { Presence::May } else { file.presence };
@@ -311,7 +312,7 @@ impl Application {
         Ok(())
     }
 
-    /// Records a broken promise about an open, and uses that open no more.
+    /// Records a violation for the open at `index`, and stops using that open.
     fn give_up(&mut self, shared: &SharedState, index: usize, breach: ViolationKind, what: String) {
         let handle = self.handles.swap_remove(index);
         shared.oracle.violation(breach, what, Some(&handle.history));

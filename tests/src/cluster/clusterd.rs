@@ -17,15 +17,16 @@ use crate::{
     process::ProcessGroup,
 };
 
-/// How long to wait for a reply from `clusterd`, which does not answer until it has joined.
+/// How long to wait for a reply when checking whether `clusterd` is ready. It does not answer until it has
+/// joined the Samba cluster.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// One node's `clusterd`, running or not.
 #[derive(Debug)]
 pub struct Clusterd {
-    /// Samba's `ctdbd socket`.
+    /// The path of the socket on which `clusterd` listens. Samba's `ctdbd socket` option points to it.
     pub socket: PathBuf,
-    /// The file that contains the file servers' key.
+    /// The file that contains the secret key shared by all file servers.
     pub key: PathBuf,
     /// The `clusterd` process. `None` before the first start, and after the process was killed.
     pub process: Option<ProcessGroup>,
@@ -33,7 +34,7 @@ pub struct Clusterd {
     pub release: Option<Release>,
 }
 
-/// The file servers' key.
+/// The secret key that all file servers of a test cluster share.
 pub(super) const KEY: [u8; 32] = [7; 32];
 
 impl Clusterd {
@@ -83,7 +84,8 @@ impl Cluster {
         self.nodes[node].clusterd.iter_mut().for_each(|clusterd| clusterd.process = None);
     }
 
-    /// Starts a node's `clusterd` unless it is running, and does not wait. It logs to its sidecar's log.
+    /// Starts a node's `clusterd` unless it is already running, without waiting until it is ready. Its output
+    /// goes to the log file of the node's sidecar.
     pub fn start_clusterd(&mut self, node: usize) -> Result<()> {
         let Node { clusterd: Some(clusterd), machine, config, log, release, .. } = &mut self.nodes[node]
         else {
@@ -121,8 +123,9 @@ impl Cluster {
         }
         let has_joined = |status: StatusResponse| {
             let own = status.nodes.into_iter().find(|member| member.node_id == node_id(node))?;
-            // Check that the node is still drained, because the finding lingers for a moment after the drain
-            // has ended.
+            // A `clusterd` that cannot join because of a drain shows up as a finding in the status. That
+            // finding lingers for a moment after the drain has ended, so also check that the node is still
+            // drained.
             let is_drained = own.drain.is_some()
                 && own.report?.findings.iter().any(|finding| finding.text.contains("while it is drained"));
             (is_drained || own.shares_databases).then_some(own.shares_databases)
@@ -138,7 +141,8 @@ impl Cluster {
         )
     }
 
-    /// Imports the site's users, as an administrator would when migrating an existing server.
+    /// Imports Samba's user database into the databases of `clusterd`, as an administrator would when
+    /// migrating an existing server.
     pub(super) async fn import_users(&mut self) -> Result<()> {
         for node in self.members() {
             self.start_sidecar(node)?;

@@ -1,4 +1,4 @@
-//! Adds and removes nodes as an operator.
+//! Adds nodes to a test cluster and removes them, using the same interfaces as an operator.
 
 use std::{fs, process::Stdio};
 
@@ -84,7 +84,8 @@ impl Cluster {
         other.expect("another node runs")
     }
 
-    /// Runs a command of `holdfast` on a node without input, and returns what it has printed.
+    /// Runs `holdfast` on a node with the arguments in `verb` and an empty standard input. Returns its
+    /// standard output.
     pub async fn run(&self, node: usize, verb: &[&str]) -> Result<String> {
         let mut command = tokio::process::Command::from(self.holdfast(node, verb));
         let output = command.stdin(Stdio::null()).output().await.map_err(prepare(&self.program))?;

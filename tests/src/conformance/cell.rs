@@ -31,7 +31,7 @@ const OBSERVED_LONGER: Duration = Duration::from_secs(2);
 /// The reason that is reported for a failure without an explanation from `smbtorture`.
 const NO_RESULT: &str = "smbtorture gave no result";
 
-/// A column of the matrix.
+/// A column of the conformance matrix: a combination of servers and proxy mode in which every test is run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Column {
     /// The servers under test.
@@ -70,13 +70,13 @@ pub enum TestOutcome {
 /// One test in one mode, and its result.
 #[derive(Clone, Debug)]
 pub struct Cell {
-    /// The test.
+    /// The name of the `smbtorture` test.
     pub test: String,
-    /// The mode, and the servers.
+    /// The servers and the proxy mode with which the test ran.
     pub column: Column,
     /// The result.
     pub outcome: TestOutcome,
-    /// The explanation of `smbtorture` or of the harness, unless the test passed.
+    /// Why the test did not pass, according to `smbtorture` or the harness. Empty if it passed.
     pub reason: String,
     /// Duration of the test, without the start and end of its servers.
     pub took: Duration,
@@ -86,10 +86,11 @@ pub struct Cell {
     pub self_fence: Option<SelfFence>,
 }
 
-/// Observations of a node that was cut off.
+/// How long a node kept serving clients after it was cut off from the cluster, and how long it was allowed
+/// to.
 #[derive(Clone, Copy, Debug)]
 pub struct SelfFence {
-    /// Time from the cut until the last request that was served.
+    /// The time from the start of the partition until the last request that the isolated node served.
     pub served_for: Duration,
     /// The longest time for which the node was allowed to keep serving.
     pub allowed: Duration,
@@ -149,7 +150,8 @@ async fn try_run(cell: &mut Cell, options: &Options) -> Result<(), Box<dyn std::
     cell.path = Path(proxy.log());
     if let Some((writer, cut_off_at)) = writer.zip(nodes.cut_off_at()) {
         let allowed = Duration::from_millis(options.cluster.timing.self_fence_after_ms);
-        // Watch the node before dropping the proxy, so that the client's old connection stays open meanwhile.
+        // Wait past the isolated node's deadline for self-fencing, to see when it stops serving. Do this
+        // before dropping the proxy, so that the client's connection to that node stays open meanwhile.
         time::sleep_until((cut_off_at + allowed + OBSERVED_LONGER).into()).await;
         let served_for = writer.newest_served().saturating_duration_since(cut_off_at);
         cell.self_fence = Some(SelfFence { served_for, allowed });
@@ -182,7 +184,8 @@ impl From<TestResult> for TestOutcome {
     fn from(result: TestResult) -> Self {
         match result {
             TestResult::Success => Self::Pass,
-            // `smbtorture` reports an error where a test fails outside its assertions.
+            // `smbtorture` reports `Error` if a test fails for a reason other than an assertion, so count
+            // that as a failure too.
             TestResult::Failure | TestResult::Error => Self::Fail,
             TestResult::Skip => Self::Skip,
         }

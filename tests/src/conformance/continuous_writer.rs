@@ -31,7 +31,7 @@ pub(super) struct ContinuousWriter {
 }
 
 impl ContinuousWriter {
-    /// Starts the writer. Returns after its first request was served.
+    /// Opens a file on `server`, and then starts a background task that keeps writing to it.
     pub(super) async fn start(
         credentials: Credentials,
         server: SocketAddr,
@@ -50,7 +50,8 @@ impl ContinuousWriter {
                 {
                     served.send_replace(asked);
                 } else if let Ok(Ok(again)) = timeout(ANSWER_TIMEOUT, open(&client, server, &share)).await {
-                    // The connection or the open is gone, but the node still serves a new connection.
+                    // The write failed, but the node let us reconnect and open the file again, so it still
+                    // counts as serving.
                     opened = again;
                     served.send_replace(asked);
                 }

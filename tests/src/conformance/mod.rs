@@ -34,13 +34,15 @@ use crate::{cluster::ClusterOptions, proxy::Mode, samba::SambaTools};
 /// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The servers with Holdfast. The controls are derived from these options.
+    /// The options of the cluster that runs Holdfast. The servers for the control runs, which have no
+    /// Holdfast, are derived from these options.
     pub cluster: ClusterOptions,
-    /// How many faults one test may cause. If there are several, killed nodes are started again.
+    /// The maximum number of faults to inject during one test. If it is greater than one, killed nodes are
+    /// restarted.
     pub kills: usize,
     /// The names of the tests.
     pub tests: Vec<String>,
-    /// The modes for servers with Holdfast.
+    /// The proxy modes in which each test is run against the cluster with Holdfast.
     pub modes: Vec<Mode>,
     /// Number of tests that run at the same time.
     pub jobs: usize,
@@ -53,9 +55,9 @@ pub struct Options {
 pub struct Matrix {
     /// Samba's version.
     pub smbd: String,
-    /// Every test in every mode.
+    /// The result of each test in each mode.
     pub cells: Vec<Cell>,
-    /// Which promises were kept.
+    /// The guarantees of Holdfast that this run checked, and whether each of them held.
     pub promises: Vec<Promise>,
 }
 
@@ -82,7 +84,8 @@ pub async fn run(options: &Options, mut progress: impl FnMut(&Cell, usize)) -> M
     Matrix { smbd, cells, promises }
 }
 
-/// The columns of the matrix: first the controls that these modes need, then one column for each mode.
+/// Returns the columns of the result matrix. The control runs without Holdfast come first, followed by one
+/// column with Holdfast for each of `modes`.
 fn columns(modes: &[Mode]) -> Vec<Column> {
     let mut columns = vec![Column { servers: Servers::Alone, mode: Mode::Pin }];
     if modes.contains(&Mode::Kill) {

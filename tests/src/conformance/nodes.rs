@@ -1,4 +1,4 @@
-//! New servers for one test.
+//! Starts a fresh set of servers for each conformance test, and injects faults into them.
 
 use std::{
     sync::{Arc, Mutex as SyncMutex},
@@ -40,7 +40,7 @@ pub(super) struct Nodes {
     pub(super) cluster: Arc<Mutex<Cluster>>,
     /// Whether killed nodes are started again.
     come_back: bool,
-    /// Nodes that are being started again.
+    /// The background tasks that restart killed nodes.
     restarts: Arc<SyncMutex<JoinSet<Result<()>>>>,
     /// When a node was cut off.
     cut_off_at: Arc<SyncMutex<Option<Instant>>>,
@@ -60,8 +60,9 @@ impl Nodes {
         };
         Ok(Self {
             cluster: Arc::new(Mutex::new(Cluster::start(options).await?)),
-            // Killed nodes are restarted only with Holdfast, because only the sidecars report when a node is
-            // down. The control fails at the first reclaim anyway.
+            // A restart first waits until the sidecars report the killed node as down, so it works only with
+            // Holdfast. A cluster without Holdfast needs no restart, because the test fails at its first
+            // reclaim.
             come_back: run.kills > 1 && servers == Servers::Protected,
             restarts: Arc::default(),
             cut_off_at: Arc::default(),

@@ -7,7 +7,7 @@ use crate::{
     smb_client::NtStatus,
 };
 
-/// The log of a test's proxy.
+/// The events that the proxy logged during one test. They show to which nodes the client was connected.
 #[derive(Clone, Debug, Default)]
 pub struct Path(pub Vec<Event>);
 
@@ -18,7 +18,7 @@ pub struct TreeConnectBeside {
     pub connection: usize,
     /// The node that got the request.
     pub backend: usize,
-    /// The answer; `None` if there was none.
+    /// The status with which the node responded to the tree connect, or `None` if it did not respond.
     pub status: Option<NtStatus>,
 }
 

@@ -10,10 +10,10 @@ use crate::{cluster::Clustering, proxy::Mode, smb_client::NtStatus};
 /// The status with which a node refuses a tree connect while another node serves the share.
 const SERVED_ELSEWHERE: NtStatus = NtStatus::SHARE_UNAVAILABLE;
 
-/// A promise, and whether it was kept.
+/// A guarantee of Holdfast, and whether the test results confirm it.
 #[derive(Clone, Debug)]
 pub struct Promise {
-    /// The promise.
+    /// The wording of the promise, as shown in the report.
     pub text: String,
     /// The result in a few words.
     pub seen: String,
@@ -27,7 +27,8 @@ impl Promise {
         self.broken.is_empty()
     }
 
-    /// The promise that `wanted` holds for each of these cells. `None` if there are no cells.
+    /// Builds a promise that counts as kept if every test result in `cells` satisfies `wanted`. Returns
+    /// `None` if `cells` is empty.
     fn of_each(
         text: &str,
         cells: &[&Cell],
@@ -40,7 +41,7 @@ impl Promise {
     }
 }
 
-/// All promises that this run has tested.
+/// Checks the test results in `cells` against each promise to which they are relevant.
 pub(super) fn check(cells: &[Cell], clustering: Clustering) -> Vec<Promise> {
     let seen = Results { cells, clustering };
     let mut promises = vec![
@@ -101,7 +102,8 @@ impl<'a> Results<'a> {
         self.all_prove(mode, &RECLAIM_TESTS, &format!("every reclaim test {what}"))
     }
 
-    /// The promise that the given tests pass, and that the mode's failover really takes place.
+    /// Checks that each of `tests` passed in `mode`, and really went through the failover that `mode` is
+    /// meant to cause.
     fn all_prove(&self, mode: Mode, tests: &[&str], what: &str) -> Option<Promise> {
         let cells = self.cells_of(Column { servers: Servers::Protected, mode }, |test| tests.contains(&test));
         let returns: usize = cells.iter().map(|cell| cell.path.returns()).sum();
@@ -111,7 +113,7 @@ impl<'a> Results<'a> {
         Promise::of_each(&format!("{mode}: {what}"), &cells, Cell::proves, seen)
     }
 
-    /// The promise that a test that passes on a single `smbd` also passes with Holdfast.
+    /// Checks that every test that passes on a single plain `smbd` also passes with Holdfast in `mode`.
     fn as_alone(&self, mode: Mode) -> Option<Promise> {
         let alone = self.cells_of(Column { servers: Servers::Alone, mode: Mode::Pin }, |_| true);
         let passes_alone =
@@ -119,9 +121,9 @@ impl<'a> Results<'a> {
         let mut cells = self.cells_of(Column { servers: Servers::Protected, mode }, passes_alone);
         let mut text = format!("{mode}: what passes on one smbd alone passes");
         if self.clustering == Clustering::Separate {
-            // Exclude the tests in which a client stays connected to the old node. That node keeps the share,
-            // so these tests cannot pass. `one_serving_node` checks that the other node refuses their tree
-            // connects.
+            // With separate servers, a share cannot move while a client is still connected to it. Tests that
+            // use the share on two nodes at once therefore cannot pass, so exclude them here.
+            // `one_serving_node` checks that the second node refuses their tree connects.
             let all = cells.len();
             cells.retain(|cell| cell.path.tree_connects_beside().is_empty());
             if cells.len() < all {
@@ -161,8 +163,8 @@ impl<'a> Results<'a> {
         for cell in &cells {
             for beside in cell.path.tree_connects_beside() {
                 match beside.status {
-                    // A missing status counts as a refusal. If the client names a previous session, the node
-                    // resets the connection instead of responding.
+                    // A tree connect without a response also counts as refused. If the client has named a
+                    // previous session in its session setup, the node refuses by resetting the connection.
                     Some(SERVED_ELSEWHERE) | None => refused += 1,
                     Some(status) => broken.push(format!(
                         "{}: node {} answered the tree connect of c{} with {}",
@@ -182,7 +184,7 @@ impl<'a> Results<'a> {
     }
 }
 
-/// One line about a cell that contradicts a promise.
+/// Describes in one line a test result that violates a promise.
 fn why(cell: &Cell) -> String {
     let Cell { test, column, outcome, path, .. } = cell;
     let reason = cell.reason.lines().next().unwrap_or("no reason given");

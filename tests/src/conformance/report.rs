@@ -9,7 +9,8 @@ use super::{
 };
 use crate::proxy::Event;
 
-/// A table with a row for each test and a column for each mode. A pass without a failover is in parentheses.
+/// Builds a table with a row for each test and a column for each mode. If a test passed without going through
+/// the intended failover, its outcome is shown in parentheses.
 pub fn table(matrix: &Matrix) -> Table {
     let columns = distinct(matrix.cells.iter().map(|cell| cell.column));
     let mut table = Table::new();
@@ -57,7 +58,7 @@ pub fn document(matrix: &Matrix) -> Value {
     })
 }
 
-/// Each value once, in the order of its first occurrence.
+/// Removes duplicates from `values`, keeping the first occurrence of each value.
 fn distinct<T: PartialEq>(values: impl Iterator<Item = T>) -> Vec<T> {
     let mut distinct = Vec::new();
     for value in values {

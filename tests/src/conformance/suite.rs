@@ -1,4 +1,4 @@
-//! The tests that Holdfast's promises are about.
+//! Lists of the `smbtorture` tests that exercise Holdfast's guarantees.
 
 /// The common prefix of the durable handle suites.
 pub const SUITES: &str = "smb2.durable-";

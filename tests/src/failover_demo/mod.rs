@@ -1,7 +1,8 @@
 //! A failover with measured times, for the demo and the benchmark.
 //!
-//! The first victim serves the client *and* leads the cluster. So an election, failure detection, the placing
-//! of the orphans and the reclaim all have to happen before the client has its files back.
+//! The first node to be killed serves the client *and* is the Raft leader. The measured time therefore
+//! includes every step: electing a new leader, detecting the failure, taking over the dead node's opens, and
+//! reclaiming them.
 
 mod playground;
 mod timeline;
@@ -28,7 +29,8 @@ use crate::{
 /// A cluster, and a client with open files on one node.
 #[derive(Debug)]
 pub struct FailoverDemo {
-    // This field is dropped first, so that no simulated server outlives its sidecar.
+    // This field is declared before `cluster` so that it is dropped first. Any simulated SMB servers in it
+    // then stop before their sidecars do.
     client: DemoClient,
     cluster: Cluster,
     /// The node that currently serves the client. It will be killed next.
@@ -51,7 +53,7 @@ pub struct DemoResult {
     pub victim: usize,
     /// The node on which the client reclaimed its files.
     pub survivor: usize,
-    /// The steps in their order, each with its time since the SIGKILL.
+    /// The steps of the failover in order, each with the time that had passed since the node was killed.
     pub phases: Vec<(&'static str, Duration)>,
     /// The files that the client had open.
     pub files: Vec<ReclaimedFile>,
@@ -96,7 +98,8 @@ impl FailoverDemo {
         Ok(Self { client, serving, standby: (serving + 1) % cluster.len(), cluster })
     }
 
-    /// Disconnects the client, restarts the last victim, and opens the files again on the current leader.
+    /// Prepares for another failover: disconnects the client, restarts the node that was killed, and opens
+    /// the files again on the current leader.
     ///
     /// # Errors
     /// Those of [`FailoverDemo::start`].
@@ -152,8 +155,8 @@ impl FailoverDemo {
     /// Starts every sidecar and SMB server that was killed or has self-fenced.
     async fn restart_nodes(&mut self) -> Result<()> {
         self.cluster.start_all().await?;
-        // Wait for every sidecar explicitly. Without Samba, the restart waits only for a leader, which the
-        // other two nodes already have.
+        // Wait until every sidecar knows the leader. Without Samba, `start_all` waits only until the cluster
+        // has a leader, which can be true before the restarted node is ready.
         for node in 0..self.cluster.len() {
             self.cluster
                 .wait_until("a sidecar with a leader", node, |status| status.leader.is_some())

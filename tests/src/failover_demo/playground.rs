@@ -1,4 +1,5 @@
-//! `demo --keep`: the cluster and its client keep running, for commands from another terminal.
+//! Implements `demo --keep`, which leaves the cluster and its client running so that the user can try
+//! commands from another terminal.
 //!
 //! A temporary directory holds two scripts. `holdfast` queries the node that is never killed. `kill-node`
 //! sends SIGUSR1 to the demo, which then kills the serving node and measures the failover.
@@ -25,8 +26,8 @@ use crate::{
 /// How long a killed node stays down, so that the user can look at a degraded cluster.
 const RESTART_DELAY: Duration = Duration::from_secs(10);
 
-/// Restarts the killed node, prints the commands to try, and serves them until SIGTERM or SIGHUP, or until
-/// the future is dropped.
+/// Restarts the killed node, and prints commands for the user to try. Then keeps the cluster running and
+/// handles `kill-node` requests, until SIGTERM or SIGHUP arrives or the future is dropped.
 ///
 /// # Errors
 /// If the scripts cannot be written, or a node cannot be killed or restarted.
@@ -68,9 +69,9 @@ pub async fn keep_running(mut demo: FailoverDemo) -> Result<()> {
     }
 }
 
-/// Kills the serving node, and prints the result. On a busy machine, the other nodes can self-fence at any
-/// time. If that happens before the kill, they are restarted. If it happens afterwards, the client's lost
-/// connection causes another failover.
+/// Kills the serving node, and prints the result of the failover. On a busy machine, the other nodes can
+/// self-fence at any time, so any stopped node is restarted first. If the new serving node self-fences later,
+/// the client loses its connection and the caller starts another failover.
 async fn fail_over(demo: &mut FailoverDemo) -> Result<()> {
     demo.restart_nodes().await?;
     match demo.kill_and_reclaim().await {

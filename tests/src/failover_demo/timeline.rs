@@ -11,7 +11,8 @@ use tonic::transport::Channel;
 
 use crate::cluster::node_id;
 
-/// How often the survivor's status is polled. This is the resolution of the first two phases.
+/// How often the surviving node's status is polled. This limits how precisely we can time the election and
+/// the moment at which the dead node is declared down.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Polls the survivor's status until it is dropped, and records when the status changed.
@@ -20,7 +21,7 @@ pub(super) struct StatusWatch {
     _task: JoinSet<()>,
 }
 
-/// When the survivor first reported each step.
+/// When each step of the failover first appeared in the surviving node's status.
 #[derive(Clone, Copy, Default)]
 struct Observed {
     new_leader: Option<Instant>,
@@ -54,7 +55,8 @@ impl StatusWatch {
         Self { observed, _task: task }
     }
 
-    /// Combines the observations with the client's times, all counted from `killed`.
+    /// Returns the steps of the failover, each with its time since `killed`. The polled steps are followed by
+    /// the two that the client has timed: `connected` and `reclaimed`.
     pub(super) fn phases(
         self,
         killed: Instant,

@@ -10,7 +10,8 @@ use std::time::Duration;
 use super::{DemoResult, FailoverDemo};
 use crate::cluster::node_id;
 
-/// The recording pauses this long for the reader. The steps of a failover keep their measured times.
+/// How long the SVG animation pauses between sections, to give the viewer time to read. The steps of a
+/// failover are instead played at their measured speed.
 const READING_PAUSE: Duration = Duration::from_millis(1500);
 
 /// How long the recording shows the whole text before it repeats.
@@ -30,7 +31,7 @@ const GREEN: &str = "#62c898";
 #[derive(Debug, Default)]
 pub struct Transcript {
     lines: Vec<Line>,
-    /// When the recording shows the next line.
+    /// The time at which the next line will appear, counted from the start of the SVG animation.
     now: Duration,
 }
 
@@ -146,8 +147,8 @@ mod tests {
         let svg = transcript.svg();
 
         assert!(svg.contains("a&lt;b&gt;&amp;c"), "{svg}");
-        // The animation lasts until the last step, plus the reading pause and the final pause. The steps are
-        // in rows 4 and 5.
+        // The animation lasts 12.5 s: 1 s until the last step, plus `READING_PAUSE` and `FINAL_PAUSE`. The
+        // two steps, in rows 4 and 5, therefore appear after 2% and 8% of that time.
         assert!(svg.contains("animation:12.50s"), "{svg}");
         assert!(svg.contains("@keyframes l4{0%{opacity:0}2.00%,"), "{svg}");
         assert!(svg.contains("@keyframes l5{0%{opacity:0}8.00%,"), "{svg}");

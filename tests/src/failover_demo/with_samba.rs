@@ -113,7 +113,8 @@ impl SambaClient {
         }
     }
 
-    /// Responds to a break by closing its file, so that the other client need not wait. Returns the path.
+    /// Responds to an oplock or lease break by closing the affected file, so that the client that caused the
+    /// break need not wait. Returns the file's path.
     pub(super) async fn close_after(&mut self, notification: Break) -> Option<String> {
         let position = self.files.iter().position(|DescribedFile { file, .. }| match notification {
             Break::Oplock { file_id, .. } => file.open.file_id() == file_id,
@@ -126,7 +127,7 @@ impl SambaClient {
     }
 }
 
-/// The opens, each with its description.
+/// Returns the files that the demo's client opens, each with the description that the demo prints for it.
 fn planned_opens() -> [(PlannedOpen, &'static str); 3] {
     let leased = |path| CreateRequest::new(path).with_lease(Lease::request(LeaseState::READ_WRITE_HANDLE));
     let text = |text: &str| Some(text.as_bytes().to_vec());

@@ -21,7 +21,7 @@ use crate::{
 /// lease is still valid.
 const EXPIRY_CHECK_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// A server for each node, and a client with open files.
+/// A simulated SMB server for each node, and a simulated client with its open files.
 #[derive(Debug)]
 pub(super) struct SimulatedSmb {
     servers: Vec<SmbServer>,

@@ -1,4 +1,5 @@
-//! A guest with its own kernel, attached to the bridge in this thread's network namespace.
+//! Runs a User Mode Linux guest, whose kernel acts as the SMB client. The guest is attached to the bridge in
+//! the calling thread's network namespace.
 
 use std::{
     env, fs,
@@ -63,7 +64,8 @@ pub struct Guest {
     mounts: u32,
 }
 
-/// A mount of the share. It has its own address, ClientGuid and cache, like a PC of its own.
+/// An SMB mount in the guest. Each mount has its own IP address, `ClientGuid` and cache, so it behaves like a
+/// separate PC.
 #[derive(Clone, Debug)]
 pub struct Mount {
     /// The mount point in the guest.
@@ -147,7 +149,7 @@ impl Guest {
         Ok(Mount { path, address })
     }
 
-    /// All SMB requests of the guest so far.
+    /// Reads from the packet capture all SMB requests that the guest has sent so far, with their results.
     pub fn wire(&self) -> Result<Vec<Exchange>> {
         Ok(wire::exchanges(&fs::read(self.dir.path().join("capture"))?))
     }
@@ -164,7 +166,7 @@ impl Guest {
 pub struct Process(BufReader<TcpStream>);
 
 impl Process {
-    /// Runs statements, and returns the value of a final expression.
+    /// Runs Python statements in this process. If the last statement is an expression, returns its value.
     pub async fn run(&mut self, statements: &str) -> Result<Value> {
         self.attempt(statements).await?.map_err(|error| anyhow!("{statements}: {error}"))
     }

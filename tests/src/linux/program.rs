@@ -23,7 +23,8 @@ pub enum Program {
 }
 
 impl Program {
-    /// The programs whose opens can be durable.
+    /// The programs that work with ordinary durable handles. `SharedSqlite` is left out because it needs
+    /// persistent handles.
     pub const USUAL: [Self; 6] =
         [Self::Sqlite, Self::Git, Self::Rsync, Self::Fio, Self::LoopDevice, Self::LibreOffice];
 }

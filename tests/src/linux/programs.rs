@@ -20,7 +20,7 @@ use super::wire::Exchange;
 use super::{Fault, Guest, Kernel, Mount, Process, Service};
 use crate::{cluster::ClusterOptions, samba::SHARE};
 
-/// The pause between two steps of a program, and after an error.
+/// How long a program pauses after a successful step. After a failed step, it pauses for `PAUSE_AFTER_ERROR`.
 const PAUSE: Duration = Duration::from_millis(100);
 const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(1);
 
@@ -42,7 +42,7 @@ pub struct Options {
     pub mount_options: String,
     /// The programs to run. Each gets its own mount.
     pub programs: Vec<Program>,
-    /// The faults, in their order.
+    /// The faults to inject, in order.
     pub faults: Vec<Fault>,
     /// The directory in which the logs and the captured requests are saved if a program sees an error.
     pub evidence: PathBuf,
@@ -108,7 +108,8 @@ async fn work(options: &Options, service: &mut Service, guest: &mut Guest) -> Re
     })
 }
 
-/// Injects the faults, and returns the locks and caches that an idle client has silently lost.
+/// Injects the faults one after another, while an additional client sits idle with open files. Returns a
+/// description of each lock or cache that this client lost without getting an error.
 async fn inject_faults(
     options: &Options,
     service: &mut Service,
@@ -136,7 +137,8 @@ async fn inject_faults(
     Ok(losses)
 }
 
-/// Waits until each program has begun and completed a step.
+/// Waits until every program has either given up, or successfully completed a step that began after this
+/// call.
 async fn until_all_work(users: &[User]) {
     let since = Instant::now();
     while users.iter().any(|user| user.last_success_began_at.get() < since && !user.has_given_up.get()) {
@@ -173,8 +175,9 @@ impl User {
     }
 
     async fn work(&self, process: &mut Process, is_over: &Cell<bool>) -> Result<()> {
-        // A background write can fail between two steps and make the second step fail. The search for a
-        // failure's cause therefore starts at the end of the previous step.
+        // The start of the period in which we search the packet capture if a step fails. The period begins
+        // when the previous step ends, because a background write can fail between two steps and make the
+        // second step fail.
         let mut window_began_at = SystemTime::now();
         let mut failing_since: Option<Instant> = None;
         while !is_over.get() && !self.has_given_up.get() {

@@ -31,8 +31,8 @@ pub(super) enum Cause {
     NotSent,
 }
 
-/// The statuses that occur in normal operation too. The three numeric values are NO_MORE_FILES,
-/// OBJECT_PATH_NOT_FOUND and CANNOT_DELETE (for a read-only file).
+/// Response statuses that also occur in normal operation, and so do not indicate a server fault. The three
+/// numeric values are `NO_MORE_FILES`, `OBJECT_PATH_NOT_FOUND` and `CANNOT_DELETE` (for a read-only file).
 const ORDINARY: [NtStatus; 9] = [
     NtStatus::SUCCESS,
     NtStatus::MORE_PROCESSING_REQUIRED,
@@ -50,8 +50,8 @@ const ORDINARY: [NtStatus; 9] = [
 const TRY_AGAIN: [&str; 4] = ["EAGAIN", "temporarily unavailable", "EIO", "SQLITE_IOERR"];
 
 impl Cause {
-    /// Returns the cause that one request of a failed step points to, if any. `later` holds the step's
-    /// subsequent requests.
+    /// Checks whether `request`, which was sent during a program's failed step, explains the failure. Returns
+    /// the cause if it does. `later` holds the requests that followed in the same step.
     fn shown_by(request: &Exchange, later: &[&Exchange], error: &str, marks_replays: bool) -> Option<Self> {
         // No program waits for a CLOSE or an ECHO, so these cannot have caused the error.
         if ["CLOSE", "ECHO"].contains(&request.command) {
@@ -94,8 +94,8 @@ impl FailedStep {
     /// Looks for the cause of the failure in `wire`, which holds the requests of the program's mount.
     pub(super) fn find_cause(&mut self, wire: &[&Exchange]) {
         let during = Vec::from_iter(wire.iter().copied().filter(|request| self.window.contains(&request.at)));
-        // Linux 6.1 retries reads and writes without the replay flag. Linux 7.2 sets the flag, so there an
-        // unflagged request is not a retry.
+        // Find out whether this kernel sets the replay flag on retries. Linux 7.2 does, so a request without
+        // the flag is never a retry. Linux 6.1 retries reads and writes without setting the flag.
         let marks_replays = wire.iter().any(|request| request.is_replay);
         let shown = during.iter().enumerate().filter_map(|(position, &request)| {
             Some((
@@ -125,7 +125,7 @@ fn is_refused(exchange: &Exchange) -> bool {
     exchange.status.is_some_and(|status| status != NtStatus::SUCCESS)
 }
 
-/// What one program has seen.
+/// The results of one program during a run.
 #[derive(Debug)]
 pub(super) struct Outcome {
     pub(super) program: Program,

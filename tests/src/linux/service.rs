@@ -27,8 +27,8 @@ pub enum Fault {
     Drain,
 }
 
-/// A cluster as a real client sees it. The thread must have [entered a
-/// network](crate::machines::enter_network).
+/// A cluster that clients reach through one public IP address. The thread that starts it must first have
+/// called [`enter_network`](crate::machines::enter_network).
 #[derive(Debug)]
 pub struct Service {
     /// The file servers.
@@ -63,8 +63,8 @@ impl Service {
         guest.mount(Machine::free_address(), &self.cluster.credentials(), options).await
     }
 
-    /// Injects a fault into the node that holds the public address, waits until the address has moved, and
-    /// returns that node.
+    /// Injects a fault into the node that holds the public address, and waits until another node has the
+    /// address. Returns the index of the node that suffered the fault.
     pub async fn inject(&mut self, fault: Fault) -> Result<usize> {
         let node = self.node_with_address(None).await?;
         match (fault, self.cluster.ctdbd(node)) {
@@ -83,7 +83,7 @@ impl Service {
         Ok(node)
     }
 
-    /// Ends a fault, and waits until the node could take over.
+    /// Undoes `fault` on `node`, and waits until all nodes are ready to take over clients again.
     pub async fn repair(&mut self, node: usize, fault: Fault) -> Result<()> {
         match (fault, self.cluster.ctdbd(node)) {
             (Fault::Drain, Some(ctdbd)) if !self.cluster.has_holdfast() => drop(ctdbd.ask("enable").await),
@@ -97,9 +97,10 @@ impl Service {
         self.until_all_could_serve().await
     }
 
-    /// Waits until the other ctdbds have noticed that a node is gone. A ctdbd rejects a restarted peer while
-    /// it still has the old connection, and the two can then reset each other's connections for minutes. A
-    /// real machine never reboots fast enough to cause this.
+    /// Waits until the surviving `ctdbd`s have noticed that `node` is gone, so that it can be restarted
+    /// safely. A `ctdbd` that still has its old connection to a restarted peer rejects the new connection,
+    /// and the two daemons can then reset each other's connections for minutes. A real machine never reboots
+    /// fast enough to cause this.
     async fn until_ctdb_has_lost(&self, node: usize) -> Result<()> {
         let survivors = (0..self.machines.len()).filter(|other| *other != node);
         for ctdbd in survivors.filter_map(|other| self.cluster.ctdbd(other)) {

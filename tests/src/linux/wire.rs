@@ -15,7 +15,8 @@ use memchr::memmem;
 
 use crate::{samba::SMB_PORT, smb_client::NtStatus};
 
-/// ProtocolId and StructureSize (MS-SMB2 2.2.1).
+/// The bytes with which every SMB2 header begins: the fields `ProtocolId` and `StructureSize` (MS-SMB2
+/// 2.2.1).
 const HEADER_START: &[u8] = b"\xFESMB\x40\0";
 const HEADER_LEN: usize = 64;
 
@@ -45,7 +46,7 @@ const COMMANDS: [(&str, Option<usize>); 19] = [
     ("OPLOCK_BREAK", None),
 ];
 
-/// A request, and what became of it.
+/// A captured SMB request, together with the status of its response.
 #[derive(Clone, Debug)]
 pub struct Exchange {
     /// When the request was sent.
@@ -92,7 +93,7 @@ impl fmt::Display for Exchange {
     }
 }
 
-/// Seconds since 1970.
+/// Converts `at` to seconds since the Unix epoch.
 pub(super) fn seconds(at: SystemTime) -> f64 {
     at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs_f64()
 }

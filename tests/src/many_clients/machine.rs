@@ -27,7 +27,7 @@ const PROPAGATION_TIMEOUT: Duration = Duration::from_millis(100);
 pub(super) struct Machine {
     client: Client,
     pub(super) session: Session,
-    /// `\\ADDRESS\share`.
+    /// The UNC path of the share, in the form `\\ADDRESS\share`.
     share: String,
     opens: Vec<GrantedOpen>,
 }
@@ -43,8 +43,8 @@ impl Machine {
     ) -> Result<Self, SmbError> {
         let session = client.connect(server).await?;
         let tree = session.tree_connect(share).await?;
-        // An open's number determines its kind. Number the opens across all clients, so that the kinds vary
-        // even if each client has only one file.
+        // `PlannedOpen::numbered` derives the kind of handle from the number that it is given. Number the
+        // opens across all clients, so that the kinds vary even if each client has only one file.
         let mut opens = Vec::new();
         for open in 0..opens_each {
             opens.push(PlannedOpen::numbered("file", number * opens_each + open).open(&tree).await?);
@@ -93,8 +93,8 @@ impl Machine {
         (self, reconnect)
     }
 
-    /// Sets up a session, connects to the share, and reclaims the files that are still missing. After an
-    /// error, another attempt may succeed.
+    /// Makes one attempt to set up a session, connect to the share and reclaim the client's opens. The caller
+    /// may retry after an error.
     async fn reclaim_all(
         &mut self,
         server: SocketAddr,

@@ -1,5 +1,5 @@
-//! Many clients, each with its own connection and `smbd` process. Their node dies, and all of them reconnect
-//! to the next node at the same moment.
+//! A load test with many clients, each with its own connection and `smbd` process. Their node is killed, and
+//! all of them reconnect to the next node at the same moment.
 //!
 //! Before the node dies, each client repeatedly connects to the share and disconnects, as programs that
 //! search for files do. In both phases, the load on one sidecar grows with the number of clients. This load
@@ -63,7 +63,7 @@ pub struct Options {
     pub clients: usize,
     /// The number of files that each client has open.
     pub opens_each: usize,
-    /// How long the clients connect to the share again and again before a node dies.
+    /// How long the clients generate load with repeated tree connects before their node is killed.
     pub entering: Duration,
     /// The number of nodes to kill, one after the other. The first victim is a follower, whose clients
     /// reconnect to the leader. The second victim is that leader.
@@ -103,8 +103,8 @@ pub async fn run(mut options: Options) -> Result<Report> {
             let before = BTreeSet::from_iter(cluster.smbd(home).processes());
             let others = before.len() + cut_off - machines.len();
             join_all(machines.iter().map(|machine| machine.session.drop_connection())).await;
-            // Count only the processes that existed before, because the first disconnect starts Samba's
-            // scavenger.
+            // Wait until the clients' `smbd` processes have exited. Count only processes that existed before
+            // the disconnects, because the first disconnect makes Samba start a new process, the scavenger.
             let left = || cluster.smbd(home).processes().iter().filter(|pid| before.contains(pid)).count();
             wait::until!(left() <= others, "the exit of smbd's children");
         }
@@ -119,8 +119,8 @@ pub async fn run(mut options: Options) -> Result<Report> {
             ));
         }
         let worked_before = processor_times(&cluster, next, &survivors);
-        // Reaping hundreds of processes takes a while. `block_in_place` lets the clients keep running
-        // meanwhile.
+        // Killing the node blocks until hundreds of processes have been reaped, so use `block_in_place` to
+        // keep the clients' tasks running meanwhile.
         if !is_control {
             block_in_place(|| cluster.kill(home))?;
         }
@@ -131,8 +131,8 @@ pub async fn run(mut options: Options) -> Result<Report> {
                 machines.push(machine);
                 reconnects.push(reconnect);
             }
-            // Restart any `smbd` that has self-fenced, as a service manager would. The loss of the lease is
-            // still counted below.
+            // Restart any `smbd` that was killed because its service lease expired, as a service manager
+            // would. The expiry is still reported in `leases_lost` below.
             cluster.restart_self_fenced().await;
         }
         let worked = processor_times(&cluster, next, &survivors);
@@ -189,7 +189,8 @@ async fn gather(cluster: &Cluster, home: usize, options: &Options) -> Result<Vec
     machines.context("a client cannot open its files")
 }
 
-/// Lets every client connect to the share again and again. Returns how many lost their connections.
+/// Makes every client repeat tree connects for the duration `entering`. Returns how many clients have lost
+/// their connections.
 async fn enter_again(machines: &mut Vec<Machine>, entering: Duration) -> usize {
     let until = Instant::now() + entering;
     let mut busy: JoinSet<Machine> = machines.drain(..).map(|machine| machine.enter_until(until)).collect();
@@ -199,7 +200,8 @@ async fn enter_again(machines: &mut Vec<Machine>, entering: Duration) -> usize {
     machines.iter().filter(|machine| machine.is_cut_off()).count()
 }
 
-/// The share that only the watchers of a node use.
+/// Returns the name of the share reserved for the watchers of `node`, the clients that check whether that
+/// node keeps serving.
 fn share_of_watchers(node: usize) -> String {
     format!("watched-{node}")
 }
@@ -213,7 +215,7 @@ struct WatchedNode {
     node: usize,
     /// The node's incarnation when the watch began.
     incarnation: Option<u64>,
-    /// One open file for each watcher.
+    /// One open file for each of the clients that check whether this node keeps serving.
     files: Vec<Opened>,
 }
 
@@ -233,7 +235,8 @@ impl Watch {
         Ok(Self { nodes: watched })
     }
 
-    /// The nodes that have lost their leases, and those that do not serve their watchers any more.
+    /// Ends the watch. Returns the nodes that have lost their service leases since it began, or on which the
+    /// watching clients can no longer close their files.
     async fn end(&self, cluster: &Cluster) -> Vec<usize> {
         let mut lost = Vec::new();
         for WatchedNode { node, incarnation: before, files } in &self.nodes {

@@ -15,7 +15,7 @@ use crate::{
 pub struct Reconnect {
     /// Number of the client's files.
     pub opens: usize,
-    /// When the client had a session on another node.
+    /// When the client's session setup on the new node succeeded.
     pub logged_in: Option<Duration>,
     /// When the client's tree connect succeeded.
     pub connected: Option<Duration>,
@@ -34,22 +34,23 @@ pub struct Reconnect {
 pub struct NodeDeath {
     /// Whether the node led the cluster. `None` without Holdfast.
     pub leads: Option<bool>,
-    /// The time from the signal until the node was declared down. Zero without Holdfast.
+    /// The time from killing the node until the cluster declared it down. Zero without Holdfast.
     pub down_after: Duration,
-    /// Clients that lost their connections before the kill.
+    /// The number of clients that lost their connections before the node was killed.
     pub cut_off_before: usize,
-    /// Clients that lost their connections again after they were back.
+    /// The number of clients that lost their new connections after they had reclaimed their files.
     pub cut_off_after: usize,
-    /// Other nodes that lost their leases or did not continue to serve their clients.
+    /// The surviving nodes that lost their service leases or stopped serving their clients.
     pub leases_lost: Vec<usize>,
     /// How each client reconnected.
     pub reconnects: Vec<Reconnect>,
-    /// Processor time of the clients, of the next node's `smbd`, and of the surviving sidecars.
+    /// The processor time used during the reconnects by the clients, by the `smbd` to which they reconnected,
+    /// and by the surviving sidecars, in that order.
     pub worked: [Duration; 3],
 }
 
 impl NodeDeath {
-    /// Number of lost connections to nodes that were alive.
+    /// Returns how often a client lost its connection to a node that had not been killed.
     pub fn cut_off(&self) -> usize {
         let again: usize = self.reconnects.iter().map(|client| client.cut_off).sum();
         self.cut_off_before + self.cut_off_after + again
@@ -62,12 +63,13 @@ impl NodeDeath {
         self.reconnects.iter().map(of_client).sum()
     }
 
-    /// Clients that gave up.
+    /// Returns the number of clients that gave up trying to reconnect.
     pub fn away(&self) -> usize {
         self.reconnects.iter().filter(|client| client.back.is_none()).count()
     }
 
-    /// Whether every open was kept.
+    /// Whether all clients got all their opens back, and no surviving node lost a connection or its service
+    /// lease.
     pub fn all_kept(&self) -> bool {
         self.cut_off() == 0 && self.lost() == 0 && self.away() == 0 && self.leases_lost.is_empty()
     }
@@ -94,7 +96,7 @@ pub struct Report {
     pub opens: usize,
     /// The version of `smbd`.
     pub samba: Option<String>,
-    /// The result for each death.
+    /// One result for each time that a node was killed.
     pub deaths: Vec<NodeDeath>,
 }
 
@@ -112,8 +114,8 @@ impl Report {
         self.deaths.iter().all(NodeDeath::all_kept)
     }
 
-    /// For each death, how long the median client and the slowest client needed to reclaim all their files.
-    /// The times are in ms since the node was declared down.
+    /// For each killed node, returns how long the median client and the slowest client needed to reclaim all
+    /// their files. The times are in ms since the node was declared down.
     pub fn back_ms(&self) -> impl Iterator<Item = [f64; 2]> {
         self.deaths.iter().filter_map(|death| {
             let [.., (_, back)] = death.times();

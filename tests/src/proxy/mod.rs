@@ -40,7 +40,7 @@ use tokio::{
 use self::responses::Responses;
 use crate::{net, smb_client::NtStatus};
 
-/// Time limit for a node to accept a connection before the next one is tried.
+/// How long the proxy waits for a node to accept a connection before it tries the next node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum number of bytes forwarded at once.
@@ -78,7 +78,7 @@ impl fmt::Display for Mode {
     }
 }
 
-/// A fault.
+/// A fault that the proxy can inject into a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// SIGKILL of all processes of the node.
@@ -88,7 +88,7 @@ pub enum Fault {
         /// The source address of the connection, as the node sees it.
         peer: SocketAddr,
     },
-    /// The node continues, but cannot reach the other nodes.
+    /// The node keeps running, but cannot reach the other nodes.
     CutOff,
 }
 
@@ -118,7 +118,7 @@ pub enum Event {
     TreeConnect {
         /// The connection.
         connection: usize,
-        /// The answer.
+        /// The status of the node's response.
         status: NtStatus,
     },
     /// The client closed a connection.
@@ -228,7 +228,7 @@ impl Proxy {
 /// A connection that was routed and that the client has not closed.
 struct OpenConnection {
     backend: usize,
-    /// The source address that the node sees.
+    /// The source address of the proxy's connection to the node.
     peer: SocketAddr,
     /// A copy of the client's socket, used to detect a FIN that the connection's `Pump` has not read yet.
     client: OwnedFd,
@@ -236,8 +236,9 @@ struct OpenConnection {
     server: OwnedFd,
 }
 
-/// Makes all routing decisions, one at a time. The router stays locked while a fault is injected. The pumps
-/// only forward data.
+/// Decides to which node each connection goes, and when to inject a fault. A mutex serialises these
+/// decisions, and stays locked while a fault is injected. The data itself is forwarded by one `Pump` per
+/// connection.
 struct Router {
     mode: Mode,
     backends: Vec<SocketAddr>,
@@ -273,7 +274,8 @@ impl Router {
         }
     }
 
-    /// Handles connections that the client has closed already, but whose pumps have not reported it yet.
+    /// Handles each connection that the client has already closed, but whose forwarding task (`Pump`) has not
+    /// noticed the close yet.
     async fn act_on_unread_closes(&mut self) {
         let closed: Vec<usize> = self
             .open
@@ -287,7 +289,8 @@ impl Router {
     }
 
     async fn client_closed(&mut self, connection: usize) {
-        // The connection is missing if its close was already handled, or if its process was killed.
+        // The connection is no longer in `self.open` if its close was already handled, or if the server
+        // process behind it was killed. There is then nothing to do.
         let Some(OpenConnection { backend, peer, .. }) = self.open.remove(&connection) else {
             return;
         };
@@ -328,8 +331,8 @@ impl Router {
         self.log.note(Event::Fault { backend, fault });
         match fault {
             Fault::Kill => self.open.retain(|_, open| open.backend != backend),
-            // The killed process may have served several connections, so forget all that the server has
-            // closed.
+            // The killed process may have served several connections, so forget every connection whose server
+            // side is now closed.
             Fault::KillChild { .. } => self.open.retain(|_, open| !has_hung_up(&open.server)),
             Fault::CutOff => drop(self.cut_off.insert(backend)),
         }
@@ -413,7 +416,8 @@ impl Pump {
         let mut buffer = vec![0; BUFFER_LEN];
         while let Ok(len @ 1..) = from_client.read(&mut buffer).await {
             self.router.lock().await.act_on_unread_closes().await;
-            // If the server has closed the connection, `server_to_client` passes the close on to the client.
+            // A write error means that the server has closed the connection. Just stop forwarding, because
+            // `server_to_client` passes the close on to the client.
             if to_server.write_all(&buffer[..len]).await.is_err() {
                 break;
             }
@@ -425,7 +429,8 @@ impl Pump {
             to_server.forget();
             return;
         }
-        // Pass the close on only now, after the router has had its chance to kill the node.
+        // Only now tell the node that the client has closed the connection. If the close triggers a kill, the
+        // node must be dead before it can see the FIN.
         let _ = to_server.shutdown().await;
     }
 
@@ -459,7 +464,8 @@ mod tests {
 
     use super::*;
 
-    /// A node that sends its number on every connection.
+    /// A fake server that sends its node number to every client, so that a test can see where a connection
+    /// was routed.
     struct Node {
         address: SocketAddr,
         task: tokio::task::JoinHandle<()>,
@@ -491,8 +497,8 @@ mod tests {
             Box::pin(async move {
                 if fault == Fault::Kill {
                     task.abort();
-                    // The listener may stay open for a moment: a process that another test has just forked
-                    // holds a copy of it.
+                    // Wait until connections are really refused. The listening socket can outlive the aborted
+                    // task for a moment, if another test has just forked a process that inherited it.
                     wait::until!(TcpStream::connect(address).await.is_err(), "a refused connection");
                 }
                 Ok(())
@@ -590,8 +596,8 @@ mod tests {
         assert_eq!(said(&proxy).iter().filter(|event| event.ends_with("cut off")).count(), 1);
     }
 
-    /// A client closes one connection and then sends data on another: the node must be dead when the data
-    /// arrives.
+    /// A client closes its connection to one node, which makes the proxy kill that node, and then sends data
+    /// to a second node. The first node must be dead before the data arrives.
     #[tokio::test]
     async fn no_data_is_forwarded_until_an_earlier_close_has_been_handled() {
         let first_node = node(0).await;

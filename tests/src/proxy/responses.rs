@@ -43,7 +43,7 @@ impl Responses {
     }
 }
 
-/// The status in a message header, if it answers a tree connect.
+/// Returns the status from an SMB2 header if the message is a tree connect response, and `None` otherwise.
 fn tree_connect_answer(header: &[u8]) -> Option<NtStatus> {
     let command = u16::from_le_bytes(*header.get(COMMAND_AT..)?.first_chunk()?);
     let status = u32::from_le_bytes(*header.get(STATUS_AT..)?.first_chunk()?);

@@ -1,4 +1,5 @@
-//! The databases of a running `smbd`, and images of the opens in them.
+//! Reads the databases of a running `smbd`, and captures the image of each durable open: a copy of the open's
+//! records.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +14,7 @@ use super::{SambaTools, Smbd};
 use crate::smb_client::{CreateRequest, LockElement, Tree};
 
 impl SambaTools {
-    /// The form of the records that this version stores.
+    /// Returns the layout of the database records in this version of Samba.
     ///
     /// # Panics
     /// If Holdfast does not support the version.
@@ -45,7 +46,8 @@ impl Smbd {
                 stored.into_iter().map(|RawRecord { key, value }| (RecordKey { database, key }, value)),
             );
         }
-        // Since 4.23, Samba keeps its replay cache in the same database, under longer keys.
+        // The record of an open has a 4-byte key. Skip longer keys, under which Samba 4.23 and later keep
+        // their replay cache in the same database.
         let is_open =
             |key: &RecordKey| key.database == Database::OpenGlobal && key.key.len() == size_of::<u32>();
         let opens = records.iter().filter(|(key, _)| is_open(key)).map(|(_, value)| value);
@@ -55,7 +57,8 @@ impl Smbd {
     }
 }
 
-/// Opens files with a byte-range lock each, and closes them again. Returns images of these opens.
+/// Opens a file for each of `requests` and takes a byte-range lock on it. Then copies the records of these
+/// opens into images, closes the files, and returns the images.
 ///
 /// # Panics
 /// If `smbd` refuses a request, or grants an open without durability.

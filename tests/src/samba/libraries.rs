@@ -32,7 +32,7 @@ const PUBLIC_LIBRARIES: [&str; 10] = [
     "libwbclient",
 ];
 
-/// The bytes of a changed library.
+/// The contents of a library after it has been patched, or the reason why patching failed.
 pub(super) type Changed = Result<Vec<u8>, Box<dyn std::error::Error + Send + Sync>>;
 
 /// Applies `change` to each of Samba's libraries, and writes the results into `to`. The command `ldd` must
@@ -56,7 +56,8 @@ pub(super) fn copy(
     Ok(())
 }
 
-/// Replaces a C string in one section by another of the same length.
+/// Returns a copy of `library` in which the C string `from` is replaced by `to` throughout the given ELF
+/// section. Both strings must have the same length.
 pub(super) fn replace(library: &[u8], section: &str, from: &str, to: &str) -> Changed {
     let constants = ElfFile64::<Endianness>::parse(library)?;
     let constants = constants.section_by_name(section).and_then(|section| section.file_range());
@@ -69,9 +70,10 @@ pub(super) fn replace(library: &[u8], section: &str, from: &str, to: &str) -> Ch
     Ok(changed)
 }
 
-/// Binds a library's calls to its own functions, by turning their relocations into relative relocations. The
-/// result needs `LD_BIND_NOW`, because with lazy binding the loader rejects relative relocations in the
-/// procedure linkage table.
+/// Patches a library so that calls to its own functions cannot be intercepted by a preloaded library. It does
+/// so by turning the relocations of these functions into relative relocations. The result must be loaded with
+/// `LD_BIND_NOW`, because with lazy binding the loader rejects relative relocations in the procedure linkage
+/// table.
 pub(super) fn bind(library: &[u8]) -> Changed {
     let file = ElfFile64::<Endianness>::parse(library)?;
     let endian = file.endian();

@@ -53,8 +53,8 @@ const ACCOUNTS_FOR_ROOT: [&str; 3] = ["daemon", "bin", "mail"];
 
 const PASSWORD: &str = "holdfast-secret";
 
-/// What all nodes of a cluster share. Dropping it removes its directory, so the nodes have to be dropped
-/// first.
+/// The resources that all `smbd`s of a test cluster share, such as the served directory and the users.
+/// Dropping this value deletes their files, so the `smbd`s must be dropped first.
 #[derive(Debug)]
 pub struct SambaSite {
     tools: SambaTools,
@@ -111,12 +111,12 @@ impl SambaSite {
         self.dir.path()
     }
 
-    /// The first user. All users have access to every node.
+    /// Returns the credentials of the first SMB user. They are valid on every node.
     pub fn credentials(&self) -> Credentials {
         Credentials::new(&self.accounts[0].name, PASSWORD)
     }
 
-    /// All users.
+    /// Returns the credentials of all SMB users.
     pub fn users(&self) -> impl ExactSizeIterator<Item = Credentials> {
         self.accounts.iter().map(|account| Credentials::new(&account.name, PASSWORD))
     }
@@ -258,13 +258,13 @@ pub struct SmbdOptions {
     pub env: Vec<(String, String)>,
     /// A fixed port to listen on. If it is set, each node gets its own IP address.
     pub port: Option<u16>,
-    /// The `ctdbd` of a clustered `smbd`.
+    /// The socket of the `ctdbd` to use. Setting it turns on `clustering = yes`.
     pub ctdbd_socket: Option<PathBuf>,
     /// Further global options, after the default ones.
     pub global_options: Vec<(String, String)>,
     /// Further options of all shares, after the default ones.
     pub share_options: Vec<(String, String)>,
-    /// Names of further shares of the same directory.
+    /// The names of additional shares that serve the same directory as the default share.
     pub more_shares: Vec<String>,
     /// Names of further shares, each with its own directory.
     pub shares_apart: Vec<String>,
@@ -301,7 +301,8 @@ pub enum DurabilityMode {
 }
 
 impl DurabilityMode {
-    /// The [lines](SmbdOptions::more_lines) that give a share this mode.
+    /// Returns the `smb.conf` section that sets this durability mode for `share`, for use in
+    /// [`SmbdOptions::more_lines`].
     pub fn section(self, share: &str) -> String {
         format!("[{share}]\n\tholdfast:durability = {self}\n")
     }
@@ -344,10 +345,10 @@ impl Smbd {
         self.dir.join(CONFIG_FILE)
     }
 
-    /// Appends to the configuration, and lets a running `smbd` read it again.
+    /// Appends `lines` to `smb.conf`. If `smbd` is running, signals it to reload the file.
     pub fn configure(&self, lines: &str) -> Result<()> {
         let file = self.config_file();
-        // The sidecar and `smbd` may read the file at any time, so it is never truncated.
+        // Append to the file instead of rewriting it, because the sidecar and `smbd` may read it at any time.
         io::Write::write_all(&mut append_to(&file)?, lines.as_bytes()).map_err(prepare(&file))?;
         if let Some(pid) = self.pid() {
             // An error is harmless: an `smbd` that has just exited reads the configuration at its next start.
@@ -366,12 +367,12 @@ impl Smbd {
         self.process.as_ref().map(ProcessGroup::members).unwrap_or_default()
     }
 
-    /// Replaces the environment variables from the next start on, and returns the previous ones.
+    /// Sets the environment variables for future starts of `smbd`, and returns the previous variables.
     pub fn replace_env(&mut self, env: Vec<(String, String)>) -> Vec<(String, String)> {
         std::mem::replace(&mut self.env, env)
     }
 
-    /// Replaces the version of Samba from the next start on.
+    /// Switches to another version of Samba. This takes effect when `smbd` is next started.
     pub fn install(&mut self, tools: SambaTools) {
         self.tools = tools;
     }
@@ -462,8 +463,8 @@ impl Smbd {
         child.with_context(|| format!("no process of the smbd on {} serves {client}", self.address))
     }
 
-    /// Kills only the child that serves a client with SIGKILL. Returns its process id after the parent has
-    /// reaped it. The parent continues to serve.
+    /// Sends SIGKILL to the `smbd` child that serves `client`, and leaves all other processes running.
+    /// Returns the child's process id once the parent has reaped it.
     pub async fn kill_child(&self, client: SocketAddr) -> Result<i32> {
         let child = self.child_of(client)?;
         if let Some(process) = &self.process {
@@ -475,7 +476,7 @@ impl Smbd {
     /// Sends SIGKILL to each child that `is_victim` selects, without waiting for it to exit.
     pub(crate) fn kill_children(&self, is_victim: impl Fn(i32) -> bool) {
         for child in self.processes().into_iter().filter(|&pid| Some(pid) != self.pid() && is_victim(pid)) {
-            // The process may have exited already.
+            // Ignore an error, because the child may have exited already.
             let _ = kill(Pid::from_raw(child), Signal::SIGKILL);
         }
     }

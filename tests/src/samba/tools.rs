@@ -1,4 +1,5 @@
-//! The programs of Samba, installed on this machine or in a root directory.
+//! Locates Samba's programs, which are installed either on this machine or in a separate root directory (a
+//! chroot).
 
 use std::{
     env,
@@ -24,13 +25,13 @@ const SERVER_DIRS: [&str; 3] = ["/usr/sbin", "/usr/local/sbin", "/usr/local/samb
 /// The Debian packages that provide all the programs that the tests use.
 const PACKAGES: &str = "samba samba-testsuite samba-vfs-modules smbclient ctdb";
 
-/// The environment variable that says where the root directories are. There is one root directory for each
-/// Samba version.
+/// The environment variable that names the directory of Samba chroots. It contains one chroot for each Samba
+/// version.
 pub const SAMBA_ROOTS: &str = "HOLDFAST_SAMBA_ROOTS";
 
 const DEFAULT_ROOTS: &str = "/var/cache/holdfast/samba-roots";
 
-/// The programs that tests run from a root directory.
+/// The Samba programs for which a wrapper is created, so that tests can run them inside a chroot.
 const ROOT_PROGRAMS: [&str; 12] = [
     "libcephfsd",
     "smbd",
@@ -73,9 +74,9 @@ impl SambaTools {
         Self::at(Home::Machine)
     }
 
-    /// Uses the Samba in a root directory. `version` is an absolute path, or a name below [`SAMBA_ROOTS`]
-    /// such as `4.22`. The temporary directory and the built shim are visible inside at their usual paths.
-    /// This requires root privileges.
+    /// Uses the Samba that is installed in a chroot, which requires root privileges. `version` is the
+    /// absolute path of the chroot, or its name below [`SAMBA_ROOTS`], such as `4.22`. The system's temporary
+    /// directory and the built shim are visible inside the chroot at their usual paths.
     pub fn in_root(version: &str) -> Result<Self> {
         let root = roots().join(version);
         ensure!(
@@ -97,8 +98,8 @@ impl SambaTools {
         })
     }
 
-    /// The same Samba as if it were linked with `-Bsymbolic-functions`, like Ubuntu's. Its `smbd`s load
-    /// patched copies of the libraries from a temporary directory.
+    /// Makes this Samba behave as if it were linked with `-Bsymbolic-functions`, as Ubuntu's build is. Its
+    /// `smbd`s then load patched copies of the libraries from a temporary directory.
     pub fn symbolic(self) -> Result<Self> {
         self.with_libraries(libraries::bind)
     }
@@ -140,7 +141,7 @@ impl SambaTools {
         })
     }
 
-    /// `smbd`.
+    /// The path of `smbd`.
     pub fn smbd(&self) -> &Path {
         &self.smbd
     }
@@ -155,7 +156,7 @@ impl SambaTools {
         &self.pdbedit
     }
 
-    /// Another program of this version.
+    /// Returns the path of the program `name` in this installation of Samba.
     pub fn program(&self, name: &'static str) -> Result<PathBuf> {
         self.home.program(name)
     }
@@ -202,15 +203,17 @@ fn commands_of(root: &Path) -> Result<TempDir> {
     let commands =
         tempfile::Builder::new().prefix("holdfast-samba-").tempdir().map_err(prepare(&temporary))?;
     let mut seen_inside = vec![root.to_owned(), temporary];
-    // A missing shim is not an error, because a plain `smbd` does not need it.
+    // Make the shim's directory visible inside the chroot too. A missing shim is not an error, because a
+    // plain `smbd` does not need it.
     let shim = holdfast_tdb::built_library_path().ok();
     seen_inside.extend(shim.as_deref().and_then(Path::parent).and_then(|dir| dir.canonicalize().ok()));
     let list: String = seen_inside.iter().map(|dir| format!("{}\n", dir.display())).collect();
     let file = commands.path().join("root");
     fs::write(&file, list).map_err(prepare(&file))?;
 
-    // Link to an existing script instead of writing new ones. The kernel refuses to run a file that is open
-    // for writing, and a process that another thread has just forked could still have a new script open.
+    // Each wrapper is a symbolic link to the existing script `roots/enter`. A newly written script could fail
+    // with `ETXTBSY`, because a process that another thread has just forked might still have it open for
+    // writing.
     let enter = Path::new(env!("CARGO_MANIFEST_DIR")).join("roots/enter");
     for program in ROOT_PROGRAMS {
         if ["usr/sbin", "usr/bin", "usr/libexec/samba"]

@@ -16,11 +16,11 @@ use super::{
     wire::{self, Body, Request, Response},
 };
 
-/// The default request timeout. It exceeds the 35 s for which a conflicting open waits for an unacknowledged
-/// break.
+/// The default request timeout. It is longer than the 35 s for which the server delays a CREATE if another
+/// client fails to acknowledge an oplock or lease break.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// One client machine: an identity that outlives its connections.
+/// An SMB client machine. It keeps the same identity across all its connections.
 #[derive(Clone, Debug)]
 pub struct Client {
     /// Identifies the machine. The same on every connection, as on a real client.
@@ -51,7 +51,8 @@ impl Client {
         Ok(Session { connection, session_id })
     }
 
-    /// MS-SMB2 3.2.5.3: NTLM takes exactly two round trips.
+    /// Authenticates with NTLM, which takes exactly two round trips (MS-SMB2 3.2.5.3). Returns the id of the
+    /// new session.
     async fn session_setup(
         &self,
         connection: &Connection,
@@ -80,7 +81,7 @@ pub struct Session {
 }
 
 impl Session {
-    /// SessionId, to be named as the previous session in [`Client::reconnect`].
+    /// Returns the session's id. Pass it to [`Client::reconnect`] to replace this session with a new one.
     pub fn id(&self) -> u64 {
         self.session_id
     }
@@ -101,7 +102,7 @@ impl Session {
         Ok(Tree { session: self.clone(), tree_id: response.tree_id })
     }
 
-    /// Asks whether the server is there.
+    /// Sends an ECHO request to check that the server responds.
     pub async fn echo(&self) -> Result<(), SmbError> {
         self.connection.call_ok(wire::echo()).await.map(drop)
     }
@@ -111,7 +112,7 @@ impl Session {
         self.connection.call_ok(wire::logoff(self.session_id)).await.map(drop)
     }
 
-    /// The break notifications that arrive from now on.
+    /// Subscribes to the oplock and lease breaks that arrive on this session from now on.
     pub fn breaks(&self) -> Breaks {
         self.connection.breaks()
     }
@@ -135,7 +136,7 @@ pub struct Tree {
 }
 
 impl Tree {
-    /// The session it belongs to.
+    /// The session to which this tree connect belongs.
     pub fn session(&self) -> &Session {
         &self.session
     }
@@ -174,7 +175,7 @@ impl Tree {
     }
 }
 
-/// An open, with the CREATE that made it.
+/// An open file, together with the CREATE request that opened it and the server's response.
 #[derive(Clone, Debug)]
 pub struct Opened {
     pub(super) tree: Tree,
@@ -188,12 +189,12 @@ impl Opened {
         &self.response
     }
 
-    /// The path that it was opened by.
+    /// The path by which the file was opened.
     pub fn path(&self) -> &str {
         &self.request.path
     }
 
-    /// FileId.
+    /// The `FileId` that the server has assigned to this open.
     pub fn file_id(&self) -> FileId {
         self.response.file_id
     }
@@ -203,8 +204,8 @@ impl Opened {
         self.response.lease.map_or(LeaseState::NONE, |lease| lease.state)
     }
 
-    /// Whether the open survives the loss of its connection. The response to a reconnect has no durable
-    /// context, but the open is still durable.
+    /// Whether the open survives the loss of its connection. A reclaimed open is always durable, even though
+    /// the response to a reconnect contains no durable handle context.
     pub fn is_durable(&self) -> bool {
         match self.request.durability {
             Durability::ReconnectV1 { .. } | Durability::ReconnectV2 { .. } => true,

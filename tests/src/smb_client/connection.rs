@@ -47,7 +47,7 @@ const MESSAGE_LEN_MAX: usize = (8 << 20) + 1024;
 /// How many unread break notifications are kept for a subscriber. Beyond this number, the oldest are dropped.
 const UNREAD_BREAKS_MAX: usize = 1024;
 
-/// The handle of a connection.
+/// A cloneable handle to the background task that owns a TCP connection to an SMB server.
 #[derive(Clone, Debug)]
 pub(super) struct Connection {
     pub(super) server: SocketAddr,
@@ -56,13 +56,13 @@ pub(super) struct Connection {
     request_timeout: Duration,
     requests: mpsc::Sender<Submitted>,
     breaks: broadcast::Sender<Break>,
-    /// Cancels the task.
+    /// Cancelling this token stops the connection's background task, which closes the socket.
     dropped: CancellationToken,
     /// Why the connection ended. The task sets it before it ends.
     end_reason: Arc<OnceLock<String>>,
 }
 
-/// A request on its way to the task, with the channel for its response.
+/// A request that is queued for the connection's background task, with the channel for its response.
 #[derive(Debug)]
 struct Submitted {
     request: Request,
@@ -136,7 +136,7 @@ impl Connection {
         }
     }
 
-    /// Break notifications that arrive from now on.
+    /// Subscribes to the oplock and lease breaks that arrive on this connection from now on.
     pub(super) fn breaks(&self) -> Breaks {
         Breaks { received: self.breaks.subscribe() }
     }
@@ -191,7 +191,8 @@ struct ConnectionTask {
     /// A request that is waiting for credits. Later requests queue behind it, so that their order is
     /// preserved.
     short_of_credits: Option<Submitted>,
-    /// Requests without a final response, by MessageId. The credits limit their number.
+    /// The reply channel of each request that still awaits its final response, keyed by `MessageId`. The map
+    /// is bounded by the credits that the server grants.
     unanswered: HashMap<u64, oneshot::Sender<Response>>,
     breaks: broadcast::Sender<Break>,
     submitted: mpsc::Receiver<Submitted>,
@@ -221,7 +222,8 @@ impl ConnectionTask {
                 },
             }
         };
-        // Set the reason before the waiting requests are dropped, so that their callers can read it.
+        // Record why the connection ended before `self` is dropped. Dropping it wakes the callers of all
+        // pending requests, which then read the reason.
         end_reason.set(reason).expect("a connection ends once");
     }
 
@@ -241,13 +243,13 @@ impl ConnectionTask {
     /// Handles a message from the server. An error ends the connection.
     fn receive(&mut self, message: Bytes) -> Result<(), String> {
         if message.is_empty() {
-            // A keep-alive message of the transport.
+            // An empty message is a transport-level keep-alive, so ignore it.
             return Ok(());
         }
         let response = Response::parse(message).map_err(|err| err.to_string())?;
         if response.message_id == wire::UNSOLICITED_MESSAGE_ID {
             let notification = Break::decode(&response).map_err(|err| err.to_string())?;
-            // There may be no subscriber.
+            // Sending fails if nobody has subscribed to breaks, which is harmless.
             let _ = self.breaks.send(notification);
             return Ok(());
         }
@@ -257,7 +259,7 @@ impl ConnectionTask {
             let id = response.message_id;
             let reply =
                 self.unanswered.remove(&id).ok_or_else(|| format!("a response to unknown MessageId {id}"))?;
-            // The caller may have timed out.
+            // Ignore a send error, which only means that the caller has stopped waiting.
             let _ = reply.send(response);
         }
         if let Some(submitted) = self.short_of_credits.take() {
@@ -267,7 +269,8 @@ impl ConnectionTask {
     }
 }
 
-/// Splits a TCP stream into messages. Each follows a zero byte and its length in three bytes (MS-SMB2 2.1).
+/// Returns a codec that splits a TCP stream into SMB messages. Each message is preceded by a zero byte and a
+/// three-byte length (MS-SMB2 2.1).
 pub(crate) fn transport_codec() -> LengthDelimitedCodec {
     LengthDelimitedCodec::builder()
         .length_field_offset(1)
@@ -286,7 +289,8 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_millis(300);
 
-    /// A server that reads one request, and answers with these bytes if there are any.
+    /// Connects to a fake server that waits for the first request and then sends `answer`. If `answer` is
+    /// empty, the server stays silent.
     async fn connection_to_server_saying(answer: &'static [u8], timeout: Duration) -> Connection {
         let listener = TcpListener::bind(net::free_endpoint()).await.unwrap();
         let server = listener.local_addr().unwrap();
@@ -307,7 +311,8 @@ mod tests {
         let connection = connection_to_server_saying(b"", TIMEOUT).await;
         let error = connection.call(wire::echo()).await.unwrap_err();
         assert!(matches!(error, SmbError::TimedOut { command: Command::Echo, timeout: TIMEOUT }), "{error}");
-        // The one credit of a new connection is used up, so the second request is not sent.
+        // The first request has used up the connection's only credit, so the second request times out without
+        // being sent.
         let error = connection.call(wire::echo()).await.unwrap_err();
         assert!(matches!(error, SmbError::TimedOut { .. }), "{error}");
         connection.drop_now().await;

@@ -70,7 +70,8 @@ macro_rules! statuses {
         impl NtStatus {
             $($(#[$doc])* pub const $name: Self = Self($value);)*
 
-            /// The name in MS-ERREF without its `STATUS_`, if it is one of the constants here.
+            /// Returns the name of this status in MS-ERREF without the prefix `STATUS_`, or `None` if this
+            /// type has no constant for it.
             pub fn name(self) -> Option<&'static str> {
                 match self.0 {
                     $($value => Some(stringify!($name)),)*
@@ -102,13 +103,13 @@ statuses! {
     OBJECT_NAME_NOT_FOUND = 0xC000_0034;
     /// The name already exists.
     OBJECT_NAME_COLLISION = 0xC000_0035;
-    /// Another open excludes this one.
+    /// The requested access or share mode conflicts with another open of the file.
     SHARING_VIOLATION = 0xC000_0043;
     /// A byte-range lock conflicts with a read or write.
     FILE_LOCK_CONFLICT = 0xC000_0054;
     /// A byte-range lock conflicts with another one.
     LOCK_NOT_GRANTED = 0xC000_0055;
-    /// The file is deleted at its last close.
+    /// The file is marked for deletion, and will be deleted when its last handle is closed.
     DELETE_PENDING = 0xC000_0056;
     /// Wrong user or password.
     LOGON_FAILURE = 0xC000_006D;

@@ -39,7 +39,7 @@ pub(super) fn authenticate(credentials: &Credentials, challenge: &[u8]) -> Resul
     let target: Vec<u8> = challenge.target_information.iter().flat_map(TargetInfoEntry::to_bytes).collect();
     let time = ntlmclient::get_ntlm_time();
     let response = if credentials.username.is_empty() {
-        // An anonymous user sends no responses (MS-NLMP 3.2.5.1.2).
+        // For an anonymous logon, the LM and NTLM challenge responses are left empty (MS-NLMP 3.2.5.1.2).
         ChallengeResponse { lm_response: Vec::new(), ntlm_response: Vec::new(), session_key: Vec::new() }
     } else {
         ntlmclient::respond_challenge_ntlm_v2(challenge.challenge, &target, time, &credentials)

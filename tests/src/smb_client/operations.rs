@@ -1,4 +1,4 @@
-//! The requests on an open, with their encodings.
+//! Encodes and sends the SMB requests that operate on an open file.
 
 use futures::{StreamExt, TryStreamExt, stream};
 
@@ -46,7 +46,8 @@ impl Opened {
         wire::write_count(&response)
     }
 
-    /// Writes data in WRITEs of `write_len` bytes, of which up to `in_flight` are unanswered at a time.
+    /// Splits `data` into WRITE requests of `write_len` bytes, and keeps up to `in_flight` of them
+    /// outstanding at a time.
     pub async fn write_pipelined(
         &self,
         offset: u64,
@@ -101,7 +102,7 @@ impl Opened {
         self.fsctl(FSCTL_SET_ZERO_DATA, &Body::default().u64(offset).u64(offset + len).0).await.map(drop)
     }
 
-    /// Locks or unlocks byte ranges, all or none.
+    /// Locks or unlocks several byte ranges in a single LOCK request.
     pub async fn lock(&self, elements: &[LockElement]) -> Result<(), SmbError> {
         self.lock_with_sequence(elements, LockSequence::NONE).await
     }

@@ -50,7 +50,7 @@ pub enum Command {
     Write = 0x0009,
     /// Lock or unlock byte ranges.
     Lock = 0x000A,
-    /// A control code of the file system.
+    /// Send a file system control code (FSCTL).
     Ioctl = 0x000B,
     /// Check whether the server answers.
     Echo = 0x000D,
@@ -62,7 +62,7 @@ pub enum Command {
     OplockBreak = 0x0012,
 }
 
-/// A random identifier of 16 bytes, chosen by the client.
+/// Defines types for the random 16-byte identifiers that a client chooses.
 macro_rules! identity {
     ($($(#[$doc:meta])* $name:ident;)*) => {$(
         $(#[$doc])*
@@ -110,7 +110,7 @@ pub struct FileId {
     pub volatile: u64,
 }
 
-/// A set of flags with their names in MS-SMB2.
+/// Defines bit flag types, whose constants are named after the flags in MS-SMB2.
 macro_rules! flags {
     ($($(#[$doc:meta])* $name:ident { $($(#[$flag_doc:meta])* $flag:ident = $value:literal;)* })*) => {$(
         $(#[$doc])*
@@ -193,13 +193,14 @@ flags! {
         NONE = 0x0;
         /// R: cache reads.
         READ = 0x1;
-        /// H: keep the handle open after the application has closed it. A durable open needs it.
+        /// Handle caching (H): the client may keep the handle open after the application has closed it. An
+        /// open with a lease can be durable only if this flag is granted.
         HANDLE = 0x2;
         /// W: cache writes and byte-range locks.
         WRITE = 0x4;
-        /// RH.
+        /// Read and handle caching (RH).
         READ_HANDLE = 0x3;
-        /// RWH.
+        /// Read, write and handle caching (RWH).
         READ_WRITE_HANDLE = 0x7;
     }
 }
@@ -267,15 +268,15 @@ pub enum CreateAction {
     Overwritten = 0x3,
 }
 
-/// The durable handle context of a CREATE. The protocol allows only one such context per request, apart from
-/// the combination of DHnQ and DHnC.
+/// The create context with which a CREATE requests or reclaims a durable handle. This client sends at most
+/// one per request. The only combination that the protocol would allow is `DHnQ` with `DHnC`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Durability {
     /// No context.
     None,
-    /// DHnQ (MS-SMB2 2.2.13.2.3).
+    /// Requests a durable v1 handle (context `DHnQ`, MS-SMB2 2.2.13.2.3).
     RequestV1,
-    /// DH2Q (MS-SMB2 2.2.13.2.11).
+    /// Requests a durable v2 handle (context `DH2Q`, MS-SMB2 2.2.13.2.11).
     RequestV2 {
         /// Identifies the open at a reconnect.
         create_guid: CreateGuid,
@@ -284,12 +285,12 @@ pub enum Durability {
         /// Ask for a persistent handle.
         persistent: bool,
     },
-    /// DHnC (MS-SMB2 2.2.13.2.4).
+    /// Reclaims a durable v1 handle (context `DHnC`, MS-SMB2 2.2.13.2.4).
     ReconnectV1 {
         /// The open to reclaim.
         file_id: FileId,
     },
-    /// DH2C (MS-SMB2 2.2.13.2.12).
+    /// Reclaims a durable v2 handle (context `DH2C`, MS-SMB2 2.2.13.2.12).
     ReconnectV2 {
         /// The open to reclaim.
         file_id: FileId,
@@ -300,12 +301,14 @@ pub enum Durability {
     },
 }
 
-/// The version of a lease context, which on the wire follows from its length (MS-SMB2 2.2.13.2.10).
+/// The version of a lease create context. On the wire, the versions are told apart by the context's length
+/// (MS-SMB2 2.2.13.2.10).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseVersion {
     /// 32 bytes (MS-SMB2 2.2.13.2.8).
     V1,
-    /// 52 bytes, with an epoch and a parent (MS-SMB2 2.2.13.2.10).
+    /// A context of 52 bytes, which adds an epoch and the lease key of the parent directory (MS-SMB2
+    /// 2.2.13.2.10).
     V2 {
         /// Incremented at each change of the lease's state.
         epoch: u16,
@@ -333,17 +336,17 @@ impl Lease {
 /// The operating system of a client. Each adds different create contexts to its requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClientSystem {
-    /// Adds nothing.
+    /// Adds no create contexts.
     Unknown,
-    /// Asks for the file's number on the disk, also when it reclaims an open.
+    /// Asks for the file's on-disk id (`QFid`) in every CREATE, including reclaims.
     Linux,
     /// Asks for Apple's extensions and for the maximal access.
     MacOs,
-    /// Asks for the maximal access and for the file's number on the disk.
+    /// Asks for the user's maximal access (`MxAc`) and the file's on-disk id (`QFid`), except in reclaims.
     Windows,
 }
 
-/// CREATE, request (MS-SMB2 2.2.13).
+/// A CREATE request (MS-SMB2 2.2.13).
 #[derive(Clone, Debug)]
 pub struct CreateRequest {
     /// The path of the file relative to the share, separated by backslashes, and without a leading backslash.
@@ -357,7 +360,7 @@ pub struct CreateRequest {
     pub disposition: CreateDisposition,
     /// CreateOptions.
     pub options: CreateOptions,
-    /// RequestedOplockLevel. It is [`OplockLevel::Lease`] exactly if there is a `lease`.
+    /// The `RequestedOplockLevel` field. It is [`OplockLevel::Lease`] if and only if `lease` is set.
     pub oplock_level: OplockLevel,
     /// The requested lease.
     pub lease: Option<Lease>,
@@ -371,8 +374,8 @@ pub struct CreateRequest {
 const DURABLE_TIMEOUT: Duration = Duration::from_secs(300);
 
 impl CreateRequest {
-    /// Opens or creates `path` for reading, writing and deleting, with all sharing, without caching or
-    /// durability.
+    /// Builds a request that opens or creates `path` with read, write and delete access, and shares all
+    /// access with other opens. It asks for no oplock, lease or durable handle.
     pub fn new(path: impl Into<String>) -> Self {
         Self {
             path: path.into(),
@@ -441,7 +444,7 @@ impl CreateRequest {
     }
 }
 
-/// DH2Q in a response (MS-SMB2 2.2.14.2.12).
+/// The `DH2Q` response context, with which the server grants a durable v2 handle (MS-SMB2 2.2.14.2.12).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DurableV2Response {
     /// How long the server will keep the open without a connection.
@@ -450,7 +453,7 @@ pub struct DurableV2Response {
     pub persistent: bool,
 }
 
-/// CREATE, response (MS-SMB2 2.2.14).
+/// A CREATE response (MS-SMB2 2.2.14).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CreateResponse {
     /// FileId.
@@ -467,9 +470,9 @@ pub struct CreateResponse {
     pub attributes: FileAttributes,
     /// The lease if `oplock_level` is [`OplockLevel::Lease`].
     pub lease: Option<Lease>,
-    /// Whether there is a DHnQ response: the open is durable v1.
+    /// Whether the server has granted a durable v1 handle, by responding with a `DHnQ` context.
     pub durable_v1: bool,
-    /// The DH2Q response: the open is durable v2.
+    /// The `DH2Q` response context, which is present if the server has granted a durable v2 handle.
     pub durable_v2: Option<DurableV2Response>,
 }
 

@@ -73,7 +73,8 @@ impl Request {
             .u64(self.session_id)
             .bytes(&[0; 16]); // Signature: unsigned
         debug_assert_eq!(header.0.len(), HEADER_LEN);
-        // The highest byte of the length is the message type of the transport, which is zero.
+        // The transport header is a zero byte followed by a 24-bit length, so we can write it as one
+        // big-endian `u32`.
         out.put_u32(len);
         out.put_slice(&header.0);
         out.put_slice(&self.body);
@@ -267,7 +268,7 @@ impl Durability {
 }
 
 impl Lease {
-    /// SMB2_CREATE_REQUEST_LEASE and its V2 (MS-SMB2 2.2.13.2.8, 2.2.13.2.10).
+    /// Encodes the data of a v1 or v2 lease request context (MS-SMB2 2.2.13.2.8, 2.2.13.2.10).
     fn encode(self) -> Vec<u8> {
         let v1 = Body::default().bytes(&self.key.0).u32(self.state.0).u32(0).u64(0);
         match self.version {
@@ -276,7 +277,8 @@ impl Lease {
         }
     }
 
-    /// SMB2_CREATE_RESPONSE_LEASE and its V2 (MS-SMB2 2.2.14.2.10, 2.2.14.2.11), which differ in length.
+    /// Decodes the data of a lease response context (MS-SMB2 2.2.14.2.10, 2.2.14.2.11). Its length tells
+    /// whether it is v1 or v2.
     fn decode(data: &[u8]) -> Result<Self, SmbError> {
         let data = Structure { name: "RqLs response", bytes: data };
         let version = match data.bytes.len() {
@@ -332,8 +334,8 @@ impl CreateResponse {
     }
 }
 
-/// Calls `visit` for each create context in a list. It terminates because each step advances by at least one
-/// byte.
+/// Calls `visit` with the name and data of each create context in `chain`. Malformed input cannot cause an
+/// endless loop, because each iteration advances by at least one byte.
 fn for_each_context(
     chain: &[u8],
     mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), SmbError>,
@@ -384,7 +386,8 @@ pub(super) fn resume_key(response: &Response) -> Result<[u8; 24], SmbError> {
 }
 
 impl Break {
-    /// OPLOCK_BREAK or LEASE_BREAK notification (MS-SMB2 2.2.23), which differ in StructureSize.
+    /// Decodes an oplock or lease break notification (MS-SMB2 2.2.23). The `StructureSize` field tells which
+    /// of the two it is.
     pub(super) fn decode(message: &Response) -> Result<Self, SmbError> {
         const OPLOCK_BREAK_SIZE: u16 = 24;
         const LEASE_BREAK_SIZE: u16 = 44;
@@ -410,7 +413,7 @@ impl Break {
 #[derive(Debug)]
 pub(super) struct Response {
     pub(super) status: NtStatus,
-    /// CreditResponse.
+    /// The number of credits that the server grants with this message (`CreditResponse`).
     pub(super) credits: u16,
     /// Whether this is an interim response (MS-SMB2 3.2.5.1.5).
     pub(super) is_interim: bool,
@@ -445,7 +448,8 @@ impl Response {
         })
     }
 
-    /// The structure after the header. Its StructureSize has to be `size`.
+    /// Returns the message body that follows the header. Fails unless its `StructureSize` field equals
+    /// `size`.
     fn body(&self, name: &'static str, size: u16) -> Result<Structure<'_>, SmbError> {
         let body = Structure { name, bytes: &self.bytes[HEADER_LEN..] };
         match body.u16(0)? {
@@ -454,7 +458,7 @@ impl Response {
         }
     }
 
-    /// A buffer at an offset from the start of the header.
+    /// Returns `len` bytes of the message at `offset`, which is counted from the start of the header.
     fn buffer(&self, name: &'static str, offset: u32, len: u32) -> Result<&[u8], SmbError> {
         if len == 0 {
             return Ok(&[]);
@@ -509,7 +513,7 @@ impl<'a> Structure<'a> {
     }
 }
 
-/// A structure to be encoded, in little endian.
+/// A builder that encodes a structure field by field, in little-endian byte order.
 #[derive(Default)]
 pub(super) struct Body(pub(super) Vec<u8>);
 
@@ -535,12 +539,12 @@ impl Body {
         self.bytes(&value.to_le_bytes())
     }
 
-    /// A length or offset in a 16-bit field.
+    /// Appends a length or offset as a 16-bit field.
     pub(super) fn u16_len(self, len: usize) -> Self {
         self.u16(u16::try_from(len).expect("names, tokens and lock lists of tests are far below 64 KiB"))
     }
 
-    /// A length or offset in a 32-bit field.
+    /// Appends a length or offset as a 32-bit field.
     pub(super) fn u32_len(self, len: usize) -> Self {
         self.u32(u32::try_from(len).expect("no request has 4 GiB"))
     }

@@ -25,8 +25,8 @@ async fn keeps_its_lease(options: ClusterOptions, dies: bool) -> bool {
         false => cluster.drop_packets(0, 1, false),
     }
     let has_changed = || fs::read(cluster.site().share_dir().join("file")).unwrap() == b"new";
-    // If the writer's node is alive, the write may still complete. So check the file again after waiting for
-    // the break.
+    // If the writer's node is alive, the write may still complete, so we check the file again after waiting
+    // for the lease break.
     (has_changed() || !dies)
         && breaks.next(Duration::from_secs(15)).await.is_none()
         && has_changed()

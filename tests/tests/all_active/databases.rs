@@ -54,8 +54,8 @@ async fn a_change_counts_on_all_nodes_when_its_command_returns() {
     assert!(contains("data", "registry.tdb") && contains("databases", "confidential"));
     assert!(!contains("data", "confidential"));
 
-    // Commit a transaction without a sequence number. `clusterd` must close the connection: Samba would
-    // interpret an error reply as another writer's success.
+    // Commit a transaction that lacks a sequence number. `clusterd` must reject it by closing the connection,
+    // because Samba would take an error reply to mean that another writer had committed first.
     let mut stale = Connection::open(&cluster.clusterd(0).socket, wait::LIMIT).unwrap();
     let passdb = stale.attach_persistent("passdb.tdb").unwrap();
     let refused = stale.commit(&[passdb.0, 0].map(u32::to_ne_bytes).concat());
@@ -78,7 +78,7 @@ async fn an_active_passive_pair_shares_its_users_and_keeps_them_without_a_quorum
     cluster.start_node(0).await.unwrap();
     assert_password_is_changed(&cluster, 0).await;
 
-    // Forcing the quorum discards the replicated state.
+    // Check that the changed password also survives `quorum force`, which discards the replicated state.
     cluster.kill_all().unwrap();
     cluster.start_sidecar(1).unwrap();
     cluster.wait_until("the sidecar", 1, |_| true).await.unwrap();
@@ -260,7 +260,8 @@ async fn five_thousand_shares_and_a_hundred_thousand_id_mappings_are_stored_as_w
     }
 }
 
-/// Makes the same transaction as `net idmap restore`, but avoids the time that Samba itself would need.
+/// Imports the same records as `net idmap restore` would write. The test builds the database file directly,
+/// because `net` is very slow with this many mappings.
 #[test(Samba, Long)]
 async fn a_hundred_thousand_id_mappings_are_imported() {
     let cluster = Cluster::start(all_active()).await.unwrap();

@@ -73,8 +73,9 @@ async fn a_drained_node_delays_no_open_like_a_stopped_node_of_ctdb() {
     }
 }
 
-/// A node stalls while its `smbd` starts. Holdfast registers that `smbd` late, and then refuses it. If the
-/// cluster still expected heartbeats from that `smbd`, declaring it down would expel the next `clusterd`.
+/// Stalls a node while its `smbd` starts, so that Holdfast registers that `smbd` late and then refuses it.
+/// The cluster must not expect heartbeats from the refused `smbd`. Otherwise it would later declare the SMB
+/// service down, and thereby expel the node's restarted `clusterd`.
 #[test(Samba, Ctdb, Long)]
 async fn a_node_that_has_returned_from_a_stall_stays_as_with_ctdbd() {
     const DISCONNECTED: i32 = 0x01;
@@ -246,8 +247,9 @@ async fn a_full_file_system_fails_only_the_requests_that_need_space() {
     cluster.kill_all().unwrap();
 }
 
-/// When the cluster restarts, the reconfigured node's old `clusterd` is still listed as a member. It must be
-/// expelled, although no other member is running yet and the node's sidecar is alive.
+/// Reconfigures a node to run without `clusterd` while the whole cluster is down. After the restart, the
+/// node's old `clusterd` is still listed as a member. It must be expelled, although no other member is
+/// running yet and the node's sidecar is alive.
 #[test(Samba, Long)]
 async fn a_file_server_that_returns_as_a_voter_or_without_clusterd_blocks_no_other_node() {
     for first_removed_section in ["[samba]", "[samba.clusterd]"] {
@@ -334,8 +336,8 @@ async fn a_clusterd_that_hangs_dies_or_has_the_wrong_key_costs_only_its_node() {
     cluster.clusterd(2).process.as_ref().unwrap().pause();
 
     assert!(matches!(exists(Duration::from_millis(500)), Err(CtdbError::Timeout { .. })));
-    // The faulty node's smbd can use this file without clusterd, so it must self-fence before another client
-    // gets the file.
+    // The `smbd` on node 2 can keep using this file while its `clusterd` is paused. It must therefore
+    // self-fence before a client of another node is allowed to open the file.
     other.share.create(alone("plain")).await.unwrap();
     plain.write(0, b"late").await.unwrap_err();
     assert!(!exists(wait::LIMIT).unwrap());

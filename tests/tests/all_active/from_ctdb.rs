@@ -133,7 +133,7 @@ async fn samba_does_not_start_until_the_databases_of_ctdb_are_imported() {
     }
     cluster.start_sidecar(0).unwrap();
     cluster.wait_until("the sidecar", 0, |_| true).await.unwrap();
-    // Forcing the quorum discards the replicated state.
+    // Force the quorum to discard the replicated state, which still contains the databases.
     cluster.run(0, &["quorum", "force", "--others-are-off"]).await.unwrap();
 
     cluster.start_clusterd(0).unwrap();
@@ -149,7 +149,7 @@ async fn samba_does_not_start_until_the_databases_of_ctdb_are_imported() {
     assert!(imported.status.success(), "{imported:?}");
     cluster.start_smbd(0).await.unwrap();
 
-    // The other nodes need no import.
+    // The import on one node is enough: the other nodes receive the databases when they rejoin.
     (1..3).for_each(|node| cluster.start_sidecar(node).unwrap());
     wait::until!(cluster.run(0, &["quorum", "restore"]).await, "the others");
     cluster.start_all().await.unwrap();
@@ -190,7 +190,7 @@ async fn the_ctdb_command_reads_as_with_ctdbd() {
     }
 }
 
-/// The test takes the list of commands from `ctdb` itself.
+/// The test reads the list of commands from the usage text of `ctdb`, so that it misses none.
 #[test(Samba, Ctdb, Ci)]
 async fn each_ctdb_command_works_or_says_that_it_has_failed() {
     // These commands are skipped, because they need no daemon or work only on a file. `ipinfo` needs a public

@@ -35,8 +35,8 @@ async fn compete(
         };
         if !taken.as_ref().is_err_and(is_conflict) {
             let file = taken?;
-            // The response could come from a node that has died since. A successful echo proves that the
-            // grant is still valid.
+            // The open or lock may have been granted by a node that has died since. A successful echo proves
+            // that we still hold it.
             share.session().echo().await?;
             let own = grants.replace(grants.get() + 1) + 1;
             wait::let_pass("the time for a rival to get in", Duration::from_millis(5)).await;

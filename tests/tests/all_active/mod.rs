@@ -69,7 +69,8 @@ async fn records(cluster: &Cluster) -> f64 {
     futures::future::join_all(of_nodes).await.iter().sum()
 }
 
-/// Waits until only the records of idle `smbd`s and a few sessions are left.
+/// Waits until vacuuming has removed all volatile records, except the few that belong to idle `smbd`s and
+/// their sessions.
 async fn until_vacuumed(cluster: &Cluster) {
     const AT_REST_MAX: f64 = 40.0;
     wait::until!(wait::is(records(cluster).await, |records| *records <= AT_REST_MAX), "the vacuum");

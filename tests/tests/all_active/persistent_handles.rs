@@ -127,7 +127,8 @@ async fn the_commands_handles_failovers_and_drill_include_persistent_handles() {
     cluster.wait_for_failover(2, |failover| failover.reclaimed == 1).await.unwrap();
 
     cluster.start_node(0).await.unwrap();
-    // Connect a client to another node too, so that the drill does not move the first client back afterwards.
+    // Give another node a client too. Otherwise the drill would end by moving the first client back to the
+    // drained node.
     let other = ConnectedClient::connect(&cluster, 2).await;
     open(&other, CreateRequest::new("other")).await;
     cluster.wait_until("two handles", 2, |status| status.opens == 2 && status.is_protected).await.unwrap();

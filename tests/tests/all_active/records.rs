@@ -36,7 +36,8 @@ async fn share_modes_leases_locks_and_tools_work_across_nodes() {
     let (second, ()) = tokio::join!(other.open("batch"), acknowledge);
     tokio::try_join!(first.close(), second.close()).unwrap();
 
-    // Before each change to the locks, the reader's process has cached the file's previous locks.
+    // Lock and unlock a byte repeatedly. Each read makes the reader's `smbd` cache the file's locks, and it
+    // must still notice the next change from the other node.
     let writer = one.share.create(CreateRequest::new("locked")).await.unwrap();
     let reader = other.share.create(CreateRequest::new("locked")).await.unwrap();
     writer.write(0, b"data").await.unwrap();
@@ -105,9 +106,11 @@ async fn with_ctdbd_a_delete_mark_and_a_rename_are_rolled_back() {
     assert_eq!(changes_of_a_dead_node(all_active().unprotected()).await, [false; 2]);
 }
 
-/// A second client is already waiting for the record when the node is declared down. Samba 4.17 keeps a
-/// sticky write time only in the share modes, so the time that this client sees shows whether the orphan was
-/// placed first. The test uses many orphans, because a single one would win the race anyway.
+/// Another client is already waiting for a file's share-mode record when the owner's node is declared down.
+/// The orphan must be placed before this client gets the record.
+///
+/// The test detects the order through a sticky write time, which Samba 4.17 keeps only in that record. It
+/// uses many orphans, because a single orphan would be placed in time even if nothing enforced the order.
 #[test(EverySamba, Long, Alone)]
 async fn an_orphan_is_in_its_record_before_another_client_gets_that_record() {
     let mut cluster = Cluster::start(all_active()).await.unwrap();
@@ -151,7 +154,8 @@ async fn a_released_lock_does_not_come_back_with_an_older_copy() {
     first.close().await.unwrap();
     cluster.kill(0).unwrap();
     cluster.ctdb_recovered().await.unwrap();
-    // Wait before opening the file. An earlier open would make the outdated copy the current record.
+    // Give Holdfast time to remove the stale lock. If we opened the file sooner, the surviving node's
+    // outdated copy of the lock record would become the current record.
     wait::let_pass("the removal of stale locks", Duration::from_secs(3)).await;
     harness::workload::until_durable(&other.share, "file").await.unwrap();
 }

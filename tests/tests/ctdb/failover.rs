@@ -60,7 +60,8 @@ async fn all_opens_are_reclaimed_at_once(cluster: &Cluster) -> impl AsyncFnOnce(
     }
 }
 
-/// The client disconnects first, so that Samba keeps the open. Then its node dies.
+/// The client disconnects before its node dies, so its opens are already disconnected when they become
+/// orphans.
 async fn opens_whose_client_was_lost_before_are_reclaimed_too(
     cluster: &Cluster,
 ) -> impl AsyncFnOnce(&Cluster) + use<> {
@@ -76,7 +77,8 @@ async fn opens_whose_client_was_lost_before_are_reclaimed_too(
     }
 }
 
-/// A client can still move between living nodes as with Samba alone, and the cluster knows its opens.
+/// Moves a client between two running nodes, which plain Samba also allows. The cluster must track the move,
+/// so that the opens survive the death of the second node.
 async fn a_client_that_has_moved_from_another_node_has_its_opens(
     cluster: &Cluster,
 ) -> impl AsyncFnOnce(&Cluster) + use<> {
@@ -101,7 +103,8 @@ async fn the_locks_of_the_dead_node_go_with_it(cluster: &Cluster) -> impl AsyncF
     let locked = owner.share.create(CreateRequest::new("locked")).await.unwrap();
     locked.lock(&[LockElement::exclusive(10, 5)]).await.unwrap();
     let other = ConnectedClient::connect(cluster, 1).await;
-    // This moves the record to the survivor. Otherwise CTDB would lose it with the node.
+    // Take a lock through the node that will survive, which moves the file's lock record there. Otherwise
+    // CTDB would lose the record together with the dead node.
     let looked = other.share.create(CreateRequest::new("locked")).await.unwrap();
     looked.lock(&[LockElement::exclusive(20, 5)]).await.unwrap();
     looked.close().await.unwrap();
@@ -111,7 +114,8 @@ async fn the_locks_of_the_dead_node_go_with_it(cluster: &Cluster) -> impl AsyncF
     }
 }
 
-/// The records of an open move to the node where another client reads the same file, and that node dies.
+/// A client on another node opens the same files as the owner, which moves their records to that node. That
+/// node then dies, and the owner's opens and locks must remain valid.
 async fn an_open_of_a_living_node_outlives_the_last_node_with_its_records(
     cluster: &Cluster,
 ) -> impl AsyncFnOnce(&Cluster) + use<> {
@@ -177,7 +181,7 @@ async fn conflicting_opens_after_the_recovery_are_granted_and_the_reclaims_refus
         purged.push(owner.open(&format!("late conflict {number}")).await);
     }
     async move |cluster: &Cluster| {
-        // When a client has reclaimed one orphan, all of them have been placed.
+        // Reclaim one orphan first. Once that succeeds, we know that all the orphans have been placed.
         owner.reconnect(cluster, 1).await;
         let kept = owner.reclaim(&kept).await;
 
@@ -231,8 +235,9 @@ async fn a_cache_whose_break_has_died_with_the_node_is_not_given_back(
     }
 }
 
-/// CTDB may recover before the death is noticed. A client that connects then must not find files that should
-/// be deleted. If another client still has such a file open, the new client is not kept waiting.
+/// CTDB may finish its recovery before Holdfast notices the node's death. A client that connects in between
+/// must not see files whose deletion was pending on the dead node. If such a file cannot be deleted yet
+/// because it is open elsewhere, the new client must not be kept waiting.
 async fn files_that_the_node_should_have_deleted_are_gone_when_a_client_comes(
     cluster: &Cluster,
 ) -> impl AsyncFnOnce(&Cluster) + use<> {
@@ -242,7 +247,8 @@ async fn files_that_the_node_should_have_deleted_are_gone_when_a_client_comes(
     for path in ["marked", "marked too", "in use"] {
         opens.push(owner.open(path).await);
     }
-    // This does not break the lease.
+    // Hold one of the files open from another node. Ask only for its attributes, so that the owner's lease is
+    // not broken.
     let in_use = others.share.create(stat("in use")).await.unwrap();
     for open in &opens {
         assert!(open.is_durable(), "{}", open.path());
@@ -281,8 +287,8 @@ async fn samba_check_warns_if_ctdb_has_no_cluster_lock_and_no_bans() {
     assert_ctdb_settings_are_judged(&Cluster::start(options).await.unwrap(), "warning");
 }
 
-/// The newest surviving copies of the records date from different times. So the records contradict each
-/// other, and contain opens that have since been closed.
+/// After a node's death, CTDB recovers each record from its newest surviving copy. In this test these copies
+/// date from different times, so they contradict each other and contain opens that have since been closed.
 #[test(Samba, Ctdb, Long)]
 async fn a_client_has_its_opens_back_from_records_of_different_ages() {
     let mut cluster = cluster().await;
@@ -290,7 +296,7 @@ async fn a_client_has_its_opens_back_from_records_of_different_ages() {
     let closed = owner.open("closed").await;
     let open = owner.open("open").await;
     let locked = owner.open("locked").await;
-    // After its recovery, CTDB has copies of all records on all nodes.
+    // Kill a node to cause a CTDB recovery, which leaves copies of all records on all remaining nodes.
     cluster.kill(0).unwrap();
     owner.reconnect(&cluster, 1).await;
     cluster.start_node(0).await.unwrap();
@@ -340,7 +346,7 @@ async fn a_node_that_has_hung_brings_no_record_back() {
     let closed = share.create(CreateRequest::new("closed")).await.unwrap();
     let unlocked = share.create(CreateRequest::new("unlocked")).await.unwrap();
     unlocked.lock(&[LockElement::exclusive(0, 1)]).await.unwrap();
-    // This moves the records to the node that will hang.
+    // Open and lock both files through the node that will hang, so that their records move there.
     let (_others, others_share) = cluster.connect(&others, hung).await.unwrap();
     for path in ["closed", "unlocked"] {
         let open = others_share.create(CreateRequest::new(path)).await.unwrap();
@@ -361,8 +367,8 @@ async fn a_node_that_has_hung_brings_no_record_back() {
     open.lock(&[LockElement::exclusive(0, 1)]).await.unwrap();
 }
 
-/// A node that hangs or loses power does not close its connections. CTDB alone would wait for minutes, but
-/// the cluster knows earlier that the node is down.
+/// A node that hangs or loses power does not close its connections, so CTDB alone would wait minutes for it.
+/// Holdfast detects the failure sooner, and must make CTDB recover without that wait.
 #[test(Samba, Ctdb, Root, Ci)]
 async fn ctdb_does_not_wait_for_a_node_that_has_died_without_closing_its_connections() {
     let tunables = vec![("KeepaliveInterval", 60), ("KeepaliveLimit", 5)];
@@ -381,8 +387,8 @@ async fn ctdb_does_not_wait_for_a_node_that_has_died_without_closing_its_connect
     }
 }
 
-/// The other nodes recover without a ctdbd that hangs. Its `smbd` would not notice that, and would continue
-/// with old records, so it has to self-fence before the recovery.
+/// If a ctdbd hangs, the other nodes recover without it. The `smbd` on its node would not notice the recovery
+/// and would keep using outdated records, so it has to self-fence first.
 #[test(Samba, Ctdb, Long, Alone)]
 async fn an_smbd_is_ended_when_only_its_ctdbd_hangs() {
     let tunables = vec![("KeepaliveInterval", 1), ("KeepaliveLimit", 6)];
@@ -409,8 +415,9 @@ async fn an_smbd_is_ended_when_only_its_ctdbd_hangs() {
     other.share.create(alone("in use")).await.unwrap();
 }
 
-/// The first recovery brings back the share modes of a closed file, with its former name and write time.
-/// `smbd` uses them for the next open. The second recovery brings them back again.
+/// Causes two CTDB recoveries. The first restores an outdated share-mode record of a closed file, with the
+/// file's former name and write time, and `smbd` reuses it for the next open. The second recovery restores
+/// the outdated record again, after the client has set a new write time.
 #[test(Samba, Ctdb, Long)]
 async fn an_older_copy_of_a_record_does_not_replace_the_write_time_that_a_client_has_set() {
     const EARLIER: u32 = 1_000_000_000;
@@ -423,8 +430,8 @@ async fn an_older_copy_of_a_record_does_not_replace_the_write_time_that_a_client
     second.share.create(stat("former name")).await.unwrap().close().await.unwrap();
     open.rename("file", false).await.unwrap();
     open.close().await.unwrap();
-    // Wait for the commit, because a CLOSE does not. Otherwise the open would become an orphan and replace
-    // the older copy that this test needs.
+    // `smbd` responds to a CLOSE before it is committed, so wait for the commit here. Otherwise the open
+    // would become an orphan, and placing it would overwrite the outdated record that this test needs.
     wait::until!(cluster.opens(1).await.unwrap().is_empty(), "the commit of the CLOSE");
     cluster.kill(0).unwrap();
     cluster.ctdb_recovered_without(0).await.unwrap();
@@ -442,7 +449,8 @@ async fn an_older_copy_of_a_record_does_not_replace_the_write_time_that_a_client
     assert_eq!(file.metadata().unwrap().mtime(), i64::from(LATER));
 }
 
-/// Besides the delete mark, the older copy contains the entry of an open that died with the node.
+/// A surviving node has an outdated copy of the share-mode record, in which the file is still marked for
+/// deletion. That copy also lists a non-durable open that ends with the dead node.
 #[test(Samba, Ctdb, Ci)]
 async fn an_older_copy_of_a_record_does_not_bring_back_a_cancelled_deletion() {
     let mut cluster = cluster().await;

@@ -25,7 +25,7 @@ use crate::{
     samba,
 };
 
-/// A cluster with an `smbd` beside node 1, which has created the databases.
+/// Three `ctdbd`s, and a single `smbd` on node 1 whose start has created the databases.
 struct Cluster {
     // This field is dropped first, so that no process outlives its directories.
     smbd: Smbd,
@@ -90,7 +90,8 @@ const MANY: usize = 1000;
 #[test(Samba, Ctdb, Long)]
 async fn orphans_are_placed_found_purged_and_removed_on_all_nodes() {
     let mut cluster = Cluster::start().await;
-    // Take the images from opens at a separate smbd without CTDB, and close those opens.
+    // To get images for the orphans, open files on a separate `smbd` without CTDB, copy the records of these
+    // opens, and close them again.
     let mut separate = cluster.site.smbd("separate", SmbdOptions::default()).unwrap();
     separate.start().await.unwrap();
     let share = cluster.connect(&separate).await;
@@ -111,8 +112,9 @@ async fn orphans_are_placed_found_purged_and_removed_on_all_nodes() {
     records_that_a_recovery_brings_back_do_not_count_if_their_open_has_ended(&cluster, &ended);
     smbd_of_another_node_finds_the_orphan(&cluster, &batch).await;
 
-    // Records of a dead node's opens survive if another node used them last. They still name a process of the
-    // dead node, and only CTDB knows whether that process lives.
+    // An open's record survives the death of its node if another node used the record last. It then still
+    // names the old process, and only CTDB knows whether that process is alive. Check that the orphan cannot
+    // be placed until the process is gone.
     let id = held.durable_file_id();
     let process = cluster.ctdbds.connect(1);
     let record = OpenGlobal { server_id: this_process(1), ..held.open_global().clone() };
@@ -268,7 +270,8 @@ fn a_thousand_orphans_of_a_dead_node_are_placed(cluster: &mut Cluster, images: &
     }
 }
 
-/// An unusable cluster is detected once, not once for each orphan.
+/// When CTDB is unreachable, placing must give up after the first orphan instead of trying every orphan in
+/// turn.
 fn without_a_cluster_one_orphan_fails_and_the_rest_are_not_tried(
     cluster: &mut Cluster,
     images: &[OpenImage],

@@ -57,7 +57,7 @@ async fn a_new_file_takes_one_request_for_its_flush_and_none_for_its_locks_while
         open.lock(&[LockElement::exclusive(0, 1)]).await.unwrap();
         open.lock(&[LockElement::unlock(0, 1)]).await.unwrap();
     }
-    // The only requests are the one that marks the open as dirty, and a report every two seconds.
+    // Expect few requests to the sidecar: one that marks the open as dirty, and a report every two seconds.
     let asked = asked().await - before;
     assert!(asked < f64::from(ROUNDS), "{asked} requests");
 }
@@ -135,7 +135,8 @@ async fn a_death_before_the_commit_or_after_an_early_write_loses_the_handle_with
     let reader = client_with(&scene, "read").await;
     let writer = client_with(&scene, "written").await;
     let written = writer.open("written").await;
-    // A file that keeps changing is replicated after two seconds, as dirty.
+    // Keep writing for three seconds. After two seconds, the open is replicated even though it is still
+    // dirty.
     let began_at = Instant::now();
     while began_at.elapsed() < Duration::from_secs(3) {
         written.write(0, NEW).await.unwrap();
@@ -151,12 +152,13 @@ async fn a_death_before_the_commit_or_after_an_early_write_loses_the_handle_with
         assert_eq!(client.reclaim(open).await.err(), Some(NtStatus::OBJECT_NAME_NOT_FOUND));
         client.open(open.path()).await;
     }
-    // The reason must be "dirty". Noticing that the file has changed is not enough, because a power cut could
-    // make it look unchanged.
+    // The open must have been closed because it was dirty. Relying on a visible change to the file would not
+    // be safe, because a power cut could make the file look unchanged.
     assert_eq!(close_reason(&scene.finished_failover().await, &written), "dirty");
 }
 
-/// One open is known to the cluster before it becomes dirty, and one is not. Plain Samba is the control.
+/// Covers two opens: "known" is replicated at its CREATE, while the replication of "deferred" is put off.
+/// Plain Samba is the control.
 #[test(EverySamba, Ci)]
 async fn the_locks_and_the_name_of_a_dirty_open_are_replicated_when_it_is_clean() {
     for mode in [Mode::Plain, Mode::Relaxed] {
@@ -218,8 +220,8 @@ async fn a_deferred_open_beyond_the_budget_is_reported_and_the_next_one_is_not_d
     scene.cluster.wait_until("no warning", 0, |status| !is_named(status)).await.unwrap();
 }
 
-/// An open without access to the data breaks no lease. The paused sidecar delays the commit until the other
-/// client has acted.
+/// A second client sets a file's attributes, which does not break the first client's lease. The test pauses
+/// the sidecar so that this happens before the first client's open is committed.
 #[test(Samba, Long)]
 async fn another_client_may_set_attributes_before_the_commit() {
     let mut scene = Scene::start(Mode::Relaxed).await;
@@ -243,8 +245,9 @@ async fn another_client_may_set_attributes_before_the_commit() {
     scene.again(&client).await.reclaim(&open).await.unwrap();
 }
 
-/// `smbd` runs its due timers between two requests. So an open is committed once `smbd` has answered two
-/// requests that were sent after the delay, however slow the machine is.
+/// A timer in `smbd` replicates each deferred open within `DELAY`, and due timers run between requests. An
+/// open must therefore be committed once `smbd` has answered two requests that were sent after that delay,
+/// however slow the machine is.
 #[test(Samba, Long)]
 async fn a_death_at_a_random_moment_loses_only_opens_within_their_delay() {
     const DELAY: Duration = Duration::from_millis(6);
@@ -269,8 +272,9 @@ async fn a_death_at_a_random_moment_loses_only_opens_within_their_delay() {
     }
 }
 
-/// An exiting `smbd` process syncs each file before it reports the open, so the cluster never sees a dirty
-/// open. With slow syncs, the drain could mistake the process for a hung one and kill it.
+/// An exiting `smbd` process syncs each file before it reports the deferred open, so the cluster never learns
+/// that the process has dirty opens. If the syncs are slow, the drain must not mistake the process for a hung
+/// one and kill it.
 #[test(Samba, Long)]
 async fn a_drain_waits_for_the_opens_that_the_cluster_does_not_know_yet() {
     for sync_delay in [Duration::from_millis(100), Duration::ZERO] {

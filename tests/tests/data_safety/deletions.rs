@@ -130,7 +130,8 @@ async fn a_pending_deletion_goes_through_the_recycle_bin_and_the_audit_log() {
     }
 }
 
-/// `streams_depot` keeps streams in files of their own.
+/// The `streams_depot` module stores each stream in a separate file, which must be deleted along with the
+/// main file.
 #[test(Samba, VfsModules, Long)]
 async fn a_pending_deletion_takes_the_streams_of_the_file_with_it() {
     fn count_files(dir: &Path) -> usize {

@@ -16,7 +16,7 @@ use rustix::fs::{fgetxattr, flistxattr};
 use crate::data_safety::scene::{LONG_AGO, Mode, NEW, Scene, Visitor, assert_none, reading};
 use crate::prelude::*;
 
-/// The file that each share has at first, and its size.
+/// The name of the file that each share contains at the start. Its size is `LEN`.
 const FILE: &str = "file";
 const LEN: usize = 16 * WRITE_LEN;
 
@@ -29,9 +29,9 @@ const ALLOCATION: u64 = 8 << 20;
 enum Change {
     Append,
     WriteInPlace,
-    /// `smbd` writes in its main thread, not in its thread pool.
+    /// A write that `smbd` performs in its main thread instead of its thread pool.
     WriteWithoutAio,
-    /// The new write time reaches the disk, and the data does not.
+    /// A write followed by a sync of another file, which puts the new write time on disk but not the data.
     WriteAndCommitTimes,
     FlushWithoutStrictSync,
     TruncateWithSyncAlways,
@@ -206,7 +206,8 @@ struct FileState {
     has_allocation: bool,
 }
 
-/// All files below a directory. Reading them does not change their access times, which plain Samba compares.
+/// Returns the state of all files below `dir`. Leaves their access times unchanged, because plain Samba would
+/// otherwise refuse the reclaims.
 fn files_below(dir: &Path) -> BTreeMap<PathBuf, FileState> {
     let mut files = BTreeMap::new();
     for path in fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
@@ -237,7 +238,7 @@ fn files_below(dir: &Path) -> BTreeMap<PathBuf, FileState> {
     files
 }
 
-/// What has become of a change.
+/// What happened to a change and its handle in the power cut.
 #[derive(Debug)]
 struct Outcome {
     change: Change,
@@ -245,7 +246,7 @@ struct Outcome {
     file_system: FileSystem,
     /// Whether the files are as they were when the change was acknowledged.
     is_kept: bool,
-    /// Whether the client has its handle back. `None` if it had closed it.
+    /// Whether the client reclaimed its handle, or `None` if the handle was closed before the power cut.
     is_reclaimed: Option<bool>,
 }
 
@@ -326,7 +327,8 @@ async fn with_relaxed_durability_no_handle_comes_back_without_its_changes() {
     assert_none("silent", &wrong_outcomes(Mode::Relaxed, &BOTH, Outcome::is_silent_loss).await);
 }
 
-/// The control. It also shows that the power cut loses each of these changes unless it is synced.
+/// The control for the power-cut tests. It also shows that the simulated power cut really loses every kind of
+/// change that is not synced.
 #[test(Samba, VfsModules, Ext4, Xfs)]
 async fn without_holdfast_a_power_cut_takes_each_change_and_the_reclaim_is_refused() {
     // Plain Samba compares only metadata, so it may grant the reclaim if the times reached the disk but the

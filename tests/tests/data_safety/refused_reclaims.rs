@@ -172,7 +172,8 @@ async fn a_refused_open_keeps_neither_its_file_nor_its_share() {
         let client = scene.again(&client).await;
         client.reclaim(&open).await.unwrap_err();
         if mode == Mode::Plain {
-            // Before 4.19.9, Samba itself leaves the file locked.
+            // Skip the remaining checks for plain Samba, which before 4.19.9 leaves the file locked after a
+            // refused reclaim.
             continue;
         }
 

@@ -44,8 +44,9 @@ async fn a_dirty_open_is_shown_as_such_and_refused_after_a_death() {
     assert_eq!(log.matches("path=dirty reason=dirty").count(), 1, "{log}");
 }
 
-/// All machines lose their newest log entries, and the share loses a write. So neither the log nor the file
-/// shows that the open was dirty. The control is the open of a `strict` share.
+/// Simulates a power failure in which all nodes lose their newest log entries and the share loses a write.
+/// Neither the log nor the file then shows that the `relaxed` open was dirty, but its reclaim must still be
+/// refused. As a control, an open in a `strict` share must survive.
 #[test(Samba, Ext4, Ci)]
 async fn a_power_failure_that_takes_a_dirty_mark_costs_only_the_relaxed_opens() {
     let mut options = separate().with_volume(SHARE, FileSystem::Ext4);
@@ -134,7 +135,8 @@ async fn a_tree_connect_is_strict_if_the_sidecar_cannot_record_it_as_relaxed() {
     assert!(!is_dirty(&scene, &open));
     scene.cluster.wait_for_log(scene.node, "strict instead of relaxed").await.unwrap();
 
-    // Make the journal unreadable. This must not disconnect any client.
+    // Restart the sidecar with an unreadable journal of `relaxed` tree connects. This must not disconnect any
+    // client.
     scene.cluster.kill_sidecar(scene.node).unwrap();
     fs::remove_file(&journal).unwrap();
     fs::create_dir_all(journal.join("1.1")).unwrap();
@@ -187,7 +189,8 @@ async fn an_open_is_clean_after_a_flush_after_the_background_sync_and_after_a_di
     }
 }
 
-/// Linux reports a failed write-back once, so a second sync succeeds although the data is lost.
+/// Linux reports a failed write-back only once, so a second sync succeeds although the data is lost. That
+/// second sync must not make the open reclaimable.
 #[test(Samba, Ext4)]
 async fn an_open_whose_file_cannot_be_synced_is_lost_with_its_connection() {
     let mut scene = Scene::on_volume(Mode::Relaxed, FileSystem::Ext4).await;
@@ -205,8 +208,8 @@ async fn an_open_whose_file_cannot_be_synced_is_lost_with_its_connection() {
     assert_eq!(scene.again(&client).await.reclaim(&open).await.err(), Some(NtStatus::OBJECT_NAME_NOT_FOUND));
 }
 
-/// The grant of the second open marks only that open as dirty. The first open must still be marked when it
-/// writes.
+/// When a second open of a file with unsynced changes is granted, only that open is marked as dirty. The
+/// first open must still get its own dirty mark when it writes again.
 #[test(Samba, Ext4)]
 async fn a_later_open_of_a_file_does_not_hide_that_an_earlier_one_is_dirty() {
     let scene = Scene::on_volume(Mode::Relaxed, FileSystem::Ext4).await;
@@ -245,8 +248,8 @@ async fn a_drain_loses_no_handle_and_no_change_in_either_mode() {
     }
 }
 
-/// Samba updates the write time 2 s after a WRITE. Because another user owns the file, the first attempt
-/// fails and Samba retries as root.
+/// Samba updates the write time 2 s after a WRITE. Here another user owns the file, so the first attempt
+/// fails and Samba retries as root. Neither attempt may make the open dirty.
 #[test(Samba, Root, Long)]
 async fn the_update_of_the_write_time_leaves_the_open_of_another_users_file_clean() {
     let scene = Scene::start(Mode::Relaxed).await;

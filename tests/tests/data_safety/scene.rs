@@ -75,8 +75,8 @@ impl Scene {
     }
 
     pub(crate) async fn client_of(&self, share: &str) -> Visitor {
-        // Stay below the 35 s for which a CREATE waits for a leftover open, so that such a wait fails the
-        // test.
+        // If a leftover open blocks a CREATE, Samba waits 35 s for it. Use a shorter request timeout, so that
+        // such a wait fails the test.
         let request_timeout = 2 * TIMEOUT;
         self.enter(Client { request_timeout, ..Client::new(self.cluster.credentials()) }, share).await
     }
@@ -94,7 +94,8 @@ impl Scene {
         Visitor { client, share: share.to_owned(), tree }
     }
 
-    /// Kills the node, so that clients go to the next one. Without Holdfast, drops these connections.
+    /// Kills the current node, and directs later connections to the next node. Without Holdfast, drops the
+    /// connections of `visitors` instead.
     pub(crate) async fn fail(&mut self, visitors: impl IntoIterator<Item = &Visitor>) {
         if self.mode == Mode::Plain {
             for visitor in visitors {

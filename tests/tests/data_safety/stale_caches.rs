@@ -33,7 +33,8 @@ async fn assert_all_refused(scene: &Scene, client: &Visitor, opens: &[Opened]) {
     );
 }
 
-/// The other client writes at a third node, which does not serve the first share.
+/// After the first client's node has died, a second client writes through the hard links. It does so at a
+/// third node, which does not serve the first client's share.
 #[test(Samba, Long)]
 async fn a_write_through_a_hard_link_in_another_share_costs_the_handle() {
     for mode in [Mode::Plain, Mode::Strict] {
@@ -246,7 +247,8 @@ async fn access_times_block_counts_and_the_clients_own_writes_cost_no_handle() {
     let mut opens =
         vec![client.open("growing").await, client.open("idle").await, client.durable(request).await];
     for (round, pause) in [(0, Duration::from_millis(2500)), (1, Duration::ZERO)] {
-        // XFS reserves blocks beyond the end of a growing file, and frees them later.
+        // Grow the file. XFS reserves blocks beyond the end of a growing file and frees them later, so the
+        // block count can change before the reclaim.
         opens[0].write_pipelined(round << 20, &vec![1; 1 << 20], 64 << 10, 1).await.unwrap();
         let beside = client.tree.create(same_lease.clone()).await.unwrap();
         beside.write(0, NEW).await.unwrap();
@@ -258,7 +260,7 @@ async fn access_times_block_counts_and_the_clients_own_writes_cost_no_handle() {
 
         client = scene.again(&client).await;
         for open in &mut opens {
-            // A backup reads the file.
+            // Read the file as a backup program would, which updates its access time.
             fs::read(scene.path(open.path())).unwrap();
             let reclaimed = client.reclaim(open).await;
             *open = reclaimed.unwrap_or_else(|status| panic!("{}, round {round}: {status}", open.path()));
@@ -279,7 +281,8 @@ async fn without_holdfast_a_new_access_time_costs_the_handle() {
     assert_all_refused(&scene, &scene.again(&client).await, &[open]).await;
 }
 
-/// A library that pauses a reclaim when its file has been compared, for as long as the file `paused` exists.
+/// A library that pauses a reclaim just after the file's metadata has been checked. The pause lasts as long
+/// as the file `paused` exists.
 const PAUSE_AFTER_COMPARISON: &str = r#"
 #define _GNU_SOURCE
 #include <dlfcn.h>

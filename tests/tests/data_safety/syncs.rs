@@ -168,7 +168,7 @@ async fn a_client_can_leave_its_share_during_a_sync_in_the_background() {
     client.tree.session().echo().await.unwrap();
 }
 
-/// Samba's `io_uring` module completes its syncs only in the main event loop.
+/// Samba's `io_uring` module needs its own test, because it completes syncs only in the main event loop.
 #[test(Samba, VfsModules, Ext4)]
 async fn changes_are_synced_in_a_share_with_io_uring() {
     changes_are_synced_with("streams_xattr io_uring").await;
@@ -179,8 +179,8 @@ async fn changes_are_synced_in_a_share_with_aio_pthread() {
     changes_are_synced_with("streams_xattr aio_pthread\naio_pthread:aio open = yes").await;
 }
 
-/// Two files are synced one by one, whereas 80 files cause a sync of the whole file system. The test covers
-/// both cases.
+/// The background sync handles a few closed files one by one, but syncs the whole file system if there are
+/// many. The test covers both cases, with 2 and 80 files.
 #[test(Samba, Ext4, Ci)]
 async fn a_relaxed_share_syncs_closed_files_in_the_background() {
     for (mode, count) in [(Mode::Plain, 2), (Mode::Relaxed, 2), (Mode::Relaxed, 80)] {
@@ -316,8 +316,9 @@ async fn a_slow_write_that_is_in_flight_at_the_death_costs_no_handle() {
     scene.again(&client).await.reclaim(&open).await.unwrap();
 }
 
-/// Commits are so slow that an ordinary announcement would expire before it is committed. The write blocks
-/// `smbd`, which therefore cannot renew the announcement afterwards.
+/// Before a write, `smbd` announces it to the cluster. Here commits are so slow that an announcement of the
+/// usual duration would expire before it is committed. `smbd` cannot renew the announcement later, because
+/// the write blocks its main thread.
 #[test(Samba, Long)]
 async fn a_write_waits_for_a_valid_announcement_even_if_all_commits_are_slow() {
     let endless = endless_write(Duration::ZERO);
@@ -333,7 +334,8 @@ async fn a_write_waits_for_a_valid_announcement_even_if_all_commits_are_slow() {
     scene.again(&client).await.reclaim(&open).await.unwrap();
 }
 
-/// Samba cancels the writes in flight when it loses their client.
+/// When a client disconnects, Samba cancels its writes in flight, although their data may already be in the
+/// file.
 #[test(Samba, Ext4)]
 async fn a_cancelled_write_is_synced_and_costs_no_handle() {
     let endless = endless_write(Duration::ZERO);

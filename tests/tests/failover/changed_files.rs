@@ -192,8 +192,8 @@ async fn an_open_survives_what_happens_to_its_file_during_a_drain() {
 }
 
 /// Opens files that were created outside Samba. Samba stores a creation time for such a file only when a
-/// client first writes to it. This matters because a reclaim compares the creation time with its value at the
-/// CREATE.
+/// client first writes to it. This must not break the reclaim, which compares the creation time with its
+/// value at the CREATE.
 async fn open_files_of_another_program(share: &Tree, directory: &Path) -> [Opened; 2] {
     let [written, read] = ["written by both", "read"].map(async |path| {
         make_file(&directory.join(path), b"from elsewhere");
@@ -324,7 +324,8 @@ async fn a_file_can_be_opened_after_a_refused_reclaim() {
     cluster.kill(0).unwrap();
     wait::let_pass("the 250 ms for which the open has announced changes", Duration::from_millis(300)).await;
     let (_session, share) = cluster.connect(&client, 1).await.unwrap();
-    // The new file often gets the inode of the old one.
+    // Replace the file. The reclaim must be refused even if the new file reuses the old inode number, as it
+    // often does.
     fs::remove_file(directory.join("replaced")).unwrap();
     make_file(&directory.join("replaced"), "");
     assert_no_reclaim(&share, &replaced).await;
@@ -385,8 +386,9 @@ async fn an_open_survives_a_death_in_the_middle_of_a_rename() {
         let share = session.tree_connect(&cluster.share(survivor)).await.unwrap();
         let mut reclaimed = Vec::new();
         for (open, before, after) in &opens {
-            // A client without a response to its rename does not know which name is valid. With a lease, smbd
-            // compares the name, refuses the old one, and keeps the open.
+            // A client that got no response to its rename does not know which name is valid, so try the old
+            // name first. If the open has a lease, `smbd` refuses the old name but keeps the open for a
+            // second attempt.
             let by_name =
                 |path: &str| CreateRequest { path: path.replace('/', r"\"), ..open.reconnect_request() };
             let open = match share.create(by_name(before)).await {

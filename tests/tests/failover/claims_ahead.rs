@@ -5,7 +5,7 @@ use crate::prelude::*;
 
 const HANDLES: usize = 24;
 
-/// A client whose node 0 has died, and which has reclaimed one of its handles at node 1.
+/// A client that lost its server on node 0, and has so far reclaimed only one of its handles at node 1.
 struct Returned {
     cluster: Cluster,
     client: Client,

@@ -47,8 +47,8 @@ async fn close_without_a_commit(mut cluster: Cluster) {
     assert_eq!(opens_of(&cluster, with_node).await, 1, "the old open has given way");
 }
 
-/// Stops the sidecars of all nodes but the first. The first node is not the leader, so its requests reach
-/// nobody. The `smbd`s keep running.
+/// Moves the leadership away from node 0 and kills all other sidecars, so that node 0's requests cannot enter
+/// the log. The `smbd`s keep running.
 async fn end_others(cluster: &mut Cluster) {
     cluster.lead(1).await.unwrap();
     for node in 1..cluster.len() {
@@ -93,7 +93,7 @@ async fn smbd_asks_once_for_each_request_of_a_client() {
     }
     assert_eq!(asked().await - before, f64::from(ROUNDS * REQUESTS));
 
-    // One announcement covers all writes within 125 ms.
+    // Writes need fewer requests to the sidecar, because one announcement covers all writes within 125 ms.
     let open = share.create(CreateRequest::durable_v2_with_lease("file-0")).await.unwrap();
     let before = asked().await;
     let started = std::time::Instant::now();

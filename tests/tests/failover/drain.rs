@@ -34,8 +34,9 @@ async fn cluster() -> Cluster {
     cluster
 }
 
-/// Drains `from` while clients open, lock and write files there, and lets them reclaim everything at `to`.
-/// `meanwhile` runs when the drain has begun. Returns the report of the command, and what the clients had.
+/// Drains node `from` while clients open, lock and write files there, and lets them reclaim everything at
+/// node `to`. Calls `meanwhile` once the drain has begun. Returns the drain command's report, and the clients
+/// with their original opens.
 async fn drain_under_load(
     cluster: &mut Cluster,
     from: usize,

@@ -22,8 +22,8 @@ fn storage(cluster: &Cluster) -> Storage {
     Storage::mount(&cluster.site().dir_of_share_apart(SHARE_THAT_HANGS)).unwrap()
 }
 
-/// The service lease is extended all the time, so `smbd` must not self-fence. It answers when the storage
-/// works again, as it does without Holdfast.
+/// The service lease is still renewed while the storage hangs, so `smbd` must not self-fence. It must respond
+/// once the storage works again, as it does without Holdfast.
 #[test(Samba, Ext4)]
 async fn a_client_whose_storage_hangs_for_longer_than_the_lease_is_served_when_it_goes_on() {
     let cluster = cluster().await;
@@ -45,7 +45,8 @@ async fn a_client_whose_storage_hangs_for_longer_than_the_lease_is_served_when_i
     session.echo().await.unwrap();
 }
 
-/// While a thousand clients connect, a fork can hold up all threads of the main process for seconds.
+/// When a thousand clients connect at once, a fork can stall all threads of the main `smbd` process for
+/// seconds. The test imitates such a stall with SIGSTOP.
 #[test(Samba, Long)]
 async fn a_main_process_that_pauses_for_longer_than_the_lease_costs_no_connection_unless_it_hangs() {
     let cluster = cluster().await;
@@ -64,8 +65,8 @@ async fn a_main_process_that_pauses_for_longer_than_the_lease_costs_no_connectio
     wait_for_metric(&cluster, 0, "holdfast_smbd_timer_kills_total", 1.0).await;
 }
 
-/// A process that hangs in the kernel does not end, not even by SIGKILL. The service is declared down when
-/// its lease has ended.
+/// Not even SIGKILL ends a process that hangs in the kernel. The SMB service must still be declared down once
+/// its service lease has expired.
 #[test(Samba, Ext4)]
 async fn a_dead_service_with_a_process_that_hangs_is_declared_down() {
     let mut cluster = cluster().await;

@@ -36,7 +36,7 @@ async fn cluster() -> Cluster {
             ("apart", "apart"),
         ];
         let shares: String = shares.iter().map(|(name, path)| share(name, path)).collect();
-        // Each client has a directory of its own.
+        // Add a share whose path contains a variable, like a share that gives each client its own directory.
         let users =
             format!("[users]\npath = {files}/%R/..\nread only = no\nroot preexec = install -d {files}/%R\n");
         let wide = share("wide", "wide") + "wide links = yes\n";
@@ -50,8 +50,8 @@ async fn enter(cluster: &Cluster, session: &Session, node: usize, share: &str) -
     connect_when_known(session, cluster.smbd(node), share).await
 }
 
-/// Immediately after the death, other clients change the files through other shares and disconnect. The first
-/// client must not use its cache after that.
+/// Immediately after the owner's node dies, other clients change its files through other shares and
+/// disconnect. The owner's cache is then stale, so its reclaims must be refused.
 #[test(Samba, Mounts)]
 async fn an_early_client_of_another_share_purges_the_orphan() {
     let mut cluster = cluster().await;
@@ -124,7 +124,8 @@ async fn shares_with_the_same_files_have_one_serving_node() {
     assert_refused(enter(&cluster, &first, 0, "data").await, NtStatus::SHARE_UNAVAILABLE);
     above.disconnect().await.unwrap();
 
-    // Both connect at once: at most one succeeds, and neither is refused for ever.
+    // Connect to the two overlapping shares at different nodes at the same time. At most one tree connect may
+    // succeed, and the race must not leave the shares blocked afterwards.
     for _ in 0..2 {
         let ways = [(&first, 0, "data"), (&second, 1, "above")];
         let entered =

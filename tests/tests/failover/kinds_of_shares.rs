@@ -132,7 +132,8 @@ async fn opens_in_shares_of_all_kinds_survive_the_death_of_their_node() {
     }
 }
 
-/// Opens a file in the home directory of an existing account. Nothing may be written there.
+/// Opens a file in the home directory of `user`. The open is read-only, because this is a real directory on
+/// the test machine.
 async fn open_at_home(tree: &Tree, user: &str) -> Opened {
     let home = User::from_name(user).unwrap().expect("the account exists").dir;
     let is_readable = |path: &PathBuf| {
@@ -192,8 +193,8 @@ async fn a_share_without_durable_handles_is_served_and_reported() {
     let user = cluster.credentials().user;
     let home = enter(&session, cluster.smbd(0), &user).await;
     opens.push((&user, open_at_home(&home, &user).await));
-    // The misconfigured share also has only one serving node, because a link in a protected share may lead to
-    // its files.
+    // Another node must refuse the misconfigured share. Even without durable handles it may have only one
+    // serving node, because a link in a protected share could lead to its files.
     let elsewhere = Client::new(cluster.credentials()).connect(cluster.smb_address(1)).await.unwrap();
     elsewhere.tree_connect(&cluster.smbd(1).share_called("wrong")).await.unwrap_err();
     let problems = [

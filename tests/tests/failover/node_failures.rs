@@ -9,7 +9,8 @@ fn another(cluster: &Cluster, not: &[usize]) -> usize {
     (0..cluster.len()).find(|node| !not.contains(node)).unwrap()
 }
 
-/// If the task supervisor did not end the sidecar, the broken node would keep its lease and its share.
+/// A sidecar must exit when one of its long-running tasks ends. Otherwise the broken node would keep its
+/// service lease and its share.
 #[test(Samba, Long)]
 async fn the_panic_or_the_end_of_a_task_ends_the_sidecar_and_another_node_takes_over() {
     for (signal, message) in [
@@ -143,7 +144,7 @@ async fn a_leader_that_continues_after_a_pause_declares_no_node_down() {
     cluster.wait_until("the leader's declaration", witness, down).await.unwrap();
     cluster.resume(leader);
 
-    // Once the old leader has become a follower, none of its own declarations can be committed any more.
+    // Wait until the old leader has become a follower. From then on, it can no longer declare any node down.
     let term = cluster.status(witness).await.unwrap().term;
     let follows =
         |status: &StatusResponse| status.term >= term && status.leader.is_some() && !is_up(status, leader);
@@ -154,7 +155,7 @@ async fn a_leader_that_continues_after_a_pause_declares_no_node_down() {
     assert!(others.all(|node| is_up(&status, node)), "{:?}", status.nodes);
 }
 
-/// An isolated leader gets no heartbeats, and might declare all other nodes down.
+/// An isolated leader receives no heartbeats, but must not conclude that all the other nodes are down.
 #[test(Samba, Long)]
 async fn a_leader_that_is_cut_off_declares_no_node_down() {
     let mut cluster = Cluster::start(separate().with_wires()).await.unwrap();
@@ -172,7 +173,8 @@ async fn a_leader_that_is_cut_off_declares_no_node_down() {
     assert!(!log.contains("declaring it down"), "{log}");
 }
 
-/// Running a hook for an outdated event could shut down a server that has recovered since.
+/// A node that catches up after a restart must not run hooks for the events that it has missed. A hook for an
+/// outdated event could shut down a server that has recovered since.
 #[test(Samba, Long)]
 async fn hooks_do_not_run_for_what_a_node_has_missed() {
     let mut cluster = start_cluster().await;

@@ -133,8 +133,8 @@ async fn an_orphan_expires_at_its_deadline() {
     let (_session, share) = cluster.connect(&owner, 1).await.unwrap();
     wait::let_pass("most of the timeout", lost_at + TIMEOUT - IN_TIME - Instant::now()).await;
     let reclaimed = reclaim(&share, &in_time).await.unwrap();
-    // The reclaim above suspends all timeouts for a second. The sidecar may need another 250 ms to notice
-    // that this second is over.
+    // Extend the expected deadline, because the reclaim above suspends the timeouts of all opens for a
+    // second. The sidecar may need another 250 ms to notice that this second is over.
     let deadline = lost_at + TIMEOUT + Duration::from_millis(1250);
     wait::let_pass("the rest of the timeout", deadline + TOLERANCE - Instant::now()).await;
     assert_no_reclaim(&share, &too_late).await;
@@ -178,8 +178,8 @@ async fn time_without_service_does_not_count_against_an_open_and_is_reported_in_
     reclaim_at(&cluster, &client, survivor, [&open]).await;
 }
 
-/// The sidecar times out waiting for a locked record. It must retry by itself, and remove the record soon
-/// after it is unlocked.
+/// The test locks the record of an expiring orphan, so that the sidecar's attempt to remove it times out. The
+/// sidecar must retry by itself, and remove the record soon after it is unlocked.
 #[test(Samba, Long)]
 async fn an_expired_orphan_with_a_locked_record_is_removed_after_the_unlock() {
     const COMPLAINT: &str = "cannot remove the records of an orphan yet";
@@ -227,7 +227,8 @@ enum Loss {
     Crash,
 }
 
-/// Returns the files that are left after the loss of a client. They must not depend on the kind of loss.
+/// Marks some files for deletion, ends their client's connection as specified by `loss`, and returns the
+/// names of the files that remain.
 async fn files_left_after_loss(
     cluster: &mut Cluster,
     node: usize,

@@ -91,8 +91,8 @@ async fn orphans_are_placed_found_purged_and_removed() {
     smbd_purges_an_orphan_for_another_client(&server).await;
     orphans_of_two_files_are_independent(&server).await;
     another_open_under_the_same_id_is_a_conflict_and_leaves_no_trace(&server).await;
-    // Once smbd has stopped, opening its databases must fail, because the first process to open one empties
-    // it.
+    // Once `smbd` has stopped, Holdfast must refuse to open its databases, because TDB clears such a database
+    // when no other process has it open.
     server.smbd.stop().await.unwrap();
     let refused = open_databases(&server.smbd, server.layout);
     assert!(matches!(refused, Err(StoreError::Tdb(LibtdbError::NotOpenElsewhere { .. }))));
@@ -200,8 +200,9 @@ async fn orphans_that_have_ended_or_may_have_a_stale_cache_are_not_placed() {
     assert_eq!(server.databases().disconnected_opens().unwrap(), []);
 }
 
-/// A process of `smbd` was killed while it disconnected an open, and the cluster then closed that open.
-/// Before 4.20, Samba gives an open back only if the file has no other entry.
+/// Imitates an open that the cluster has closed, but whose records remain because its `smbd` process was
+/// killed during a disconnect. Placing another open of the file must remove the leftover share-mode entry,
+/// because older Samba versions refuse a reclaim if the file has a second entry.
 #[test(Samba)]
 async fn an_open_that_only_smbd_knows_is_removed_when_another_one_of_the_file_is_placed() {
     let server = Server::start(samba()).await;

@@ -35,8 +35,8 @@ const SHARING_TESTS: [&str; 12] = [
 /// The time limit for one `smbtorture` test, with ample margin for a busy machine.
 const SMBTORTURE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// For how long a process is stopped, so that it does not notice the loss of its client. Much shorter than
-/// its service lease.
+/// How long a test keeps an `smbd` process stopped, so that it does not notice that its client has
+/// disconnected. This is much shorter than the service lease.
 const STOPPED_FOR: Duration = Duration::from_millis(500);
 
 /// The number of client machines that open files until the node dies.

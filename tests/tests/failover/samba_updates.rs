@@ -40,7 +40,7 @@ async fn until_unprotected(cluster: &mut Cluster, reason: &str) {
     cluster.wait_until(reason, 2, says_so).await.unwrap();
 }
 
-/// What `holdfast samba check` says about `smbd`.
+/// Runs `holdfast samba check`, asserts that it fails, and returns its output with the whitespace collapsed.
 fn checked(cluster: &Cluster, tools: &SambaTools) -> String {
     let mut check = cluster.holdfast(0, &["samba", "check"]);
     check.arg("--shim").arg(holdfast_tdb::built_library_path().unwrap()).envs(tools.smbd_environment());
@@ -75,7 +75,8 @@ async fn an_unknown_samba_serves_at_one_node_without_durable_handles_and_self_fe
     let found = checked(&cluster, &tools);
     assert!(found.contains("is unknown") && found.contains("compared with"), "{found}");
     let client = Client::new(cluster.credentials());
-    // A tree connect that fails after it has passed the gate does not keep the other nodes out.
+    // Make a tree connect fail in Samba after Holdfast has admitted it. The node must release the share
+    // again, so that the other nodes are not kept from serving clients.
     cluster.smbd(1).configure("[missing]\npath = /does/not/exist\n").unwrap();
     let failed = client.connect(cluster.smb_address(1)).await.unwrap();
     assert!(failed.tree_connect(&cluster.smbd(1).share_called("missing")).await.is_err());
@@ -128,9 +129,11 @@ async fn a_patched_samba_is_named_and_the_orphans_are_closed_before_it_serves() 
     cluster.wait_for_protection(2).await.unwrap();
 }
 
-/// Renames one symbol at a time. Each new name has the same GNU hash as the old name, so Samba's libraries
-/// still find the function. Only the VFS module uses the first symbol. The others are also used to hold tree
-/// connects in an unknown Samba version.
+/// Renames one of Samba's symbols at a time, so that the shim cannot find it. Each new name has the same GNU
+/// hash as the old name, so Samba's own libraries still find the function.
+///
+/// The shim needs the first symbol only for its VFS module. It also uses the other two to delay tree connects
+/// in an unknown Samba version.
 #[test(EverySamba, Long)]
 async fn a_samba_that_lacks_a_symbol_serves_without_protection_and_the_symbol_is_named() {
     for (symbol, renamed) in [
@@ -198,7 +201,7 @@ async fn a_client_of_an_unknown_samba_keeps_its_share_when_protection_begins() {
 /// Clients that write without a pause, through an address that moves between the nodes.
 struct Load {
     nodes: Vec<(SocketAddr, String)>,
-    /// The node that has the address.
+    /// The index of the node to which the clients currently connect.
     node: AtomicUsize,
     writes: [AtomicU64; 4],
     reclaimed: AtomicU64,

@@ -12,7 +12,8 @@ use crate::prelude::*;
 /// The time limit for one `smbtorture` test, with ample margin for a busy machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// With this many opens, random ids would not all fall into one node's slot by chance.
+/// Each node must allocate open ids from its own slot of the id space. With this many opens, random ids would
+/// not all fall into one slot by chance.
 const OPENS: usize = 16;
 
 /// Options for an `smbd` that preloads the shim.
@@ -86,7 +87,8 @@ async fn give_back(from: &SambaTools, to: &SambaTools) {
         opens.push(open);
     }
     let mut images = dead.images(from.layout());
-    // Without a cluster, Samba compares the file with the metadata that it stores at a disconnect.
+    // Plain Samba saves a file's metadata when the client disconnects, and compares it at the reclaim. So
+    // disconnect the client, and copy the saved metadata into the images.
     dead.lose_client(&session).await.unwrap();
     for (image, later) in images.iter_mut().zip(dead.images(from.layout())) {
         image.update_open_global(&later.open_global().encode(from.layout())).unwrap();
@@ -133,7 +135,8 @@ fn place(tools: &SambaTools, smbd: &Smbd, images: &[OpenImage]) {
     }
 }
 
-/// The shim pretends that every id of another node is already in use, so that smbd's allocator skips it.
+/// Each node has its own set of open ids. The shim pretends that the ids of all other nodes are already in
+/// use, so that `smbd`'s allocator skips them.
 #[test(EverySamba, Long)]
 async fn opens_of_each_version_have_ids_of_their_own_node_and_survive_its_death() {
     let tools = samba();
@@ -155,7 +158,8 @@ async fn opens_of_each_version_have_ids_of_their_own_node_and_survive_its_death(
     let closed = share.create(closed).await.unwrap();
     let claim_of_closed = closed.reconnect_request();
     closed.close().await.unwrap();
-    // A CLOSE does not wait for its commit. This CREATE does, which ensures that the CLOSE is committed too.
+    // `smbd` responds to a CLOSE before it is committed. Send a CREATE, which does wait for its commit, to be
+    // sure that the CLOSE above is committed too.
     share.create(CreateRequest::durable_v2_with_lease("last")).await.unwrap();
 
     cluster.kill(0).unwrap();

@@ -128,12 +128,13 @@ async fn nodes_with_different_files_give_no_open_two_owners() {
     cluster.wait_for_log(2, "smbd was ended by its self-fence: no quorum for").await.unwrap();
 }
 
-/// The stored heartbeat interval is too long for openraft's own heartbeats. The configuration file sets no
-/// timing, as in a cluster that was created before the default changed.
+/// The test stores a heartbeat interval that is too long to be used for openraft's own heartbeats. It then
+/// restarts a sidecar whose configuration file sets no timing. This resembles a cluster that was created
+/// before the default timing changed.
 #[test(Long)]
 async fn restarted_sidecars_use_the_stored_timing_and_report_no_difference_from_a_default() {
     let mut cluster = Cluster::start(without_samba()).await.unwrap();
-    // A leader is known a moment before it has committed the first settings.
+    // Wait until the initial settings are committed, which happens shortly after the first leader is elected.
     cluster.wait_for_version(statedb::ClusterVersion::NEWEST).await.unwrap();
     let values = ["heartbeat_interval_ms=400", "leader_lease_ms=2000", "node_down_after_ms=9000"];
     let leader = cluster.leader().await.unwrap();

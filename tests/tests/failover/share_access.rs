@@ -39,7 +39,8 @@ impl Cached {
         process
     }
 
-    /// The other client writes, without waiting for an acknowledgement.
+    /// Writes to the file as the second client. The write does not wait for the caching client to acknowledge
+    /// its lease break.
     async fn change(&self) {
         self.others.write(0, b"news").await.unwrap();
         self.others.close().await.unwrap();
@@ -119,7 +120,8 @@ async fn two_nodes_do_not_both_grant_a_durable_open_of_a_file_with_two_names() {
     assert_eq!(cluster.status(1).await.unwrap().conflicts_refused, 8);
 }
 
-/// A cluster with two shares. Its sidecars may be away for a moment, even on a busy machine.
+/// Starts a cluster with two shares. Its timeouts are long enough for a sidecar to be restarted, even on a
+/// busy machine.
 async fn cluster_with_two_shares(have_one_directory: bool) -> Cluster {
     let mut options = separate().with_time_for_sidecars();
     let smbd = &mut options.smbd;
@@ -145,7 +147,8 @@ async fn a_restarted_sidecar_knows_through_which_of_two_shares_a_file_is_opened(
     };
     let shares = [enter(&cluster, 0, 0).await, enter(&cluster, 1, 0).await];
     for share in &shares {
-        // smbd stores the record of a tree connect again when it is first used.
+        // Use each tree connect before the restart. `smbd` stores a tree connect's record again on first use,
+        // which would otherwise tell the new sidecar about it.
         share.create(CreateRequest::new("before")).await.unwrap().close().await.unwrap();
     }
     restart_sidecar(&mut cluster, 0);

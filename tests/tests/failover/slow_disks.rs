@@ -1,11 +1,12 @@
-//! Which requests wait for the disks of the sidecars while all nodes work.
+//! Tests which SMB requests wait for the sidecars to sync their logs while all nodes are healthy.
 
 use crate::prelude::*;
 
 /// The minimum duration of a sync. A request that completes faster has not waited for one.
 const SYNC: Duration = Duration::from_millis(200);
 
-/// If a power failure could undo the break, the reader would reclaim a stale cache.
+/// A lease break must be on disk before the write proceeds. Otherwise a power failure could undo the break,
+/// and the reader could reclaim its handle with a stale cache.
 #[test(Samba, Long)]
 async fn a_write_that_breaks_a_lease_waits_for_the_disks_and_a_create_or_a_close_does_not() {
     let disks = Disks { sync_delay: SYNC, ..Disks::USUAL };
@@ -22,7 +23,8 @@ async fn a_write_that_breaks_a_lease_waits_for_the_disks_and_a_create_or_a_close
         open
     };
 
-    // The file has another open, so the CLOSE begins with a change that smbd has to report.
+    // Because the file has another open, the CLOSE begins with a record update that `smbd` reports to the
+    // sidecar. That report must not wait for the disks either.
     wait::until!(
         {
             let began = Instant::now();

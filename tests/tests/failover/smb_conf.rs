@@ -23,7 +23,8 @@ fn wrong_options(config: &SambaConfig, share: &str) -> Vec<String> {
     section.problems.iter().map(Problem::to_string).collect()
 }
 
-/// Defaults count, too: `kernel share modes` and `posix locking` have wrong values unless they are set.
+/// Default values can be problems too, so the test sets `kernel share modes` and `posix locking` explicitly
+/// in `[global]`.
 #[test(Samba)]
 fn each_share_has_the_problems_of_the_section_that_makes_it() {
     let tools = samba();

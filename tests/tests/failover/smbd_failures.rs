@@ -176,7 +176,7 @@ async fn a_child_that_hangs_does_not_keep_up_a_service_whose_main_process_has_di
 
     kill(Pid::from_raw(cluster.smbd(0).pid().unwrap()), Signal::SIGKILL).unwrap();
     session.ended().await;
-    // The control: the other child is still there.
+    // The control: the child that hangs in the script has outlived the main process.
     kill(hanging, None).unwrap();
     assert!(!entering.is_finished());
     std::fs::write(script.path(), "").unwrap();
@@ -259,8 +259,8 @@ async fn an_unprotected_share_is_left_alone_beside_a_protected_one() {
     let (client, session, share) = new_client(&cluster, 0).await;
     let scratch = session.tree_connect(&cluster.smbd(0).share_called(SCRATCH)).await.unwrap();
 
-    // Create the file first. If the durable open created it, the process would report its state a second
-    // later, while the sidecar is paused.
+    // Create the file through a non-durable open first. If the durable open created it, `smbd` would report
+    // the file's state a second later, and would block on the paused sidecar.
     share.create(CreateRequest::new("kept")).await.unwrap().close().await.unwrap();
     let kept = share.create(CreateRequest::durable_v2_with_lease("kept")).await.unwrap();
     let left_alone = scratch.create(CreateRequest::durable_v2_with_lease("left alone")).await.unwrap();
@@ -269,7 +269,7 @@ async fn an_unprotected_share_is_left_alone_beside_a_protected_one() {
         cluster.opens(0).await.unwrap().iter().map(|open| open.description.durable_file_id.0).collect();
     assert_eq!(known, [kept.file_id().persistent]);
 
-    // A request to the sidecar would have to wait now.
+    // Pause the sidecar, so that the operations below would block if they sent it any request.
     cluster.pause_sidecar(0);
     for number in 0..50 {
         let lease = Lease::request(LeaseState::READ_WRITE_HANDLE);

@@ -25,7 +25,7 @@ const WITHOUT_SYS_NICE: &str = "
         if (setrlimit(RLIMIT_NICE, &none) || setrlimit(RLIMIT_RTPRIO, &none)) abort();
     }";
 
-/// A control group of either version. Its processes have to end before it is dropped.
+/// A Linux control group (cgroup v1 or v2). All its processes must exit before this value is dropped.
 struct Cgroup(PathBuf);
 
 impl Cgroup {

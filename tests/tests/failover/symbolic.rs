@@ -2,7 +2,8 @@
 
 use crate::prelude::*;
 
-/// Ends `smbd` at a tree connect. Samba defines and calls this function within one library.
+/// A library that replaces `make_connection_smb2`, and makes `smbd` exit at a tree connect. Samba defines and
+/// calls that function within one library, so symbolic linking bypasses the replacement.
 const EXIT_AT_TREE_CONNECT: &str = "#include <unistd.h>\nvoid make_connection_smb2(void) { _exit(1); }\n";
 
 /// Connects to the share of a single `smbd`.
@@ -12,8 +13,9 @@ async fn tree_connect(tools: SambaTools, options: SmbdOptions) -> Result<(), Smb
     session.tree_connect(&smbd.share()).await.map(drop)
 }
 
-/// Each `smbd` preloads a function that would make it exit, which proves that the function is bypassed.
-/// Failovers with such a Samba are tested in [`crate::conformance`].
+/// Each `smbd` preloads a function that would make it exit at a tree connect. A successful tree connect
+/// therefore proves that symbolic linking is in effect. Failovers with such a Samba are tested in
+/// [`crate::conformance`].
 #[test(Samba, Long)]
 async fn opens_are_protected_although_calls_within_a_library_cannot_be_interposed() {
     let symbolic = samba().symbolic().unwrap();

@@ -6,7 +6,7 @@ async fn until_self_fenced(cluster: &mut Cluster) {
     wait::until!(cluster.smbd_mut(0).has_ended(), "the end of smbd");
 }
 
-/// In the control, the clocks are the same.
+/// The first round is the control, in which the sidecar and `smbd` have the same boot clock.
 #[test(Samba, Root, Long)]
 async fn the_self_fence_is_in_time_although_the_boot_clock_of_the_sidecar_is_an_hour_ahead() {
     for ahead in [0, 3600] {

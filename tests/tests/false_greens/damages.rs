@@ -1,5 +1,6 @@
-//! Applies each damage in `damages.txt` to the only spare node, reads the status, and then tries the
-//! failover. `DAMAGES="one another"` selects damages by name.
+//! Applies each fault ("damage") in `damages.txt` to the only spare node, and checks that the status
+//! correctly predicts whether a failover works. To run only some of the faults, list their names in the
+//! environment variable `DAMAGES`, separated by spaces.
 
 use std::{env, net::IpAddr, sync::Arc};
 
@@ -13,8 +14,8 @@ use crate::real_storage::Logged;
 /// has to fail twice.
 const NOTICED_WITHIN: Duration = Duration::from_secs(40);
 
-/// How long the status must stay green after a harmless damage. If the status is red, the failover must keep
-/// failing for this long.
+/// How long the status must stay green after a harmless change. If the status is red, this is also how long
+/// the test waits to confirm that the failover fails.
 const WATCHED_FOR: Duration = Duration::from_secs(12);
 
 /// Three machines with the distribution's `smb.conf`, and with a second network for the clients.
@@ -166,7 +167,8 @@ async fn try_one(options: ClusterOptions, [name, named, flags, script]: [&str; 4
     };
     let within = if named == "-" { WATCHED_FOR } else { NOTICED_WITHIN };
     let is_noticed = |status: &StatusResponse| match named {
-        // Even after a harmless change, the status says "unverified" until the next rehearsal.
+        // Ignore the finding `untried`, which appears even after a harmless change and lasts until the next
+        // rehearsal.
         "-" => status
             .findings
             .iter()
@@ -210,8 +212,8 @@ fn try_all(options: &ClusterOptions, wanted: &str) {
     let ways = Vec::from_iter(ways.filter(|[name, _, flags, _]| {
         (wanted.is_empty() || wanted.split(' ').any(|selected| selected == *name))
             && (options.clustering == Clustering::Separate || !flags.contains("separate"))
-            // Samba 4.22 runs in its own root directory, where it cannot see the mounts from which `fileid`
-            // derives its ids.
+            // Skip the cases with Samba 4.22 on a cluster file system. That Samba runs in its own root
+            // directory, where it cannot see the mounts from which the `fileid` module derives its ids.
             && (options.fs.is_none() || !flags.contains("4.22"))
     }));
     // Each damage runs on its own thread, and therefore in its own network namespace.

@@ -14,7 +14,8 @@ fn doctor(cluster: &Cluster, node: usize) -> (String, bool) {
     (String::from_utf8_lossy(&ended.stdout).into_owned(), ended.status.success())
 }
 
-/// The difference must be found before any client connects, and must be reported by the other nodes too.
+/// A difference between the file servers must be found before any client connects. Nodes other than the
+/// misconfigured one must report it too.
 #[test(Samba, Ci)]
 async fn another_sid_or_share_is_found_while_the_cluster_runs() {
     let mut cluster = Cluster::start(separate()).await.unwrap();
@@ -62,7 +63,8 @@ async fn options_with_which_nothing_is_durable_are_named() {
     }
 }
 
-/// The wrong option is in a per-user include file, which `testparm` does not read.
+/// The test disables oplocks in a per-user include file. `testparm` does not read that file, so the problem
+/// shows only when the user opens a file.
 #[test(Samba, Long)]
 async fn a_client_that_asks_for_a_durable_handle_and_gets_none_is_reported() {
     let mut options = separate();

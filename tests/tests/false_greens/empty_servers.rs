@@ -1,4 +1,4 @@
-//! Tests the status of servers that are identical, but have nothing that a check could verify.
+//! Tests the status of file servers that agree with each other, but have no users or no protected shares.
 
 use crate::{all_active::tool, prelude::*};
 

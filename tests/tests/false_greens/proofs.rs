@@ -39,8 +39,8 @@ fn a_share_is_entered_when_it_is_configured_and_then_only_while_it_has_clients()
     });
 }
 
-/// The fault changes neither `smb.conf` nor a mount, so only the arrival of a client triggers the check that
-/// finds it.
+/// The test removes a share's directory on one node without changing `smb.conf` or any mount. The share is
+/// therefore not checked again until a client connects to it.
 #[test(Samba, Networks, Long)]
 fn one_share_of_hundreds_that_has_lost_its_storage_is_found_when_it_gets_a_client() {
     in_network(async {
@@ -130,7 +130,8 @@ async fn a_new_share_of_the_registry_is_never_an_alarm() {
     let path = cluster.site().share_dir().display().to_string();
     for name in ["one", "two"] {
         crate::all_active::tool(&cluster, 0, "net", &["conf", "addshare", name, &path], "").await;
-        // The client's node reads the registry at once, and the others later.
+        // Connecting makes this node read the registry at once, so for a while it knows a share that the
+        // other nodes do not.
         let _share = connect_to_share(&cluster, &Client::new(cluster.credentials()), 0, name).await.unwrap();
         let added_at = Instant::now();
         let is_over = |status: &StatusResponse| {

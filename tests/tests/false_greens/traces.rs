@@ -27,7 +27,8 @@ fn a_rehearsal_leaves_no_trace() {
             site.sh(node, RECORD_LOGONS);
         }
         let _client = site.client().await;
-        // This finding shows that the second node has entered the share as the user.
+        // Deny the user write access on the spare node. The resulting finding proves that a rehearsal there
+        // has entered the share as that user.
         site.sh(1, "share read list = daemon");
         site.until_finding("its user may not write").await;
 

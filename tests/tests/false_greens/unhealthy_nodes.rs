@@ -30,7 +30,9 @@ async fn moves_after(site: &Site, fault: &str) -> Duration {
     began.elapsed()
 }
 
-/// The fault comes halfway between two runs of the `monitor` hooks, as in the control with CTDB.
+/// Injects `fault` at the client's node, checks that the client keeps its handle, and returns how long the
+/// public address took to move. The fault is injected halfway between two runs of the `monitor` hooks, as in
+/// the measurement with CTDB.
 async fn hand_over(options: ClusterOptions, fault: &str, after: Duration) -> Duration {
     let mut site = Site::start(options).await;
     let mut client = site.client().await;
@@ -48,8 +50,8 @@ fn a_node_whose_cable_is_pulled_hands_its_client_over_with_the_handle() {
     in_network(async { _ = hand_over(separate(), FAULTS[1], Duration::ZERO).await });
 }
 
-/// No process serves this mount, so the status reports the failure of the share first. The test therefore
-/// reads the log, which also mentions the unknown file system.
+/// The test mounts a FUSE file system without a daemon behind it, so the status reports the failure of the
+/// share first. The test therefore looks in the log for the message about the unknown file system.
 #[test(Samba, Networks, Fuse)]
 fn a_share_on_an_unknown_file_system_is_reported_as_unfenced() {
     in_network(async {
@@ -109,8 +111,10 @@ fn time_with_children(pid: i32) -> Duration {
     Duration::from_millis(ticks.map(|ticks| 10 * ticks.parse::<u64>().unwrap()).sum())
 }
 
-/// Run this test with `--release`, on an idle machine. The control is in observe mode, and so does not
-/// rehearse. Each node has a network of its own, because a new connection makes a sidecar read the TCP table.
+/// Compares the CPU use of a normal cluster with that of a cluster in observe mode, which runs no rehearsals.
+/// Each node has its own network namespace, because any new connection makes a sidecar read the TCP table.
+///
+/// Run this test with `--release`, on an idle machine.
 #[test(Samba, Networks, Manual, Alone)]
 fn rehearsals_cost_an_idle_node_less_than_a_percent_of_a_core() {
     const PERIOD: Duration = Duration::from_secs(40);

@@ -5,8 +5,9 @@ use statedb::{OpenDescription, Oplock};
 use super::{KINDS, open_files, reclaim_all, start};
 use crate::prelude::*;
 
-/// Only persistent opens are guaranteed to survive the loss of all nodes. The other kinds survive because the
-/// log contains them. The control is an open that caches nothing.
+/// Only persistent opens are guaranteed to survive the loss of all nodes, but the other kinds survive here
+/// too because they are in the log. The control is a durable open without a lease or oplock, which must not
+/// survive.
 #[test]
 async fn opens_survive_the_loss_of_all_nodes_twice_with_lease_locks_and_create_guid() {
     let (mut cluster, mut servers) = start(without_samba()).await;

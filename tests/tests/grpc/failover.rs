@@ -80,7 +80,8 @@ async fn each_kind_of_handle_is_reclaimed_at_another_node_with_its_lease_or_oplo
     assert_eq!(events(&cluster, 2, seen[4].0, seen.len() - 5).await, seen[5..]);
 }
 
-/// The server outlives its sidecar, and continues to serve until its lease ends.
+/// Applies `fault` to a sidecar while its SMB server keeps running. Checks that this server has stopped
+/// serving before another node takes over its opens.
 async fn take_over_from_a_living_server(fault: impl FnOnce(&mut Cluster)) {
     let (mut cluster, servers) = start(without_samba()).await;
     // Make the failing node the leader. This is the harder case, because the other nodes may not have heard

@@ -5,7 +5,8 @@ use statedb::Instance;
 
 use crate::prelude::*;
 
-/// The JSON output of a command. The SMB servers keep their leases meanwhile.
+/// Runs a `holdfast` command and returns its JSON output. The command runs asynchronously, so that the
+/// simulated SMB servers can keep renewing their leases.
 async fn ask(cluster: &Cluster, node: usize, verb: &[&str]) -> Value {
     let mut command = tokio::process::Command::from(cluster.holdfast(node, verb));
     let output = command.args(["--output", "json"]).output().await.unwrap();

@@ -37,7 +37,8 @@ async fn open_files(server: &SmbServer, client: &SimulatedClient, kind: Durabili
     for oplock in &oplocks[..if needs_caching { 2 } else { 3 }] {
         let mut open = client.description(&format!("{kind} {}", opens.len()));
         open.oplock = oplock.unwrap_or(open.oplock);
-        // A client asks for resiliency after its CREATE.
+        // A client asks for resiliency only after its CREATE, so a resilient open starts out as a durable one
+        // here.
         open.durability = if kind == Durability::Resilient { Durability::DurableV1 } else { kind };
         if open.durability == Durability::DurableV1 {
             open.create_guid = CreateGuid::default();

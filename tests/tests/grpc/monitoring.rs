@@ -21,7 +21,7 @@ async fn monitoring_shows_a_failover_and_the_loss_of_the_majority() {
     let mut cluster = Cluster::start(without_samba()).await.unwrap();
     let servers = time::timeout(wait::LIMIT, cluster.attach_servers()).await.unwrap().unwrap();
     let leader = cluster.leader().await.unwrap();
-    // The leader survives at first, so that its metrics cover the whole test.
+    // Kill a follower first and keep the leader alive, so that the leader's metrics cover the whole test.
     let dead = (leader + 1) % 3;
     let survivor = (leader + 2) % 3;
     let client = SimulatedClient::new("data");

@@ -36,7 +36,8 @@ fn an_added_address_serves_a_subnet_without_fixed_addresses_until_it_is_removed(
         let mut client =
             FaithfulClient::new(Client::new(cluster.credentials()), second, SHARE, request).await;
 
-        // By default, the kernel would remove the second address together with the first.
+        // Remove the first address, and check that the second stays. By default, the kernel removes a
+        // subnet's secondary addresses together with its primary address.
         cluster.run(2, &["addresses", "remove", &first.to_string()]).await.unwrap();
         assert!(!machines[0].has_address(first) && machines[0].has_address(second));
         client.session.echo().await.unwrap();

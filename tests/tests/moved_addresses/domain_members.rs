@@ -81,8 +81,8 @@ async fn lose_winbindd(machines: &[Arc<Machine>]) {
     let public_addresses = format!("{{ address = \"{address}\" }}");
     let options = ClusterOptions { smbd: at_all_addresses(), public_addresses, ..options };
     let mut cluster = Cluster::start(options).await.unwrap();
-    // Restart the smbds too. Restarting three sidecars in a row can interrupt the quorum for longer than a
-    // lease.
+    // Restart the whole nodes rather than only their sidecars. Restarting three sidecars in a row could
+    // interrupt the quorum for long enough to make the `smbd`s self-fence.
     cluster.kill_all().unwrap();
     let is_down: Vec<_> = (0..cluster.len()).map(|node| join(&cluster, node)).collect();
     cluster.start_all().await.unwrap();

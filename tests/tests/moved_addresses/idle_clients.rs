@@ -112,8 +112,8 @@ impl Site {
 
     /// The node that has the address.
     async fn serving_node(&mut self) -> usize {
-        // Ask the last node, which is never lost: the address always moves to the first of the remaining
-        // nodes.
+        // Query the last node, which these tests never drain or kill, because the address always moves to the
+        // lowest-numbered remaining node.
         let last = self.cluster.len() - 1;
         node_with_address(&mut self.cluster, last, self.address, |node| node != last).await
     }
@@ -235,8 +235,8 @@ fn idle_clients_lose_their_handles_if_they_are_not_told_to_reconnect() {
         let address = site.address;
         site.lose_server(async |cluster, node| {
             kill(machines, cluster, node);
-            // Without raw packets, the sidecars cannot announce the moved address either. So the harness has
-            // to look it up again.
+            // Without the right to send raw packets, the sidecars cannot announce the moved address either.
+            // Make the clients' machine look up the new MAC address instead.
             Machine::look_anew_for(address);
         })
         .await;

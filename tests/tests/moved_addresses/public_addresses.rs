@@ -129,7 +129,8 @@ async fn observe_with_a_public_address(machines: &[Arc<Machine>]) {
 /// The second share, and its directory.
 const PLANS: &str = "plans";
 
-/// If a restarted sidecar lost its address, it would have it back within this time.
+/// How long a test watches a public address to be sure that it stays. If a restarted sidecar dropped and
+/// re-added the address, it would do so within this time.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Two nodes serve a share each, at an IPv4 address and at an IPv6 address.

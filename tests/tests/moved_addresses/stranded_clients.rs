@@ -11,7 +11,8 @@ use harness::{machines::Machine, samba::SMB_PORT};
 use crate::moved_addresses::{LOG_CLIENTS, at_all_addresses, connect, share_at, started_by, until_known};
 use crate::prelude::*;
 
-/// This limit is shorter than the 15 s for which a tree connect can be held.
+/// The time limit for a client to notice that its connection has ended. It is shorter than the 15 s for which
+/// Holdfast may delay a tree connect.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(12);
 
 fn options(machines: &[Arc<Machine>]) -> ClusterOptions {
@@ -53,8 +54,8 @@ fn a_share_follows_an_address_that_leaves_a_living_node() {
 async fn move_away_from_an_idle_client(cluster: &Cluster, machines: &[Arc<Machine>], address: IpAddr) {
     machines[0].add_address(address);
     let (client, channels, open) = with_two_channels(cluster, address).await;
-    // A brief absence of the address is harmless only until a client of another node has asked for a share.
-    // So only the IPv4 round tests it.
+    // Remove the address briefly, which must not disconnect the client. This holds only until a client of
+    // another node has asked for a share, so we test it only in the first round, which uses IPv4.
     if address.is_ipv4() {
         machines[0].remove_address(address);
         wait::let_pass("one poll of the addresses", Duration::from_millis(1200)).await;
@@ -126,8 +127,9 @@ fn all_channels_of_an_idle_client_are_reset_after_the_death_of_its_machine() {
     });
 }
 
-/// The sidecar hangs, so it cannot list the connection, and the self-fence ends `smbd` after the address has
-/// left. No node can send a tickle ACK.
+/// A tree connect waits for a paused sidecar while the address moves to another machine. The client must be
+/// disconnected when `smbd` self-fences, although no node knows of its connection or can send it a tickle
+/// ACK.
 #[test(Samba, Networks)]
 fn a_held_tree_connect_ends_although_its_address_has_left() {
     on_machines(3, async |machines| {
@@ -142,7 +144,7 @@ fn a_held_tree_connect_ends_although_its_address_has_left() {
         let share = share_at(address, SHARE);
         let held = tokio::spawn(async move { session.tree_connect(&share).await });
         wait::let_pass("the way of the request to smbd", Duration::from_millis(200)).await;
-        // These calls block, so the time limit begins after them.
+        // Moving the address blocks this thread, so start the timeout only afterwards.
         machines[0].remove_address(address);
         machines[1].add_address(address);
         let held = timeout(NOTICE_TIMEOUT, held).await;

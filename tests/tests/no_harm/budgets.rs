@@ -147,7 +147,7 @@ async fn fail_over_within_the_guide(cluster: &mut Cluster, client: &Client, kept
 
     cluster.kill(0).unwrap();
     let _share = reclaim_at(cluster, client, 1, [kept]).await;
-    // A change of the settings causes a checkpoint.
+    // Change a setting to trigger a checkpoint, so that we can measure the size of the state on disk.
     cluster.run(1, &["settings", "set", &format!("state_bytes_max={}", budget + 1)]).await.unwrap();
     let file = data_dir(cluster, 1).join("applied/db");
     wait::until!(file.metadata().is_ok_and(|metadata| metadata.len() > held / 2), "the checkpoint");
@@ -179,7 +179,8 @@ async fn set_the_write_time_of_a_file_with(open_count: usize, locks_each: usize)
         let (_session, writers_share) = cluster.connect(&writer, 0).await.unwrap();
         writers_share.create(CreateRequest::new(&path)).await.unwrap().close().await.unwrap();
         let (_session, share) = cluster.connect(&reader, 0).await.unwrap();
-        // The opens share one lease, so that no lock breaks another.
+        // Use one lease for all opens, so that taking a byte-range lock does not break the leases of the
+        // other opens.
         let request = CreateRequest::new(&path).with_lease(Lease::request(LeaseState::READ_HANDLE));
         let request = CreateRequest { desired_access: AccessMask::READ_DATA, ..request };
         let mut opens = Vec::new();

@@ -17,7 +17,8 @@ use crate::prelude::*;
 const SEEDS: Range<u64> = 0..4;
 const STEPS: usize = 250;
 
-/// Two clients for each of two users. A third user only keeps a handle.
+/// The number of clients that send random requests: two for each of two users. A third user only keeps a
+/// handle open, and is not counted here.
 const CLIENTS: usize = 4;
 
 /// How many handles each client keeps available for later steps.
@@ -274,8 +275,8 @@ impl Side {
                 },
             }
         };
-        // After a process has answered two requests, it has also read the pending messages from other
-        // processes.
+        // Collect late breaks by sending echoes until two rounds in a row bring none. Once an `smbd` process
+        // has answered two requests, it has also read its pending messages from other processes.
         let mut quiet_rounds = 0;
         while quiet_rounds < 2 {
             quiet_rounds += 1;
@@ -390,8 +391,9 @@ async fn random_requests_get_the_answers_of_plain_samba() {
         }
     }
     wait_for_metric(&protected.cluster, 0, CONNECTED_OPENS, 1.0).await;
-    // Count one line for each crashed process. Samba 4.25's use after free in smbXsrv_open_close ends in
-    // SIGSEGV or in a failed assertion, which logs a second "PANIC".
+    // Count only the "PANIC (pid" lines, of which each crashed process logs one. The bare word can appear
+    // twice, when Samba 4.25's use-after-free in `smbXsrv_open_close` ends in a failed assertion instead of
+    // SIGSEGV.
     let crashes = |side: &Side| side.smbd_log().matches("PANIC (pid ").count();
     if crashes(&protected) > crashes(&plain) {
         protected.fail("smbd has panicked");

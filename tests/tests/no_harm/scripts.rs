@@ -1,5 +1,5 @@
-//! The programs that `smbd` runs notice nothing of Holdfast. The children that write to files are subject to
-//! the self-fence.
+//! Checks that Holdfast does not affect the scripts that `smbd` runs, and that the self-fence also kills
+//! child processes that write to files.
 
 use std::collections::BTreeSet;
 
@@ -45,8 +45,9 @@ int execl(const char *path, const char *first, ...) {
 }
 "#;
 
-/// A script that appends one line about its own process to a file. It counts the descriptors of event loops,
-/// to check that the shim leaks none. The script for the many logons starts no further programs.
+/// A script that appends a line describing its own process to the file `seen`. The line counts event-loop
+/// descriptors, to check that the shim leaks none. Under the name `map`, the script runs at every logon, so
+/// it skips the details that need other programs.
 const SCRIPT: &str = r#"
 name=${0##*/}
 if test $name = map; then echo "map $BEFORE_EXEC" >>${0%/*}/seen; exit; fi
@@ -71,7 +72,8 @@ async fn run_scripts(options: ClusterOptions, dir: &Path, logons: usize) -> BTre
     let failed: Vec<_> = results.into_iter().filter_map(Result::err).collect();
     assert!(failed.is_empty(), "{failed:?}");
 
-    // By now the process has a connection to the sidecar, and has synced a file.
+    // Write to a durable open first, so that the remaining scripts are started by an `smbd` process that is
+    // connected to the sidecar and has synced a file.
     let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
     let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
     open.write(0, NEW).await.unwrap();

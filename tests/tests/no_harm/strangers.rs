@@ -178,7 +178,8 @@ async fn flood(connections: usize, calls_each: usize) {
     let end = Instant::now() + LONGER_THAN_A_LEASE;
     let calls = admitted.iter().flat_map(|node| (0..calls_each).map(|_| node.ops())).map(async |mut ops| {
         while Instant::now() < end {
-            // The node allows no more streams, so further calls wait in the client, and may time out.
+            // Ignore errors. Calls beyond the node's HTTP/2 stream limit queue up in the client, and may time
+            // out there.
             let _ = ops.status(StatusRequest::default()).await;
         }
     });

@@ -9,7 +9,8 @@ use harness::storage::private_mounts;
 use super::budgets::{bytes_on_disk, two_users};
 use crate::prelude::*;
 
-/// This limit is shorter than the 15 s for which a tree connect can be held.
+/// The time limit for a tree connect that should be answered promptly. It is shorter than the 15 s for which
+/// Holdfast may delay a tree connect.
 const AT_ONCE: Duration = Duration::from_secs(10);
 
 /// Installs a hook that exits with `status` at each `takeover` event. Returns a function that counts these
@@ -86,8 +87,9 @@ async fn a_failing_hook_runs_seldom_and_keeps_no_other_node_from_the_share() {
     );
 }
 
-/// Windows retries after STATUS_SHARE_UNAVAILABLE. macOS unmounts a volume after any error status during a
-/// reconnect.
+/// Windows retries after `STATUS_SHARE_UNAVAILABLE`, so a new client is refused with that status. macOS
+/// unmounts a volume after any error status during a reconnect, so a reconnecting client is disconnected
+/// instead, unless it already uses another share on the node.
 #[test(EverySamba, Ci)]
 async fn a_node_that_does_not_serve_a_share_refuses_in_a_way_that_clients_retry() {
     for options in with_share_apart("other").plain_and_protected() {
@@ -118,7 +120,8 @@ async fn enter_a_share_that_is_in_use_elsewhere(cluster: &mut Cluster) {
     cluster.wait_for_warning(0, &warning).await.unwrap();
 }
 
-/// The self-fence has ended `smbd`, and its service manager has started it again.
+/// The test pauses the sidecar until `smbd` has self-fenced, and then restarts `smbd` as a service manager
+/// would.
 #[test(Samba, Long)]
 async fn an_smbd_whose_sidecar_hangs_resets_connections_at_once() {
     for options in separate().plain_and_protected() {
@@ -209,7 +212,8 @@ fn thousands_of_tree_connects_need_no_space_in_a_full_run_directory() {
         cluster.wait_until("its smbd is down", 1, |status| !status.nodes[0].up).await.unwrap();
         cluster.kill_sidecar(0).unwrap();
         let run_dir = configured(&cluster, 0, "run_dir");
-        // The shared page takes 2 MiB.
+        // Mount 3 MiB, because the file that the sidecar and the shim use as shared memory already takes 2
+        // MiB.
         let run = Storage::mount_small(&run_dir, 3).unwrap();
         reconfigure(&cluster, 0, "memory_dir", &run_dir.join("log"));
         cluster.start_node(0).await.unwrap();
@@ -312,8 +316,8 @@ async fn a_restarted_sidecar_serves_its_smbd_while_all_programs_of_samba_hang() 
     }
 }
 
-/// `testparm` hangs, so the sidecar never learns of the share. Judging by the configuration that the sidecar
-/// knows, the name would refer to a home share, which is not protected.
+/// `testparm` hangs, so the sidecar never reads the new shares' configuration. It must protect them anyway,
+/// and must not mistake their unknown names for home shares, which are unprotected in this test.
 #[test(Samba, Ci)]
 async fn a_new_share_is_protected_at_once_however_long_testparm_takes() {
     let smbd = SmbdOptions { more_lines: "[homes]\n".to_owned(), ..SmbdOptions::default() };

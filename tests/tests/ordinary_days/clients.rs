@@ -17,7 +17,7 @@ pub(super) const PUBLIC_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 51, 100,
 
 const PAUSE: Duration = Duration::from_millis(300);
 
-/// The status after the server has ended a tree connect.
+/// The status that a client gets when it uses a tree connect that the server has closed.
 const NETWORK_NAME_DELETED: NtStatus = NtStatus(0xC000_00C9);
 
 /// What a client has seen. In one round it writes to each of its files, and reads all of it back.

@@ -42,7 +42,7 @@ enum Daemon {
     Clusterd,
 }
 
-/// What has happened since the end of the previous event.
+/// The harm and other effects that have been observed since the previous event ended.
 #[derive(Default)]
 pub(super) struct Outcome {
     pub(super) harms: Vec<Harm>,
@@ -177,8 +177,9 @@ impl Day {
         self.serving_node = holders[0];
     }
 
-    /// Enables CTDB's monitoring of Samba, but only in the control. The script notices a short event only by
-    /// chance, and the harm that follows would be blamed on Holdfast.
+    /// Enables CTDB's event script that monitors Samba, but only in the control run without Holdfast. The
+    /// script notices a short fault only by chance, so in a run with Holdfast its reaction could wrongly be
+    /// blamed on Holdfast.
     fn let_ctdb_monitor(&self, role: Role) {
         if !self.cluster().has_holdfast() {
             self.sh(role, "monitor_samba");
@@ -244,7 +245,8 @@ impl Day {
         }
     }
 
-    /// Watches the address and the daemons for a time.
+    /// For `duration`, records whether the public address leaves the serving node, and restarts any `smbd` or
+    /// `clusterd` that exits.
     async fn watch(&mut self, duration: Duration) {
         let began = Instant::now();
         while began.elapsed() < duration {

@@ -1,7 +1,8 @@
-//! Clients work while the events of `events.txt` happen. Holdfast must do no harm that the same cluster would
-//! not suffer without Holdfast. The header of that file says how to run events, and how to add one.
+//! Runs the events in `events.txt` while clients work. Any harm that occurs only with Holdfast fails the
+//! test. The header of `events.txt` explains how to run and add events.
 //!
-//! To save processor time, one cluster is reused until an event does harm. Only then does the control run.
+//! To save processor time, one cluster is reused until an event does harm. Only then is that event repeated
+//! without Holdfast, as a control.
 
 mod clients;
 mod day;
@@ -35,8 +36,8 @@ fn run_on_one_cluster(options: ClusterOptions, fence: Fence, events: &[Event]) -
             let mut day = Day::start(options, fence, first).await;
             for event in events.iter().take_while(|event| group(event) == group(first)) {
                 let outcome = day.run(event).await;
-                // Do not reuse a cluster that has applied a remedy. A repeated remedy lasts longer, and the
-                // next event would be blamed for that.
+                // Do not reuse a cluster in which a node has been marked unhealthy. The remedy would last
+                // longer the second time, and the next event would be blamed for that.
                 let is_as_new = outcome.is_harmless() && !outcome.logs.contains("this node is unhealthy");
                 outcomes.push(Some(outcome));
                 if !is_as_new {

@@ -49,7 +49,8 @@ fn wrong_members_are_named_and_kerberos_clients_survive_a_power_cut() {
     });
 }
 
-/// The control is `a_changed_password_is_named`.
+/// The control is `a_changed_password_is_named`, which shows that without `clusterd` a changed machine
+/// password does not reach the other server.
 #[test(Manual, Samba, Smbclient, Networks, Systemd, Packages(PACKAGES))]
 fn with_clusterd_a_changed_machine_password_survives_a_power_cut() {
     in_own_network(async {
@@ -146,7 +147,8 @@ impl Domain {
         self.assert_clients("ObjectNameNotFound", |[files1, files2, _]| {
             files2.run(&add);
             files1.run(&format!("{delete} && systemctl restart smbd"));
-            // This ARP request tells the clients where the address is now.
+            // Attempt a connection from the moved address. The resulting ARP request tells the clients'
+            // machine where the address is now.
             files2.output(&format!("ip neighbour flush all; curl --interface {ADDRESS} 192.0.2.5:1"));
         });
         self.machines[1].run(&delete);
@@ -267,7 +269,8 @@ impl Domain {
     }
 }
 
-/// The status is healthy again only when a rehearsal has succeeded with the group of the open handles.
+/// Denies the clients' group access to the share on `spare`, and waits for the warning. Then restores the
+/// access and waits for a healthy status, which proves that a rehearsal has succeeded with that group.
 fn a_denied_group_is_named(spare: &Machine) {
     let file = spare.path("/etc/samba/smb.conf");
     let right = fs::read_to_string(&file).unwrap();

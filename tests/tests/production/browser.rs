@@ -14,7 +14,8 @@ use tokio::{
     time::timeout,
 };
 
-/// Chromium reads from descriptor 3 and writes to 4. Its sandbox does not work for root.
+/// The command that starts Chromium, which reads DevTools requests from descriptor 3 and responds on
+/// descriptor 4. The sandbox is disabled because it does not work for root.
 const START: &str = r#"exec chromium --headless --no-sandbox --disable-gpu --disable-background-networking \
     --no-proxy-server --window-size=1320,1400 --user-data-dir="$HOME" --remote-debugging-pipe 3<&1 4>&1 >&2"#;
 

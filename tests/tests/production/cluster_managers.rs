@@ -157,8 +157,8 @@ impl Pair {
         file.open.close().await.expect("in observe mode, smbd needs no sidecar");
         active.run("systemctl start holdfast");
         wait::blocking_until!(active.output("holdfast settings show").status.success(), "it answers");
-        // Skip the last step. It only shows the status, which would warn that the standby has never taken
-        // over.
+        // Skip the last step of the guide's section. It only runs `holdfast status`, which would warn that
+        // the standby has never taken over.
         self.follow(&steps("install.md", "Protect")[..1]);
 
         active.run(RESTART);

@@ -26,7 +26,7 @@ fn the_page_follows_a_failover_and_a_drain() {
     on_machines(3, follow);
 }
 
-/// With `UPDATE=1`, this writes the picture of the README.
+/// With `UPDATE=1`, this test also regenerates the screenshot in the README.
 #[test(Samba, Networks, Packages(&["chromium", "fonts-liberation"]), Manual)]
 fn the_page_is_green_after_a_failover_that_went_well() {
     on_machines(3, take_picture);

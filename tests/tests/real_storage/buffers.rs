@@ -61,11 +61,11 @@ fn a_restart_of_smbd_while_the_storage_is_slow_loses_no_saved_file() {
 #[test(Samba, Ceph, Ctdb, Manual)]
 fn a_closed_file_survives_the_fence_of_its_machine() {
     beside_ctdb(Cephfs, relaxed, async |cluster| {
-        // Close the plain handle last, so that waiting for the durable handle cannot save its data by
-        // accident.
+        // Close the non-durable handle last. Otherwise its data could be written back by accident while the
+        // durable handle's CLOSE waits for the storage.
         for open in open_old_files(cluster).await.into_iter().rev() {
-            // Cut the link instead of stalling the storage, because a stopped daemon would still receive the
-            // write.
+            // Cut the link to the storage instead of pausing the storage daemon, whose socket would still
+            // receive the write.
             cluster.fs().cut_storage_link(0, true);
             let mut saved = std::pin::pin!(save([open]));
             if tokio::time::timeout(Duration::from_secs(2), &mut saved).await.is_err() {
@@ -109,7 +109,9 @@ fn a_mount_point_without_its_mount_refuses_root_and_stray_files_do_not_block_the
     });
 }
 
-/// Mixes requests whose sync blocks with those whose sync is asynchronous, beginning with a blocking one.
+/// Checks that a `strict` share answers several kinds of changes, and keeps them through a failover. `smbd`
+/// syncs some of these changes synchronously and others asynchronously. The test mixes both, and begins with
+/// a synchronous sync.
 fn strict_answers_and_keeps_each_change(kind: FsKind) {
     on(kind, separate(), async |cluster| {
         let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();

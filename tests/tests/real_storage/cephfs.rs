@@ -87,8 +87,9 @@ fn a_write_time_that_was_set_survives_the_death_of_the_node_and_of_the_mds() {
     });
 }
 
-/// When the MDS trims its journal, it writes each file's path into the file's first RADOS object. After an
-/// eviction, the file takes on that object's newer time, and so appears to have changed.
+/// When Ceph's metadata server (MDS) trims its journal, it writes each file's path into the file's first
+/// RADOS object. After a Ceph client is evicted, the file takes on that object's newer timestamp. This must
+/// not be mistaken for a change to the file.
 #[test(Samba, Ceph, Manual)]
 fn handles_survive_an_eviction_after_the_mds_has_trimmed_its_journal() {
     on(CephfsModule, separate(), async |cluster| {
@@ -165,7 +166,8 @@ fn a_write_may_arrive_until_its_killed_process_has_exited() {
     });
 }
 
-/// A leftover session would delay a new MDS, and any client that needs the session's capabilities.
+/// A rebooted node's old CephFS session must be removed. Otherwise it would delay the start of a new metadata
+/// server, and any client that needs the session's capabilities.
 #[test(Samba, Ceph, Manual)]
 fn a_node_that_boots_after_or_before_its_fence_leaves_no_session_behind() {
     on(Cephfs, separate(), async |cluster| {
@@ -176,7 +178,7 @@ fn a_node_that_boots_after_or_before_its_fence_leaves_no_session_behind() {
         cluster.start_node(0).await.unwrap();
         until_green(cluster).await;
         assert_one_session_each(cluster);
-        // Without a quorum, nobody fences the node that boots first.
+        // Kill two nodes, so that the cluster has no quorum and cannot fence node 1 before it has rebooted.
         (1..=2).for_each(|node| cluster.kill(node).unwrap());
         cluster.start_node(1).await.unwrap();
         cluster.start_node(2).await.unwrap();

@@ -38,8 +38,9 @@ async fn only_a_foreign_change_costs_a_handle_if_the_storage_has_its_own_clock()
     }
 }
 
-/// Each node stamps the files with its own clock. The handles move to nodes whose clocks are further and
-/// further behind, and then back.
+/// Gives each node a different clock, which it uses for the timestamps of files. The handles then fail over
+/// from the node whose clock is ahead to the correct one, on to the one that is behind, and back to the
+/// first.
 async fn nodes_differ(cluster: &mut Cluster) {
     for (node, seconds) in [(0, 300), (2, -300)] {
         cluster.smbd_mut(node).stop().await.unwrap();
@@ -58,8 +59,9 @@ async fn nodes_differ(cluster: &mut Cluster) {
         .elapsed()
         .expect_err("the file has the time of its node");
     for node in 0..3 {
-        // Test both a write and a rename, which set the change time in different ways. The state of the first
-        // two files is reported before the failover. The other two have only just changed.
+        // Write one file and rename another, because these operations set the change time in different ways.
+        // Do this twice: once early enough for the files' new state to be reported to the cluster, and once
+        // just before the failover.
         for (first, pause) in [(0, Duration::from_secs(4)), (2, Duration::ZERO)] {
             files.opens[first].write(5, NEWER).await.unwrap();
             let name = files.opens[first + 1].path().to_owned();
@@ -84,7 +86,9 @@ fn clock_skew_between_nodes_costs_no_handle_on_glusterfs() {
     on(FsKind::Glusterfs, separate(), nodes_differ);
 }
 
-/// The truncation lowers the change time, and the eviction raises it to the time of the last write.
+/// A file is written at a node whose clock is ahead, and then truncated at another node, which moves its
+/// change time back. When Ceph evicts that second node's session, the change time jumps forward to the time
+/// of the write again.
 #[test(Samba, Ceph, Manual)]
 fn with_clock_skew_an_eviction_after_a_truncation_costs_no_handle() {
     on(FsKind::CephfsModule, separate(), async |cluster| {
@@ -103,8 +107,9 @@ fn with_clock_skew_an_eviction_after_a_truncation_costs_no_handle() {
     });
 }
 
-/// An earlier open wrote to the file at a node whose clock is ahead. Only the MDS still has that later change
-/// time, and the durable handle never sees it.
+/// A file is written and closed at a node whose clock is ahead, and then written and opened durably at
+/// another node. Only Ceph's metadata server still has the first, later change time, which the durable handle
+/// has never seen.
 #[test(Samba, Ceph, Manual)]
 fn with_clock_skew_an_eviction_after_the_write_of_an_earlier_open_costs_no_handle() {
     on(FsKind::Cephfs, separate(), async |cluster| {
@@ -155,8 +160,9 @@ fn a_handle_that_inherits_unsynced_writes_keeps_the_later_time() {
     });
 }
 
-/// If the future write time were mistaken for the storage's clock, the announcements for all files would stay
-/// valid for years.
+/// A client sets one file's write time far into the future. If Holdfast mistook that time for the storage's
+/// clock, its announcements of changes would stay valid for years, and would hide outside changes to other
+/// files.
 #[test(Samba, Ceph, Manual)]
 fn a_write_time_in_the_future_hides_no_change_of_another_file() {
     on(FsKind::CephfsModule, separate(), async |cluster| {

@@ -16,8 +16,8 @@ impl Switches {
     async fn with_cluster(fence_timeout_ms: u64) -> (Self, Logged) {
         let machines: Vec<_> = (0..3).map(|_| Arc::new(Machine::separate())).collect();
         let switches = Self { dir: tempfile::tempdir().unwrap(), machines };
-        // The agent asks for unfencing, as fence_scsi does, so the node is switched off rather than rebooted.
-        // A reboot would leave no trace in the file.
+        // Make the agent declare that it needs unfencing, as `fence_scsi` does. Holdfast then switches the
+        // node off instead of rebooting it, which the test can see in the agent's status file.
         let agent = switches.dir.path().join("agent");
         write_program(&agent, "echo 'automatic=\"1\"'; exec fence_dummy");
         for node in 0..3 {

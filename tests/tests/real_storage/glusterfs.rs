@@ -116,7 +116,8 @@ fn the_fence_alone_stops_a_late_write() {
     });
 }
 
-/// The control for the fence.
+/// The control for the tests of late writes. It shows that they do corrupt the file if no fence is
+/// configured.
 #[test(Samba, Gluster, Manual)]
 fn without_a_fence_the_late_write_overwrites_newer_data_and_the_status_says_so() {
     on(FsOptions { is_declared: false, ..distributed() }, separate(), async |cluster| {
@@ -207,8 +208,9 @@ fn no_file_is_opened_elsewhere_while_the_socket_of_a_killed_module_has_a_write()
     another_node_opens_a_file_with_a_write_in_flight(FsOptions { kind: GlusterfsModule, ..distributed() });
 }
 
-/// The node is frozen as by `docker pause`. The freeze outlasts both the fence's timeout and the fence's wait
-/// for TCP.
+/// Freezes a node's processes as `docker pause` does, while its kernel keeps their TCP connections alive. The
+/// freeze lasts longer than both the fence's timeout and the time that the fence waits for these connections
+/// to time out.
 #[test(Samba, Gluster, Manual)]
 fn no_handle_moves_while_the_kernel_of_a_frozen_machine_keeps_its_connections() {
     on(distributed(), separate(), async |cluster| {

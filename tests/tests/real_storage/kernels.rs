@@ -20,7 +20,7 @@ use crate::booted::{SHARE, connect};
 const PACKAGES: &[&str] = &["qemu-system-x86", "busybox-static", "udev", "drbd-utils", "ocfs2-tools"];
 const ADDRESSES: [&str; 2] = ["192.0.2.11", "192.0.2.12"];
 
-/// An emulated processor needs a long timeout.
+/// The cluster's `node_down_after_ms`. It is long because the guests' emulated processors are slow.
 const TIMEOUT_MS: u64 = 10_000;
 
 struct Guests<'a> {
@@ -206,7 +206,8 @@ fn on_drbd_an_outdated_standby_is_found_and_all_handles_survive_a_power_cut() {
     });
 }
 
-/// With its default threshold, OCFS2 is frozen for longer than the handles' timeout.
+/// With its default heartbeat threshold, OCFS2 stays frozen after a node's death for longer than the handles'
+/// timeout. The handles must not expire meanwhile.
 #[test(Samba, Packages(PACKAGES), Networks, Manual, Alone)]
 fn on_ocfs2_all_handles_survive_a_power_cut() {
     in_network(async {

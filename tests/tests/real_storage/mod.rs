@@ -140,8 +140,8 @@ async fn a_node_is_cut_off_and_returns(cluster: &mut Cluster) {
 async fn mounts_fail(cluster: &mut Cluster) {
     let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
     for (node, signal) in [(0, None), (1, Some(Signal::SIGSTOP)), (2, Some(Signal::SIGKILL))] {
-        // Make another node the leader, to avoid an election. During one, the node might end its frozen mount
-        // by itself and need no fence.
+        // Make another node the leader, so that the fault causes no election. During an election, the faulty
+        // node might have time to end its frozen mount by itself, and would then need no fence.
         cluster.lead((node + 2) % 3).await.unwrap();
         match signal {
             Some(signal) => cluster.fs().signal_client(node, signal),
@@ -175,7 +175,8 @@ async fn smbds_end(cluster: &mut Cluster) {
     assert_eq!(clients(cluster), before);
 }
 
-/// Node 1 has the files in its caches. One file is then written by its owner, and one by another program.
+/// Checks that a reclaim sees a file's current state although the surviving node has cached an older one. A
+/// write by the handle's own client must be visible, and a write by another program must cause a refusal.
 async fn the_survivor_has_old_caches(cluster: &mut Cluster) {
     let (client, _session, share) = new_client(cluster, 0).await;
     let [own, foreign] = ["own", "foreign"].map(CreateRequest::durable_v2_with_lease);

@@ -10,8 +10,8 @@ fn keep_sessions(cluster: &Cluster) {
     cluster.fs().server.sh("ceph fs set cephfs session_timeout 300");
 }
 
-/// As in a container: `smbd` has its own host name and its own mount. The machine has an unrelated mount,
-/// with the sidecar's host name and the same Ceph user.
+/// Runs `smbd` as in a container, with its own host name and its own CephFS mount. The machine also has an
+/// unrelated mount, which must not be fenced although it uses the sidecar's host name and the same Ceph user.
 #[test(Samba, Ceph, Manual)]
 fn a_mount_that_only_smbd_sees_is_fenced_and_another_mount_of_its_machine_is_not() {
     on(Cephfs, separate(), async |cluster| {
@@ -140,7 +140,8 @@ fn one_fence_ends_the_sessions_of_many_clients_even_if_they_have_opened_nothing(
     });
 }
 
-/// The fence is held back, so a client that waited for it would hang.
+/// Checks that clients of the surviving nodes can work before a dead node is fenced. The test disables
+/// fencing at first, so a client that waited for the fence would hang.
 async fn others_work_before_the_fence(cluster: &mut Cluster) {
     keep_sessions(cluster);
     ["dead", "alive"].into_iter().for_each(|name| _ = make_dir(&cluster.site().share_dir().join(name)));

@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// The control is `failover::orphans::an_orphan_expires_at_its_deadline`.
+/// The control is `failover::orphans::an_orphan_expires_at_its_deadline`, which shows that an orphan normally
+/// does expire after its timeout.
 #[test(Samba, Long)]
 async fn no_handle_expires_while_its_client_waits_for_a_failing_hook_which_is_a_warning() {
     let mut cluster = start_cluster().await;

@@ -47,7 +47,8 @@ fn without_tests(text: &str) -> (String, Vec<&str>) {
             code = code + line + "\n";
             continue;
         };
-        // rustfmt ends an item at the indentation at which the item begins.
+        // Skip to the end of the test item. In formatted code, its last line has the same indentation as its
+        // first.
         let is_outermost = |line: &str| line.strip_prefix(indent).is_some_and(|rest| !rest.starts_with(' '));
         let end = lines.find(|line| is_outermost(line) && line.ends_with([';', '}', ',']));
         test_modules.extend(end.and_then(|end| end.split_once("mod ")?.1.strip_suffix(';')));
@@ -94,7 +95,8 @@ fn resolve(module: &Name, path: Name) -> Name {
     name
 }
 
-/// The code of each module of a library. `sources` have paths below `src`.
+/// Returns the code of each module of a library, without its tests. `sources` yields each file's path
+/// relative to `src`, and its text.
 fn modules<'a>(sources: impl IntoIterator<Item = (&'a str, &'a str)>) -> BTreeMap<Name, String> {
     let (mut modules, mut exempt) = (BTreeMap::new(), vec![vec!["bin".to_owned()], vec!["main".to_owned()]]);
     for (path, text) in sources {

@@ -14,9 +14,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The time limit of every wait. Reaching it means that something hangs, because no load makes a step take
-/// this long. It is shorter than the 300 s durable timeout of the harness's clients, so no wait can succeed
-/// merely because a handle has expired.
+/// The time limit of every wait. Even on a busy machine no step takes this long, so reaching the limit means
+/// that something hangs. It is shorter than the 300 s timeout of the test clients' durable handles, so a wait
+/// cannot succeed merely because a handle has expired.
 pub const LIMIT: Duration = Duration::from_secs(120);
 
 /// Evaluates a [`Condition`] until it holds, and returns its value. For `async` code.

@@ -53,21 +53,21 @@ impl OpenResult {
     }
 }
 
-/// The total number of opens that the SMB service had.
+/// The total number of opens that a failover has affected, whatever their outcome.
 #[must_use]
 pub fn opens_of(failover: &Failover) -> u64 {
     let Failover { waiting, reclaimed, expired, purged, refused, not_durable, .. } = *failover;
     [waiting, reclaimed, expired, purged, refused, not_durable].into_iter().fold(0, u64::saturating_add)
 }
 
-/// The number of opens that were closed, and that no client has asked for.
+/// The number of durable opens that were closed in a failover, and that no client has tried to reclaim.
 #[must_use]
 pub fn unclaimed_in(failover: &Failover) -> u64 {
     let closed = failover.expired.saturating_add(failover.purged).saturating_add(failover.refused);
     closed.saturating_sub(failover.lost)
 }
 
-/// Whether the SMB service lives on after a failover with this cause.
+/// Whether a failover with this cause is a drain, in which the old SMB service keeps running.
 pub(super) fn is_drain(cause: FailoverCause) -> bool {
     matches!(cause, FailoverCause::Drained | FailoverCause::Sick)
 }
@@ -84,8 +84,8 @@ pub(super) fn is_complete(failover: &Failover, state: &State) -> bool {
 /// The failover without its opens, and with its steps in time order.
 pub(super) fn summary(failover: &Failover) -> Failover {
     let mut steps = failover.steps.clone();
-    // Steps with the same time are sorted by the numeric value of their kind. That would put the following
-    // kinds out of order, so they take the rank of another kind.
+    // Steps with equal timestamps are ordered by the numeric value of `StepKind`. For the kinds below, that
+    // value does not reflect the real order of events, so sort them as if they were an earlier kind.
     let rank = |kind| match kind {
         StepKind::Drained | StepKind::QuorumLost | StepKind::QuorumRestored => StepKind::Unspecified,
         StepKind::StorageReleased
@@ -98,7 +98,8 @@ pub(super) fn summary(failover: &Failover) -> Failover {
     Failover { steps, opens: Vec::new(), ..*failover }
 }
 
-/// Records a step with its running count of opens. Replaces an earlier step of the same kind and node.
+/// Adds a step to the failover's timeline, replacing any earlier step of the same kind and node. `opens` is
+/// the number of opens that the step has affected so far.
 pub(super) fn note_step(
     failover: &mut Failover,
     kind: StepKind,

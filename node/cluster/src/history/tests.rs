@@ -11,7 +11,8 @@ const ORPHANED: TransitionKind = TransitionKind::Orphaned { from: DEAD };
 const EXPIRED: TransitionKind =
     TransitionKind::Closed { reason: Some(CloseReason::Expired), loss: Loss::Client };
 
-/// A history that is stored, and restored from the stored rows, before each step.
+/// A test wrapper that simulates a restart before each step, by converting the history to its stored rows and
+/// loading it again.
 #[derive(Default)]
 struct Restarting {
     history: ReplicatedHistory,
@@ -59,7 +60,8 @@ fn a_failover_after_the_loss_of_the_quorum_lasts_from_that_loss() {
         (&[(1000, 78_000)], 78_500, true, 0, "it was started after the outage"),
     ] {
         let mut node = Restarting::default();
-        // A new cluster has no service until the first one registers.
+        // Simulate the start of a new cluster: cluster time stands still until the first SMB service
+        // registers.
         node.at(1).note_time(900, 0);
         node.history.note_registration(DEAD.node);
         standstills.iter().for_each(|(from, to)| node.at(*from).note_time(*to, 0));

@@ -52,16 +52,17 @@ impl Detector {
         true
     }
 
-    /// Moves a node's deadline to `overdue_at`, but never to an earlier time. A lease that was granted
-    /// earlier stays valid when the timeouts are shortened.
+    /// Extends a node's deadline to `overdue_at`. The deadline never moves backwards, because a lease that is
+    /// already granted stays valid even if the timeouts are then shortened.
     fn give_time(&mut self, node: NodeId, overdue_at: LeaseInstant) {
         let known = self.overdue_at.entry(node).or_insert(overdue_at);
         *known = (*known).max(overdue_at);
     }
 
-    /// Returns the incarnations that are up and have been silent for too long. From now on they get no
-    /// leases. The deadline of a new incarnation is `node_down_after` from now. A node's deadline is compared
-    /// with `as_of(node)`, which is at most `now`.
+    /// Returns the incarnations in `up` that have been silent for too long, and denies them any further
+    /// lease. A newly registered incarnation gets a deadline of `node_down_after` from now. Each node's
+    /// deadline is compared with `as_of(node)` instead of `now`: this is the latest time at which the node is
+    /// known to have had no interim lease.
     pub(super) fn overdue(
         &mut self,
         up: impl IntoIterator<Item = Owner>,

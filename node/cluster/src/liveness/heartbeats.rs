@@ -1,4 +1,4 @@
-//! Heartbeats on the wire. Each node opens a peer stream to each other node.
+//! Sends and receives heartbeats. Each node opens a dedicated connection (peer stream) to every other node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,15 +32,15 @@ const FORWARDS_MAX: usize = 16;
 /// other nodes to forward the request.
 pub(super) const FORWARD_AFTER_HEARTBEATS: u32 = 3;
 
-/// How many heartbeats of one peer stream may be unanswered. A response to an older one would come too late
-/// to extend a lease.
+/// How many unanswered heartbeats are remembered per connection. Older heartbeats are forgotten, because
+/// their responses would arrive too late to extend a lease.
 const UNANSWERED_MAX: usize = 64;
 
 /// The pause after a failed attempt to open a peer stream. Without it, this node would busy-loop while the
 /// peer's port is closed.
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A heartbeat that was sent.
+/// What this node remembers about a heartbeat that it has sent, in order to process the response.
 struct Sent {
     at: LeaseInstant,
     leads_in: Option<u64>,
@@ -170,7 +170,8 @@ fn responded(shared: &Shared, peer: u64, sent: Sent, response: pb::HeartbeatResp
         return;
     };
     match sent.forwarded {
-        // The receiver is gone if the other node's request has timed out.
+        // Pass the response on to the node whose request we forwarded. The send fails harmlessly if that
+        // request has already timed out.
         Some(forwarded) => drop(forwarded.send(response)),
         None => shared.responded(service, sent.at, response),
     }
@@ -197,8 +198,9 @@ async fn respond_to_heartbeats(
             let refusal_reason = Some(refused.to_string());
             let generation = match refused {
                 RefusedSender::OtherGeneration { theirs, own } => {
-                    // Adopt the caller's generation only if the caller has a node certificate. Without TLS,
-                    // this node learns of a new generation through its own outgoing connection instead.
+                    // Adopting the caller's generation discards this node's state, so do it only if the
+                    // caller has a node certificate. Without TLS, this node instead learns of a new
+                    // generation when it connects to the peer itself.
                     if caller.is_node() {
                         shared.end_generation(theirs, Entry::Follows);
                     }
@@ -247,8 +249,8 @@ impl Shared {
         Sent { at, leads_in: self.leads_in(), service, interim: asks.then_some(timeouts), forwarded: None }
     }
 
-    /// Builds the report that tells the leader how long ago this node's last endorsement of each node
-    /// expired.
+    /// Reports, for each node, how long ago this node's last endorsement of its lease expired. The leader
+    /// needs these reports to rule out an interim lease before it declares a node down.
     fn unendorsed(&self) -> Vec<pb::Unendorsed> {
         let now = LeaseInstant::now();
         let timeouts = self.identity.timeouts.now();
@@ -262,8 +264,8 @@ impl Shared {
     /// Returns the response to a heartbeat, and the SMB service whose lease request must be forwarded to the
     /// leader, if any.
     fn heartbeat_received(&self, from: u64, beat: pb::Heartbeat) -> (pb::HeartbeatResponse, Option<Owner>) {
-        // A node that may have forgotten a vote must not follow a leader, because that vote may have elected
-        // the leader's successor.
+        // Do not follow any leader while this node's Raft state may be incomplete. The node may have
+        // forgotten a vote that has already helped to elect a newer leader.
         let raft = self.raft().filter(|raft| raft.state_is_intact());
         let leads_in = beat.leads_in.zip(raft).filter(|(term, raft)| raft.accepts_term(*term));
         let follows = leads_in.is_some_and(|(term, raft)| {
@@ -277,8 +279,9 @@ impl Shared {
                 // Wake the thread, so that it requests a service lease from the new leader at once.
                 self.wake.notify_one();
             }
-            // Confirm the leader only once this node has the cluster's settings. If the node restarts, it
-            // needs the agreed length of the leader lease to know how long it must refrain from voting.
+            // Tell the leader that we follow it only once we have received the cluster's timeouts. Following
+            // is a promise not to vote during the leader lease, and to keep that promise across a restart we
+            // must know how long the lease is.
             follows && self.identity.timeouts.are_agreed()
         });
         self.update_peer_state(from, beat.state.unwrap_or_default());
@@ -306,7 +309,8 @@ impl Shared {
     ) -> impl Future<Output = pb::HeartbeatResponse> + use<> {
         let leader = self.table().leader(LeaseInstant::now());
         let queue = leader.and_then(|leader| self.forwards.lock().get(&leader).cloned());
-        // Wait for one lease at most, because a later response could no longer extend the lease.
+        // Limit the wait to the length of a service lease. A lease that arrived any later would already have
+        // expired.
         let timeout = self.identity.timeouts.now().self_fence_after();
         async move {
             let (sender, receiver) = oneshot::channel();

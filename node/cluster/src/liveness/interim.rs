@@ -31,15 +31,16 @@ use crate::service_lease::LeaseInstant;
 use crate::settings::Timeouts;
 use crate::voters::Voters;
 
-/// How long interim leases can prolong the last lease from a leader. Nothing commits without a leader, so
-/// clients' requests wait meanwhile. The limit equals the request timeout of Samba's own clients.
+/// The maximum time by which a service lease can be prolonged without a leader. Nothing commits during this
+/// time, so clients' requests have to wait. The limit therefore equals the request timeout of Samba's own
+/// clients.
 const INTERIM_MAX: Duration = Duration::from_secs(20);
 
-/// [`INTERIM_MAX`] on the clock of another node, which may run a tenth faster.
+/// [`INTERIM_MAX`] plus 10% for clock drift. Use this value when judging the lease of another node.
 const INTERIM_MAX_ELSEWHERE: Duration = Duration::from_secs(22);
 
-/// A node requests endorsements when its last lease from the leader is this many heartbeat intervals old.
-/// Normally the lease is at most two intervals old.
+/// A node asks its peers to endorse (prolong) its service lease once the leader has not renewed the lease for
+/// this many heartbeat intervals. Normally a renewal arrives within two intervals.
 const ASK_AFTER_HEARTBEATS: u32 = 4;
 
 /// The endorsements that this node has given and received, and those that its peers have reported.
@@ -83,7 +84,7 @@ impl Interim {
         }
     }
 
-    /// The endorsers, ascending.
+    /// Returns the ids of the nodes whose endorsements count towards a majority, in ascending order.
     pub(super) fn endorsers(&self) -> Vec<u64> {
         self.endorsers.ids().into_iter().collect()
     }
@@ -120,7 +121,7 @@ impl Interim {
     /// Records that peer `by` endorses this node's lease until `until`. Returns the time until which a
     /// majority endorses the lease.
     pub(super) fn endorsed(&mut self, by: u64, until: LeaseInstant) -> Option<LeaseInstant> {
-        // This node endorses all its own requests.
+        // Record an endorsement from this node too, because a node always endorses its own request.
         for node in [by, self.id] {
             let received = self.received.entry(node).or_insert(until);
             *received = until.max(*received);
@@ -129,7 +130,8 @@ impl Interim {
         Some((self.granted_until? + INTERIM_MAX).min(end))
     }
 
-    /// When this node's last endorsement for `node` expired. Returns `None` while one may be valid.
+    /// When this node's last endorsement of the lease of `node` expired. Returns `None` if an endorsement may
+    /// still be valid, including one that was given before this process restarted.
     pub(super) fn ended(&self, node: u64, now: LeaseInstant, timeouts: &Timeouts) -> Option<LeaseInstant> {
         let forgotten = self.started_at + timeouts.node_down_after();
         Some(self.given.get(&node).map_or(forgotten, |until| forgotten.max(*until))).filter(|end| *end <= now)
@@ -155,8 +157,9 @@ impl Interim {
             true => Some(self.ended(node, now, timeouts)?..=now),
             false => self.reports.get(&by)?.get(&node).cloned(),
         };
-        // Only instants since the last change of the endorsers count. Before the change, a different majority
-        // may have endorsed the node.
+        // Look for an instant at which a majority was not endorsing the node's lease. Ignore instants before
+        // the set of endorsers last changed, because a majority of the old set may have endorsed the lease
+        // then.
         let has_majority = |at: &LeaseInstant| {
             *at >= self.endorsers_since
                 && self.endorsers.is_quorum(|by| period(by).is_some_and(|period| period.contains(at)))
@@ -172,7 +175,8 @@ mod tests {
     use super::*;
     use crate::config::Profile;
 
-    /// Heartbeats every 40 ms, leases of 530 ms, declarations after 600 ms.
+    /// Timeouts with a heartbeat every 40 ms and leases of 530 ms. A silent node is declared down after 600
+    /// ms.
     fn timeouts() -> Timeouts {
         statedb::Timing::from(Profile::Fast.timing()).into()
     }

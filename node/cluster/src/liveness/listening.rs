@@ -14,14 +14,15 @@ use crate::service_lease::LeaseInstant;
 /// machine would reconnect again and again without ever sending a heartbeat.
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a node listens at most: enough for the connection attempt in progress, and for one more.
+/// The longest time that a node spends trying to reach its peers after an outage before it resumes work. It
+/// allows for the connection attempt that is already in progress, plus one more.
 pub(super) const LISTEN_MAX: Duration = OPEN_TIMEOUT.saturating_mul(2);
 
 /// Tracks whether this node has tried to reach every peer since it was last without a quorum.
 #[derive(Debug, Default)]
 pub(super) struct Listening {
-    /// Whether listening is complete. This starts as true if the SMB service still has a lease when the
-    /// sidecar starts, because there was no outage in that case.
+    /// Whether every peer has been tried, so that the node may resume work. This starts as true if the SMB
+    /// service still has a lease when the sidecar starts, because there was no outage in that case.
     pub(super) is_done: bool,
     /// When a quorum became reachable.
     since: Option<LeaseInstant>,
@@ -37,10 +38,10 @@ impl Listening {
         self.failed_attempts.insert(peer, began_at);
     }
 
-    /// Advances the state; call this once per heartbeat. `silent` are the unreachable peers. If no quorum was
-    /// reachable for `outage`, all leases have expired, and the node must listen again. A failed connection
-    /// attempt counts only if it began after the quorum returned, because the network may have been down
-    /// before.
+    /// Updates `is_done`; call this once per heartbeat. `silent` lists the unreachable peers. If no quorum
+    /// was reachable for longer than `outage`, all leases have expired, and every peer must be tried again. A
+    /// failed connection attempt counts only if it began after the quorum returned, because the network may
+    /// have been down before.
     pub(super) fn update(
         &mut self,
         reaches_quorum: bool,
@@ -79,7 +80,7 @@ mod tests {
             // This gap is too short to count as an outage.
             (800, None, false, true),
             (850, None, true, true),
-            // This long gap simulates a paused process, which must listen again.
+            // This long gap simulates a paused process. It counts as an outage, so `is_done` is reset.
             (5000, None, true, false),
             (5500, None, true, false),
             (6000, None, true, false),

@@ -20,34 +20,35 @@ use crate::voters::Voters;
 /// heartbeats may be late on a busy machine.
 const SILENT_AFTER_HEARTBEATS: u32 = 5;
 
-/// How long an election may take before the next node campaigns, in leader leases. Votes usually take
-/// milliseconds, but much longer on a machine that is busy with the clients of a dead node. A second
-/// candidate would interrupt the election.
+/// How long an election may take before the next candidate starts another, as a multiple of the leader lease.
+/// Voting usually takes milliseconds, but can take much longer on a machine that is taking over a dead node's
+/// clients. With a shorter timeout, the next candidate would interrupt such an election.
 const ELECTION_LEASES: u32 = 2;
 
 /// The maximum number of times that the election timeout doubles. It doubles only after every second failed
 /// election, so that the retry after a single split vote still ends before SMB services self-fence.
 const DOUBLINGS_MAX: u32 = 3;
 
-/// How long a reason to step down must persist before the leader acts on it, in leader leases. The delay lets
-/// a broken connection be restored, which takes at most one lease.
+/// How long a problem must persist before the leader steps down because of it, as a multiple of the leader
+/// lease. The delay leaves time to restore a broken connection, which takes at most one lease period.
 const STEP_DOWN_AFTER_LEASES: u32 = 3;
 
-/// How long a leader that has stepped down does not campaign, in leader leases. Meanwhile another
-/// node can be elected.
+/// How long a leader refrains from campaigning after it has stepped down, as a multiple of the leader lease.
+/// This gives another node time to be elected.
 const ASIDE_FOR_LEASES: u32 = 15;
 
-/// How long elections prefer the successor that the leader has named, in leader leases. This must outlast the
-/// old leader's lease, but leave time to complete an election before SMB services self-fence.
+/// How long elections favour the successor named by the outgoing leader, as a multiple of the leader lease.
+/// The period must outlast the outgoing leader's lease, but leave time to complete an election before SMB
+/// services self-fence.
 const SUCCESSOR_PREFERRED_LEASES: u32 = 2;
 
-/// How long a node is marked as a failed leader after it has stepped down because nothing committed. The next
-/// leader does not step down in favour of a marked node. A commit clears the mark. So if no node can commit,
-/// the leader changes at most twice in this time.
+/// How long a node counts as a failed leader after it has stepped down for being unable to commit. A
+/// successful commit ends this period early. The next leader does not step down in favour of a failed leader,
+/// so if no node can commit, the leadership changes at most twice in this period.
 const FAILED_FOR: Duration = Duration::from_secs(30);
 
-/// If only this node's commits are stalled, it gives up its service lease after this time. That is long
-/// enough for a lagging node to catch up, and shorter than the clients' timeouts.
+/// How long this node may be unable to commit, while its peers can, before it gives up its service lease. The
+/// time is long enough for a lagging node to catch up, and shorter than the clients' timeouts.
 const LEFT_BEHIND_AFTER: Duration = Duration::from_secs(5);
 
 /// Why a leader steps down.
@@ -57,7 +58,7 @@ pub(super) enum StepDown {
     HandOver,
     /// Another node can reach more of the cluster than this leader can.
     Surpassed,
-    /// The commits of a quorum of peers are stalled, and these peers could commit without this leader.
+    /// A majority of the nodes cannot commit under this leader, but should be able to under another.
     Stalled,
 }
 
@@ -146,7 +147,8 @@ pub(super) struct Table {
     pub(super) voters: Voters,
     pub(super) peers: BTreeMap<u64, Peer>,
     pub(super) listening: Listening,
-    /// When this node or a peer last had a quorum, or when this node began to look for one.
+    /// When this node or a reachable peer last had a quorum. If that has not happened yet, this is the time
+    /// of the first check.
     pub(super) quorum_seen_at: Option<LeaseInstant>,
     promise: Option<Promise>,
     /// The newest term in which this node has followed a leader or may have voted. The node follows no leader
@@ -207,7 +209,7 @@ impl Table {
         }
     }
 
-    /// Whether no quorum is possible without this node. If so, the node must not step down.
+    /// Whether every quorum must include this node. If so, the node must not step down.
     fn is_needed(&self) -> bool {
         !self.voters.is_quorum(|node| node != self.id)
     }
@@ -225,7 +227,8 @@ impl Table {
         self.voters.is_quorum(|node| self.peers.get(&node).is_some_and(|peer| self.hears(peer, now)))
     }
 
-    /// Updates [`Self::listening`], and returns whether this node has listened.
+    /// Updates [`Self::listening`]. Returns whether this node has tried to reach every peer since the last
+    /// outage.
     pub(super) fn listen(&mut self, now: LeaseInstant) -> bool {
         let silent = self.peers.iter().filter(|(_, peer)| !self.hears(peer, now));
         let silent: Vec<_> = silent.map(|(id, _)| *id).collect();
@@ -235,7 +238,8 @@ impl Table {
         self.listening.is_done
     }
 
-    /// Notes the term of this node's vote. It may follow leaders of this term and later ones.
+    /// Records this node's current Raft term. From now on, the node follows only leaders of this term or
+    /// later.
     pub(super) fn note_term(&mut self, term: u64) {
         self.term_min = self.term_min.max(Some(term));
     }
@@ -301,8 +305,8 @@ impl Table {
     /// Follows a leader whose heartbeat has arrived. Returns false if this node must not follow it.
     /// Otherwise this node votes for no other node until the leader lease expires.
     pub(super) fn follow(&mut self, leader: u64, term: u64, now: LeaseInstant) -> bool {
-        // A sole voter elects itself without calling `may_vote`, so check here that it does not follow
-        // another leader while it campaigns.
+        // Refuse to follow while this node is campaigning as the only voter. `may_vote` normally shuts out
+        // the old leader by raising `term_min`, but a sole voter elects itself without calling it.
         let elects_itself = self.candidacy.campaigns && self.voters.is_quorum(|node| node == self.id);
         if elects_itself || self.term_min.is_none_or(|term_min| term < term_min) {
             return false;
@@ -313,7 +317,7 @@ impl Table {
         true
     }
 
-    /// The leader whose lease still runs on this node.
+    /// The leader that this node follows, or `None` if there is no unexpired leader lease.
     pub(super) fn leader(&self, now: LeaseInstant) -> Option<u64> {
         self.promise
             .filter(|promise| now < promise.since + self.timeouts.leader_lease())
@@ -328,7 +332,7 @@ impl Table {
     /// Whether this node may vote in `term`, for itself or another node. Once this has returned true, the
     /// node follows no leader of an earlier term.
     pub(super) fn may_vote(&mut self, term: u64, now: LeaseInstant) -> bool {
-        // A leader is bound by its own leader lease, too.
+        // Like its followers, a leader must not vote until its own leader lease has expired.
         let followed_at = self.term_min.and_then(|leads_in| self.quorum_followed_at(leads_in, now));
         let leads_still = !self.peers.is_empty()
             && followed_at.is_some_and(|followed_at| now.since(followed_at) < self.timeouts.leader_lease());
@@ -337,7 +341,8 @@ impl Table {
         }
         if Some(term) > self.term_min {
             self.term_min = Some(term);
-            // If this node is the candidate, `should_campaign` has already counted the election.
+            // A new term means a new election, so record it. Skip this if this node is the candidate, because
+            // `should_campaign` has then already recorded the election.
             if !std::mem::take(&mut self.candidacy.campaigns) {
                 self.candidacy.begin(now, &mut self.random);
             }
@@ -374,11 +379,12 @@ impl Table {
         })
     }
 
-    /// Whether this node should campaign now, with `last` as its newest entry. A quorum must be ready to
-    /// vote. The node with the newest entry campaigns first, because others might not be elected. An entry of
-    /// a later term is newer, even if the log is shorter. Ties are broken in this order: a working disk and
-    /// no recent failure as the leader; being the named successor; the most reachable nodes; the lowest id.
-    /// If the first node is not elected in time, the next one campaigns.
+    /// Whether this node should start an election now. `last` is its newest log entry. Once a quorum is ready
+    /// to vote, the nodes take turns: if one is not elected in time, the next one campaigns. The node with
+    /// the most up-to-date log (by term, then by index) goes first, because Raft might reject any other
+    /// candidate. Ties go first to a node with a working disk and no recent failure as the leader, then to
+    /// the successor that the old leader has named, then to the node that reaches the most peers, and finally
+    /// to the lowest id.
     ///
     /// Nodes with different links or memberships may disagree about this order. So after three failed
     /// elections the timeout is random (Raft, 5.2): any node can be first, but a better candidate is more
@@ -395,8 +401,9 @@ impl Table {
         };
         let is_unfit = self.stalls.sync || self.has_failed_as_leader();
         let own_rank = rank(last, is_unfit, self.reachable_nodes(now).len(), self.id);
-        // Ignore a peer whose log is newer and has a reduced set of voters. Such a peer would never vote for
-        // this node, but would not win the election itself either.
+        // A peer counts as ready if it is reachable and free to vote. The exception is a peer whose log is
+        // newer than ours and says that only some nodes vote. That peer would never vote for this node, and
+        // would not win the election itself either.
         let is_ready = |peer: &Peer| {
             peer.state.votes
                 && self.hears(peer, now)
@@ -459,12 +466,14 @@ impl Table {
         }
     }
 
-    /// Whether this leader, which has led for `led_for`, should step down now, and why. If so, this node does
-    /// not claim to lead for `ASIDE_FOR_LEASES`.
+    /// Returns the reason why this leader should step down now, if there is one. `led_for` is how long it has
+    /// been the leader. After returning a reason, the node stops acting as the leader for `ASIDE_FOR_LEASES`
+    /// lease periods.
     pub(super) fn should_step_down(&mut self, led_for: Duration, now: LeaseInstant) -> Option<StepDown> {
         let is_announced =
             |request: HandOverRequest| now.since(request.at) >= self.timeouts.heartbeat_interval();
-        // Give a new leader time to commit, because the peers may have stalled under the previous leader.
+        // Blame stalled commits on this leader only after it has led for a while, because the stall may have
+        // begun under the previous leader.
         let is_stalled = led_for >= self.timeouts.stalled_after() && self.has_replacement(now);
         let unfit = is_stalled.then_some(StepDown::Stalled);
         let is_surpassed = self.is_surpassed(now) && !self.is_needed();
@@ -500,7 +509,7 @@ impl Table {
         })
     }
 
-    /// Whether another node reaches a strict superset of this node's peers.
+    /// Whether some peer can reach every node that this node can reach, and at least one more.
     fn is_surpassed(&self, now: LeaseInstant) -> bool {
         let mut reached = self.reachable_nodes(now);
         reached.insert(self.id);
@@ -541,7 +550,8 @@ mod tests {
         Some(LogId { term: 4, index })
     }
 
-    /// A peer that is ready to vote and hears one other node.
+    /// The state of a peer that is ready to vote, can reach one other node, and whose log ends at index
+    /// `last`.
     fn voter(last: u64) -> PeerState {
         let last_log_id = entry(last).map(Into::into);
         PeerState { votes: true, last_log_id, hears: vec![9], ..PeerState::default() }
@@ -651,8 +661,8 @@ mod tests {
     #[test]
     fn each_node_gets_an_undisturbed_election_whatever_the_nodes_know_of_each_other() {
         const LATENCY_MS: u64 = 150;
-        // Nodes 1 and 2 both have entry 7. `assumed` is the newest entry that each believes the other to
-        // have.
+        // The logs of nodes 1 and 2 both end at index 7. `assumed` holds the index at which each node
+        // believes the other node's log to end, so the nodes may disagree about who should campaign first.
         for (assumed, what) in [([7, 7], "same order"), ([6, 6], "each is first"), ([8, 8], "each is last")] {
             let (first, start) = table(1, 3);
             let (second, _) = table(2, 3);
@@ -698,7 +708,8 @@ mod tests {
         assert!(!leader.return_if_needed(aside_at), "no successor leads yet");
         assert!(leader.follow(3, 6, aside_at) && leader.return_if_needed(aside_at));
 
-        // When the leader lease is over, node 2 would usually campaign first, because it has the lower id.
+        // When the leader lease expires, the named successor (node 3) must campaign first, although node 2
+        // would normally go first because of its lower id.
         let (mut second, _) = table(2, 3);
         let (mut third, _) = table(3, 3);
         let over = start + LEASE;
@@ -740,7 +751,7 @@ mod tests {
         assert_eq!(first_true(&mut table, start, &[second], steps_down), None);
     }
 
-    /// The state of node `id` (2 or 3) in a cluster of three nodes, while its canary is stalled.
+    /// The state that node `id` (2 or 3) of a three-node cluster reports while its commits are stalled.
     fn waiting(id: u64) -> PeerState {
         PeerState { hears: [1, 5 - id].into(), commit_is_stalled: true, has_service: true, ..voter(7) }
     }

@@ -44,7 +44,7 @@ impl Role {
 pub const METHODS: [(&str, &[Role]); 40] = {
     use Role::{Node, Operator, SmbServer, Viewer};
     [
-        // `Node` is allowed, because a starting node requests the status from its own address.
+        // Nodes may call `Status` too, because a starting node calls it on its own address.
         ("/holdfast.ops.v1.Ops/Status", &[Node, Operator, Viewer]),
         ("/holdfast.ops.v1.Ops/Settings", &[Operator, Viewer]),
         ("/holdfast.ops.v1.Ops/Failovers", &[Operator, Viewer]),
@@ -146,14 +146,14 @@ impl FromStr for CertificateName {
 /// only one or two.
 pub(crate) const CALLS_MAX: u16 = 32;
 
-/// The other end of a connection. It is attached to every gRPC request.
+/// Identifies the remote end of a connection. A `Caller` is attached to every gRPC request.
 #[derive(Clone, Debug)]
 pub struct Caller {
     who: Who,
     /// The caller's network address, or `None` for a unix socket.
     remote: Option<SocketAddr>,
     is_on_this_machine: bool,
-    /// Permits for the calls of an operator or viewer.
+    /// Limits how many calls an operator or viewer can have in progress on this connection.
     calls: Arc<Semaphore>,
 }
 
@@ -172,7 +172,7 @@ impl Caller {
         Self { who, remote, is_on_this_machine, calls: Arc::new(Semaphore::new(CALLS_MAX.into())) }
     }
 
-    /// A caller in plain text.
+    /// A caller that has connected without TLS, which is only possible from this machine.
     #[must_use]
     pub fn in_plain_text(remote: SocketAddr) -> Self {
         Self::new(Who::Anyone, Some(remote), true)
@@ -191,7 +191,8 @@ impl Caller {
         Self::new(Who::Certificate(name), None, false)
     }
 
-    /// A process at a unix socket for this role. `uid` and `pid` come from the kernel.
+    /// A local process that has connected to a unix socket, and gets that socket's `role`. `uid` and `pid`
+    /// are the peer credentials reported by the kernel.
     #[must_use]
     pub fn at_unix_socket(role: Role, uid: u32, pid: Option<u32>) -> Self {
         Self::new(Who::Process { role, uid, pid }, None, true)
@@ -239,7 +240,7 @@ impl Caller {
         }
     }
 
-    /// The role of this caller. Returns `None` in plain text.
+    /// The role of this caller. Returns `None` for a TCP connection without TLS, to which roles do not apply.
     fn role(&self) -> Option<Role> {
         match &self.who {
             Who::Anyone => None,
@@ -278,7 +279,8 @@ impl Caller {
         })
     }
 
-    /// Whether this caller may open peer streams, which are for nodes.
+    /// Whether this caller may open peer streams, the connections that carry log entries and heartbeats
+    /// between nodes.
     #[must_use]
     pub fn may_open_peer_streams(&self) -> bool {
         matches!(self.who, Who::Anyone) || self.is_node()
@@ -334,10 +336,11 @@ impl fmt::Display for Caller {
     }
 }
 
-/// Whether a connection comes from this machine. The kernel drops packets from outside that carry one of this
-/// machine's addresses as their source.
+/// Whether a connection comes from this machine. The source address can be trusted for this, because the
+/// kernel drops external packets that claim to come from one of this machine's addresses.
 fn is_from_here(remote: SocketAddr, local: SocketAddr) -> bool {
-    // A dual-stack socket reports IPv4 addresses as ::ffff:10.1.2.3.
+    // Canonicalize the addresses first, because a dual-stack socket reports IPv4 addresses in a form like
+    // ::ffff:10.1.2.3.
     let remote = remote.ip().to_canonical();
     let local = local.ip().to_canonical();
     remote.is_loopback() || remote == local
@@ -381,7 +384,8 @@ mod tests {
         assert_eq!(known.len(), METHODS.len());
     }
 
-    /// In the documented table, adjacent methods with the same roles share a row.
+    /// Renders `METHODS` as a Markdown table, and checks that `security.md` contains it. Adjacent methods
+    /// with the same roles share a row.
     #[test]
     fn the_documented_roles_match_the_enforced_roles() {
         let mut expected =

@@ -29,8 +29,9 @@ const METHOD_LEN_MAX: usize = 100;
 /// The window of the rate limit.
 const PERIOD: Duration = Duration::from_secs(60);
 
-/// The counts of refusals are global, because the log is global too. Unauthenticated callers can have many
-/// addresses, and are counted separately so that they cannot crowd out a known caller.
+/// The counters for rate-limiting the log of refusals. They are global, like the log itself. Unauthenticated
+/// callers are counted separately, so that a flood from many addresses cannot suppress the messages about
+/// authenticated callers.
 static OF_CALLERS: Mutex<Refusals> = Mutex::new(Refusals::NONE);
 static OF_UNAUTHENTICATED: Mutex<Refusals> = Mutex::new(Refusals::NONE);
 
@@ -91,7 +92,8 @@ fn log(refusals: &Mutex<Refusals>, who: &dyn Display, what: &str, why: &dyn Disp
     }
 }
 
-/// What a call has changed. The service adds it to the extensions of its response.
+/// A description, for the audit log, of what a gRPC call has changed. The handler attaches it to its response
+/// as an extension.
 #[derive(Clone, Debug)]
 pub struct Changed(pub String);
 

@@ -70,7 +70,8 @@ where
             return answered.boxed();
         }
         let log = move |answer: &Response<Body>| {
-            // A failed call has no response message, so gRPC puts its status into the headers.
+            // Look for an error status in the headers, which is where gRPC puts it when a call fails without
+            // a response message.
             let status = Status::from_header_map(answer.headers()).filter(|status| status.code() != Code::Ok);
             let changed = answer.extensions().get::<Changed>().map(|changed| changed.0.as_str());
             let result = status.as_ref().map_or(changed.unwrap_or("nothing was changed"), Status::message);

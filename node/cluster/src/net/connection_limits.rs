@@ -33,7 +33,8 @@ const UNAUTHENTICATED_OF_HOST_MAX: usize = 64;
 /// operator needs one for each command.
 const KNOWN_MAX: usize = 1024;
 
-/// The limit on connections for each certificate, except a node's. Each command needs one connection.
+/// The maximum number of connections per certificate, for callers other than nodes. Each running `holdfast`
+/// command needs one connection.
 const OF_CERTIFICATE_MAX: usize = 16;
 
 /// The limit on connections for each node's certificate. A node needs seven, but connections from before its
@@ -46,7 +47,8 @@ const IPV6_HOST_PREFIX: u32 = 64;
 /// The key that identifies a host: its IPv4 address, or the prefix of its IPv6 address.
 fn host(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
-        // A dual-stack socket reports IPv4 addresses as ::ffff:10.1.2.3.
+        // This also covers addresses like ::ffff:10.1.2.3 from a dual-stack socket, which `to_canonical` has
+        // converted to IPv4.
         IpAddr::V4(address) => address.into(),
         IpAddr::V6(address) => IpAddr::V6((address.to_bits() & (u128::MAX << IPV6_HOST_PREFIX)).into()),
     }
@@ -58,7 +60,7 @@ pub struct ConnectionLimits(Arc<Mutex<Taken>>);
 
 #[derive(Debug, Default)]
 struct Taken {
-    /// The certificate of each authenticated connection. The value is `None` in plain text.
+    /// The certificate name of each authenticated connection, or `None` if the connection does not use TLS.
     known: BTreeMap<u64, Option<CertificateName>>,
     /// The unauthenticated connections by their order of arrival, the oldest first.
     unauthenticated: BTreeMap<u64, Unauthenticated>,
@@ -117,7 +119,8 @@ impl Permit {
         self.displaced.clone().cancelled_owned()
     }
 
-    /// Turns this into the permit of an authenticated caller. `certificate` is `None` in plain text.
+    /// Marks the connection as authenticated, so that it is no longer closed to make room for newer
+    /// connections. `certificate` is `None` if the connection does not use TLS.
     ///
     /// # Errors
     ///
@@ -141,8 +144,8 @@ impl Permit {
         taken.unauthenticated.remove(&self.number);
         taken.known.insert(self.number, certificate.cloned());
         drop(taken);
-        // Replace the token, because a newer connection may have cancelled it since the handshake. An
-        // authenticated connection must not be displaced.
+        // An authenticated connection must not be closed to make room for another. `admit` may have cancelled
+        // the token for that purpose just after the handshake, so replace it with a fresh token.
         self.displaced = CancellationToken::new();
         Ok(self)
     }

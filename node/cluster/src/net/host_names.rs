@@ -18,11 +18,11 @@ use tokio::time::Instant;
 /// How long a connection waits for a DNS lookup before it uses the last known addresses.
 const RESOLVE_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// A lookup that was started longer ago than this is discarded. Otherwise a result that no connection had
-/// collected could be used months later.
+/// A DNS lookup that was started longer ago than this is discarded and repeated. Otherwise, if all callers
+/// had stopped waiting for a lookup, a connection could pick up its stale result months later.
 const ANSWER_COUNTS_FOR: Duration = Duration::from_secs(30);
 
-/// The names that this process has resolved. All its connections share them, like the resolver of the system.
+/// The cache of resolved host names, which all connections of this process share.
 static NAMES: HostNames = HostNames(Mutex::new(BTreeMap::new()));
 
 type Addresses = Vec<SocketAddr>;

@@ -34,7 +34,8 @@ use crate::os;
 /// The first byte of a join connection. No other kind of connection begins with this byte.
 pub const MARK: u8 = b'J';
 
-/// Timeout for the whole exchange. The server may have to commit a membership, and to run `testparm`.
+/// Timeout for a whole join exchange. It is generous, because the server may have to commit a membership
+/// change and run `testparm` before it responds.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The maximum message sizes in bytes. The request limit is small, because anybody can send a request. A

@@ -44,8 +44,9 @@ use crate::os;
 /// Backoff after a failed `accept`.
 const ACCEPT_AGAIN_AFTER: Duration = Duration::from_millis(100);
 
-/// Timeout for the TLS handshake, and for the first byte before and after it. It bounds how long an
-/// unauthenticated connection holds a permit.
+/// Timeout for each step in setting up a connection: waiting for the first byte, the TLS handshake, and
+/// waiting for the first byte after the handshake. It bounds how long an unauthenticated connection counts
+/// against the connection limits.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The length in bytes of the preface of an HTTP/2 connection (RFC 9113, 3.4).
@@ -60,16 +61,18 @@ const PING_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout for a ping response. Long enough for a machine that is busy or swapping.
 const PONG_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// HTTP/2 flow-control window of a stream, in bytes. The largest messages take a few round trips.
+/// The HTTP/2 flow-control window of a stream, in bytes. With this window, sending the largest messages takes
+/// a few round trips.
 const STREAM_WINDOW: u32 = 128 * 1024;
 
-/// The HTTP/2 flow-control window of a connection, in bytes. It must be large enough that the stream window
-/// blocks a sender before h2 closes the connection for having too many small unread frames. h2 charges
-/// `256 - len` bytes for each such frame, up to half of the connection window in total. A stream window full
-/// of the smallest messages (5 bytes) is thus charged 51 times its size.
+/// The HTTP/2 flow-control window of a connection, in bytes. The h2 crate counts `256 - len` bytes of
+/// overhead for each small unread frame, and closes the connection if the total exceeds half of this window.
+/// A stream window full of the smallest messages (5 bytes) has an overhead of 51 times its size. This window
+/// is more than twice that, so a fast sender is blocked by its stream window instead of being disconnected.
 const CONNECTION_WINDOW: u32 = 128 * STREAM_WINDOW;
 
-/// Capacity of the queue for each kind of connection. Further connections wait in their tasks.
+/// Capacity of each queue that passes accepted connections to their server. If a queue is full, the task that
+/// handles a new connection waits for room.
 const SORTED_MAX: usize = 128;
 
 /// The `listen` backlog.
@@ -115,7 +118,8 @@ pub fn incoming(
         async move {
             let credentials = stream.peer_cred()?;
             let process = credentials.pid().and_then(|process| u32::try_from(process).ok());
-            // The kernel returns 0 for a process in a PID namespace that this process cannot see.
+            // Treat pid 0 as unknown. The kernel reports it if the caller is in a PID namespace that this
+            // process cannot see.
             let process = process.filter(|process| *process != 0);
             let caller = Caller::at_unix_socket(role, credentials.uid(), process);
             let permit = match Arc::clone(&limits).try_acquire_owned() {
@@ -135,7 +139,7 @@ pub fn incoming(
 pub struct Sorted {
     /// gRPC connections. [`calls`] prepares them for a gRPC server.
     pub calls: mpsc::Receiver<Arrival>,
-    /// The gRPC connections of outsiders, for [`server_for_outsiders`].
+    /// The gRPC connections of operators, viewers and remote SMB servers, for [`server_for_outsiders`].
     pub outside_calls: mpsc::Receiver<Arrival>,
     /// Peer streams for log entries and proposals.
     pub peer_streams: mpsc::Receiver<Arrival>,
@@ -176,7 +180,8 @@ pub fn sorted(
     Ok(sorted)
 }
 
-/// The queues of [`sorted`], and the task that fills them from `listener`.
+/// Creates the queues that [`sorted`] returns, and a task that accepts connections from `listener` and routes
+/// each to the queue for its protocol.
 pub(crate) fn sort_all<S: Into<os::TcpStream> + Send>(
     listener: impl Stream<Item = io::Result<S>> + Send,
     transport: Transport,
@@ -318,7 +323,8 @@ pub struct Connection<S> {
     /// The deadline for the HTTP/2 preface, or `None` once the preface has been received.
     silence: Option<Silence>,
     caller: Caller,
-    /// The permit of a unix socket connection. A TCP stream carries its own [`Permit`].
+    /// Counts this connection against the limit of its unix socket. This is `None` for TCP, where the stream
+    /// carries its own [`Permit`].
     _permit: Option<OwnedSemaphorePermit>,
 }
 
@@ -527,7 +533,8 @@ mod tests {
         call.read_exact(&mut beginning).await.expect("bytes");
         assert_eq!(&beginning, b"PRI");
 
-        // A silent connection does not delay others, and is sorted when its first byte arrives.
+        // The connection that has sent nothing so far did not hold up the other connections. Check that it
+        // still reaches the right queue once it sends its first byte.
         silent.write_all(b"H").await.expect("sent");
         peer_streams.recv().await.expect("a peer stream");
     }

@@ -172,8 +172,8 @@ impl<In: Message + Default> Decoder for Frames<In> {
     }
 }
 
-/// Opens a peer stream to the peer that `hello` names, within `timeout`. Later, TCP ends the peer stream if
-/// the peer does not acknowledge data for that time.
+/// Opens a peer stream to the node that `hello` is addressed to. `timeout` limits the time to connect. It is
+/// also set as the TCP user timeout, so the connection fails if sent data stays unacknowledged for that long.
 pub(crate) async fn open<In: Message + Default>(
     transport: &Transport,
     address: &str,

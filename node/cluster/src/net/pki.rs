@@ -73,7 +73,8 @@ pub struct Issued {
 pub enum Holder {
     /// The name has never had a certificate.
     Nobody,
-    /// The name's newest certificate is for the key in question, and is not revoked.
+    /// The newest certificate for the name has the public key that was passed to `holder`, and is not
+    /// revoked.
     ThisKey,
     /// The name's certificate is for another key, or is revoked.
     Another,
@@ -188,7 +189,8 @@ impl Authority {
         self.sign(name, &PublicKey(key), now..now + VALID_FOR)
     }
 
-    /// Whether a name is free, or belongs to this [`public_key`].
+    /// Determines whether the certificate name is unused, belongs to the given [`public_key`], or is
+    /// otherwise taken.
     ///
     /// # Errors
     ///
@@ -216,7 +218,8 @@ impl Authority {
         self.dir.join(ISSUED_DIR).join(format!("{name}.newest"))
     }
 
-    /// Signs an unrevoked certificate of `name` again, with the same lifetime from now on. Returns it in PEM.
+    /// Renews an unrevoked certificate of `name`, and returns the new certificate in PEM format. It has the
+    /// same lifetime as the old certificate, counted from now.
     ///
     /// The new certificate has the same key and the same serial number, because rcgen derives that number
     /// from the key. So every copy of the CA can revoke the result, even a backup from before this call.
@@ -384,7 +387,7 @@ pub fn new_private_key() -> anyhow::Result<String> {
     Ok(KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384)?.serialize_pem())
 }
 
-/// The public key for a [`new_private_key`].
+/// Returns the public key that belongs to a private key from [`new_private_key`].
 ///
 /// # Errors
 ///

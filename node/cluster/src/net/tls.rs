@@ -213,8 +213,8 @@ impl Tls {
         let problem = self.problem.lock().clone();
         let left = self.valid_for();
         let failure = self.serial_to_renew().and(self.renewal_failure.get().pop());
-        // Renewal begins in the last third of the lifetime. Warn only in the last quarter, so that a
-        // short-lived certificate can be renewed before it is reported.
+        // Automatic renewal begins in the last third of a certificate's lifetime. Never warn before the last
+        // quarter, so that even a short-lived certificate has time to be renewed first.
         let is_urgent = left <= WARN_BEFORE.min(self.current().validity.lifetime / 4);
         let ending = (is_urgent || failure.is_some()).then(|| {
             let when = match left.as_secs() / (24 * 60 * 60) {
@@ -257,8 +257,8 @@ impl Tls {
                 std::thread::sleep(POLL_INTERVAL);
                 let Some(tls) = tls.upgrade() else { return };
                 let stamp = stamp(&tls.dir);
-                // The files are replaced one by one, so they are loaded only when two polls see the same
-                // stamp.
+                // The certificate files are replaced one at a time. To avoid loading a mix of old and new
+                // files, wait until nothing has changed between two polls.
                 let is_settled = std::mem::replace(&mut seen, stamp.clone()) == stamp;
                 if is_settled && stamp != loaded {
                     loaded = stamp;
@@ -354,13 +354,14 @@ fn verify(
     verifier.verify_client_cert(first, others, at).map(drop)
 }
 
-/// The names for which a certificate is made.
+/// Returns the DNS names to put into the certificate for `name`.
 pub(crate) fn dns_names(name: &CertificateName) -> Vec<String> {
     let any = name.node().map(|_| ANY_NODE.to_owned());
     [format!("{name}.{DOMAIN}")].into_iter().chain(any).collect()
 }
 
-/// The name of a node's certificate, or of any node's if `id` is `None`.
+/// The DNS name to expect in the certificate of node `id`. If `id` is `None`, returns the name that the
+/// certificates of all nodes share.
 pub(crate) fn node_name(id: Option<u64>) -> ServerName<'static> {
     let name = id.map_or(ANY_NODE.to_owned(), |id| format!("node-{id}.{DOMAIN}"));
     ServerName::try_from(name).expect("it is a DNS name")
@@ -386,8 +387,8 @@ pub(super) fn validity(
     verifier: &dyn ClientCertVerifier,
     chain: &[CertificateDer<'_>],
 ) -> Result<Validity, rustls::Error> {
-    // Extract each date from the error that results from verifying the certificate at the earliest or the
-    // latest possible time.
+    // Obtain the validity dates without parsing the certificate: verify it at the earliest and at the latest
+    // possible time, and read the dates from the "not valid yet" and "expired" errors.
     let bound = |at| match verify(verifier, chain, UnixTime::since_unix_epoch(at)) {
         Err(rustls::Error::InvalidCertificate(
             CertificateError::ExpiredContext { not_after: date, .. }

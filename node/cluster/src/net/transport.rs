@@ -106,9 +106,9 @@ impl Transport {
     }
 }
 
-/// Opens a TCP connection, and starts another attempt every 100 ms during the first second. The kernel
-/// retransmits a lost SYN only after a second, which after a network outage may be too late to renew a
-/// service lease.
+/// Opens a TCP connection. Until an attempt completes, another is started in parallel every 100 ms, up to ten
+/// in all. The kernel would retransmit a lost SYN only after a second, which may be too late to renew a
+/// service lease after a network outage.
 async fn connect_tcp(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
     const ATTEMPTS: u32 = 10;
     const INTERVAL: Duration = Duration::from_millis(100);
@@ -128,7 +128,7 @@ fn keep_alive(stream: &TcpStream) -> io::Result<()> {
     SockRef::from(stream).set_tcp_keepalive(&keep_alive)
 }
 
-/// Whether the remote end closed the connection, as a port scan does.
+/// Whether `error` only means that the remote end has closed the connection, as happens in a port scan.
 pub(super) fn has_left(error: &io::Error) -> bool {
     use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
     matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof)
@@ -146,7 +146,7 @@ pub struct Stream {
 
 type Revoked = Pin<Box<dyn Future<Output = ()> + Send + Sync>>;
 
-/// The indexes in `Stream::revoked`.
+/// The indexes into `Stream::revoked` for the reading task and the writing task.
 const READS: usize = 0;
 const WRITES: usize = 1;
 
@@ -173,7 +173,8 @@ impl Stream {
         (Self { io: Either::Right(Box::new(stream)), revoked: Box::new(revoked), permit: None }, peer)
     }
 
-    /// Attaches the permit of the connection limits, which is released when this connection is closed.
+    /// Stores `permit` in the stream, so that the connection counts against the connection limits until it is
+    /// dropped.
     #[must_use]
     pub fn at(self, permit: Permit) -> Self {
         Self { permit: Some(permit), ..self }
@@ -252,8 +253,8 @@ impl Parked {
 /// An accepted connection, and its caller.
 pub type Arrival = (Parked, Caller);
 
-/// A TCP stream that can move to another runtime. The value is `None` while it is parked, and after a
-/// revocation.
+/// A TCP stream that can move to another tokio runtime. The inner value is `None` during such a move, and
+/// after the connection was closed because the peer's certificate was revoked.
 #[derive(Debug)]
 struct Socket(Option<TcpStream>);
 

@@ -37,8 +37,9 @@ const UNSYNCED_FOR_MAX: Duration = Duration::from_secs(1);
 
 /// Whether an entry is acknowledged only when it is synced, whatever the state of the cluster is.
 pub(super) fn always_waits_for_disk(payload: &Payload) -> bool {
-    // Canaries, like requests of SMB servers, need not wait for the disk. Entries are acknowledged in order,
-    // so a waiting canary would delay the requests behind it.
+    // Requests of SMB servers need not wait for the disk, and neither do the periodic test entries
+    // (canaries). Entries are acknowledged in order, so a canary that waited would delay the requests behind
+    // it.
     !matches!(payload, Payload::Normal(proposed) if matches!(proposed.command, Command::FromSmbServer { .. } | Command::Canary))
 }
 
@@ -57,10 +58,11 @@ pub(super) struct Acknowledgements {
     /// Every entry before this index may be acknowledged.
     next: watch::Sender<u64>,
     waiting: Mutex<Waiting>,
-    /// Whether the newest entries are also written to the tail in `memory_dir`.
+    /// Whether the newest log entries are also copied to `memory_dir`. This in-memory copy is called the
+    /// tail.
     has_tail: AtomicBool,
-    /// The appends that wait for their sync. The canaries of an idle cluster are not included, because they
-    /// request no sync.
+    /// Tracks how long appends have been waiting to be synced. The test entries (canaries) of an idle cluster
+    /// are not included, because they request no sync.
     pub(super) syncs: Pending,
 }
 
@@ -115,7 +117,7 @@ impl Acknowledgements {
         self.has_tail.load(Ordering::Relaxed)
     }
 
-    /// Notes that the tail in `memory_dir` no longer receives the newest entries.
+    /// Records that new log entries are no longer copied to `memory_dir`.
     pub(super) fn lose_tail(&self) {
         self.has_tail.store(false, Ordering::Relaxed);
     }
@@ -158,8 +160,8 @@ impl Acknowledgements {
         (number, !(may_be_early && waiting.is_early))
     }
 
-    /// Whether an append could be acknowledged without any sync: early acknowledgement is on, and all earlier
-    /// appends are done.
+    /// Whether a new append could be acknowledged without any sync. This requires that acknowledging before
+    /// the sync is enabled, and that all earlier appends are both acknowledged and synced.
     pub(super) fn is_at_rest(&self) -> bool {
         let waiting = self.waiting.lock();
         waiting.is_early && waiting.appends.is_empty() && waiting.unsynced.is_empty()
@@ -203,7 +205,8 @@ impl Acknowledgements {
         self.next.send_if_modified(|known| std::mem::replace(known, next.min(*known)) > next);
     }
 
-    /// Notes that entries before `next` are purged, because the stored state has their effects.
+    /// Records that the entries before `next` were purged from the log. They may be acknowledged, because the
+    /// state on disk already includes their effects.
     pub(super) fn purged(&self, next: u64) {
         self.advance(next);
     }

@@ -12,8 +12,8 @@ use tokio::time::Instant;
 
 use crate::net::peer_stream;
 
-/// The cluster is idle after this time without activity. The time is long enough that the full checks
-/// continue while a client pauses briefly.
+/// The cluster counts as idle after this long without activity. The time is long enough that a client's brief
+/// pause does not slow down the health checks.
 const IDLE_AFTER: Duration = Duration::from_secs(10);
 
 /// How often an idle node syncs its log, and sends a full-size probe to each peer. Being idle therefore
@@ -41,7 +41,8 @@ impl Activity {
         self.0.lock().elapsed() >= IDLE_AFTER
     }
 
-    /// The padding for a message that carries a canary.
+    /// Returns the padding for a message that carries a test entry (canary). Padding checks that full-size
+    /// packets get through, and is omitted while the cluster is idle.
     pub(super) fn padding(&self) -> Vec<u8> {
         if self.is_idle() { Vec::new() } else { peer_stream::padding() }
     }

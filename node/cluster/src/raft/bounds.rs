@@ -13,8 +13,9 @@ use statedb::{Millis, State, Timestamp};
 
 use super::types::Vote;
 
-/// How far a term may be ahead of the newest known term: more than a year of elections, at one every 10 ms.
-/// The bound keeps a faulty peer from overflowing the term. An overflow would take 2³² stored votes in a row.
+/// How far a peer's term may be ahead of the newest term that this node knows. The limit allows for an
+/// election every 10 ms for more than a year. To overflow the term despite this limit, a faulty peer would
+/// have to make this node store 2³² successive votes.
 const TERMS_AHEAD_MAX: u64 = 1 << 32;
 
 /// How far a peer's log index may be ahead of the newest applied entry. This allows for 34 years at 1,000
@@ -25,8 +26,9 @@ const ENTRIES_AHEAD_MAX: u64 = 1 << 40;
 /// than real time.
 const TIME_AHEAD_MAX: Millis = Millis(100 * 365 * 24 * 60 * 60 * 1000);
 
-/// The upper bound for a number that has no known value to compare with, and for the counters in a snapshot.
-/// Half of the range remains as headroom against overflow.
+/// The largest number accepted from a peer when this node has no value of its own to compare it with. The
+/// limit also applies to the counters in a snapshot. It leaves half of the range as headroom against
+/// overflow.
 const UNCOMPARED_MAX: u64 = u64::MAX / 2;
 
 /// The values known to this node, against which the numbers from a peer are checked.
@@ -41,7 +43,7 @@ pub(super) struct Known {
 }
 
 impl Known {
-    /// Checks a term.
+    /// Rejects a term that is implausibly far ahead. `message` and `field` name its source in the error.
     pub(super) fn check_term(
         &self,
         message: &'static str,
@@ -51,7 +53,8 @@ impl Known {
         check(message, field, "term", term, self.term, TERMS_AHEAD_MAX)
     }
 
-    /// Checks the index of an entry that is not contiguous with this node's log, as in a snapshot.
+    /// Rejects a log index that is implausibly far ahead. This is for indexes that need not directly follow
+    /// this node's log, such as that of a snapshot.
     pub(super) fn check_index(
         &self,
         message: &'static str,
@@ -61,7 +64,7 @@ impl Known {
         check(message, field, "index", index, self.index, ENTRIES_AHEAD_MAX)
     }
 
-    /// Checks a cluster time.
+    /// Rejects a cluster time that is implausibly far ahead.
     pub(super) fn check_time(
         &self,
         message: &'static str,
@@ -72,7 +75,7 @@ impl Known {
     }
 }
 
-/// Builds the bounds for a peer's response from the term of the vote that this node has sent.
+/// Uses the term that this node sent in a request as the reference for checking the peer's response.
 impl From<&Vote> for Known {
     fn from(sent: &Vote) -> Self {
         Self { term: sent.leader_id.term, ..Self::default() }
@@ -95,7 +98,8 @@ fn check(
     Ok(())
 }
 
-/// Checks the counters in a state that came from a peer, except its index and time.
+/// Rejects a state from a peer if any of its counters is implausibly large. The log index and the cluster
+/// time are not checked here.
 pub(super) fn check_counters(state: &State) -> Result<(), WireError> {
     let check = |message, field, value| check(message, field, "number", value, 0, 0);
     check("StateMeta", "next_event", state.next_event())?;

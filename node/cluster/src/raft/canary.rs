@@ -55,7 +55,7 @@ pub struct Canaries {
     voting: Arc<Voting>,
     liveness: Arc<Liveness>,
     proposals: Arc<Proposals>,
-    /// The canary that this node has not applied yet.
+    /// Tracks how long this node has been waiting for its current test entry (canary) to be applied.
     commit: Pending,
     /// When this node last applied one of its own canaries.
     applied_at: Mutex<Option<Instant>>,
@@ -97,8 +97,9 @@ impl Canaries {
         self.peers.activity().is_idle()
     }
 
-    /// Resumes the full checks at the first sign of a fault. The nodes find the faulty node by comparing
-    /// their stalls, so every node must check at the full rate.
+    /// Marks this node as active whenever one of its checks is late or a peer reports a stall, so that health
+    /// checks run at their full rate. All nodes must do so, because they locate a fault by comparing which of
+    /// their checks are stalled.
     async fn note_late_checks(&self) {
         loop {
             sleep(INTERVAL).await;
@@ -117,7 +118,8 @@ impl Canaries {
         loop {
             let canary = self.commit.begin();
             let log_id = loop {
-                // Without a quorum, canaries cannot commit, and would only fill the leader's log.
+                // Propose the test entry only while there is a quorum. Otherwise it could not commit, and the
+                // retries would only fill the leader's log.
                 if self.liveness.has_quorum()
                     && let Ok((log_id, _)) = self.proposals.propose(Command::Canary).await
                 {

@@ -17,7 +17,8 @@ use super::store_status::StoreStatus;
 use crate::history::ReplicatedHistory;
 use crate::os;
 
-/// The table of the history's rows. [`stored_record`] assigns the other tables.
+/// The checkpoint table that stores the replicated history. The other table numbers are assigned in
+/// [`stored_record`].
 pub(super) const HISTORY: Table = Table::new(10);
 
 /// How often the free space is checked while a full disk prevents a checkpoint.
@@ -43,12 +44,12 @@ pub(super) struct Checkpoints {
 pub(super) type Turn = OwnedMutexGuard<AppliedStore>;
 
 impl Checkpoints {
-    /// `store` has the effects of all entries before `next_index`.
+    /// Wraps `store`, whose checkpoint must include the effects of all log entries before `next_index`.
     pub(super) fn new(store: AppliedStore, next_index: u64) -> Self {
         Self { store: Arc::new(store.into()), next_index: next_index.into(), status: Arc::default() }
     }
 
-    /// Whether the checkpoint has the effects of this entry.
+    /// Whether the checkpoint on disk includes the effects of the log entry at `index`.
     pub(super) fn cover(&self, index: u64) -> bool {
         index < self.next_index.load(Ordering::Acquire)
     }
@@ -68,8 +69,8 @@ impl Checkpoints {
                 self.next_index.store(next_index, Ordering::Release);
                 return Ok(store);
             }
-            // Back off in proportion to the last attempt, because computing the size of a large state takes
-            // seconds.
+            // The disk is too full, so retry later. Scale the delay with the duration of this attempt,
+            // because merely computing the size of a large state takes seconds.
             tokio::time::sleep(SPACE_POLL_INTERVAL + 10 * began.elapsed()).await;
         }
     }

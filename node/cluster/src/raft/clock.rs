@@ -21,12 +21,12 @@ use statedb::{Millis, Timestamp};
 
 use crate::liveness::Leading;
 
-/// How far a timestamp may be ahead of the newest applied timestamp. Canaries commit more often than this, so
-/// the limit does not slow the clock of a healthy cluster.
+/// How far the leader's clock may run ahead of the timestamp of the newest applied entry. Test entries
+/// (canaries) are committed at shorter intervals, so the limit does not slow the clock of a healthy cluster.
 const STEP_MAX: Duration = Duration::from_millis(1500);
 
-/// After this time without an SMB service, a leader lets time run again, so that no open lives forever. No
-/// client waits that long.
+/// The longest time for which cluster time stays paused while no SMB service is available. After that the
+/// clock resumes, so that disconnected opens eventually expire. No client waits this long to reconnect.
 const WITHOUT_SERVICE_MAX: Duration = Duration::from_secs(60 * 60);
 
 /// Cluster time in the applied state.
@@ -40,7 +40,7 @@ pub(super) struct AppliedTime {
     pub(super) has_service: bool,
 }
 
-/// The clock of the newest term in which this node leads.
+/// The clock from which this node reads cluster time while it is the leader. It is reset for each term.
 #[derive(Debug, Default)]
 pub(super) struct LeaderClock {
     term: Option<Term>,

@@ -42,8 +42,8 @@ pub(super) fn vote_to_pb(vote: &Vote) -> pb::Vote {
     pb::Vote { term: vote.leader_id.term, voted_for: vote.leader_id.voted_for, committed: vote.committed }
 }
 
-/// Decodes and checks the vote in a message. Its term is checked because it may be stored; see
-/// [`bounds`](super::bounds).
+/// Decodes the vote in a message. An implausibly large term is rejected, because this node might store it
+/// permanently; see [`bounds`](super::bounds).
 pub(super) fn vote_from_pb(
     message: &'static str,
     vote: Option<pb::Vote>,
@@ -74,7 +74,7 @@ pub(super) fn vote_from_parts(term: u64, voted_for: u64, committed: bool) -> Vot
     if committed { Vote::new_committed(term, voted_for) } else { Vote::new(term, voted_for) }
 }
 
-/// A command as the content of a log entry.
+/// Builds the payload of a log entry from a command and its timestamps.
 pub(super) fn proposed(at: Timestamp, unix_ms: u64, command: Command) -> Proposed {
     let message = stored::ProposedCommand { proposed_at_ms: at.0, command: Some((&command).into()), unix_ms };
     Proposed { at, unix_ms, command, encoded: encode(stored::log_entry::Payload::Command(message)) }
@@ -177,8 +177,9 @@ pub(super) fn append_request_to_pb(
     }
 }
 
-/// Decodes a request of a leader. Its numbers are checked against `known`, which starts with this node's
-/// values when the peer stream opens, and is updated with each accepted request.
+/// Decodes an append request from a leader, and rejects terms and timestamps that are implausibly far ahead
+/// of `known`. `known` starts with this node's own values when the connection opens, and this function
+/// advances it to the values that it accepts.
 pub(super) fn append_request_from_pb(
     request: pb::AppendRequest,
     from: u64,
@@ -208,8 +209,8 @@ pub(super) fn append_request_from_pb(
     Ok(request)
 }
 
-/// Refuses a request that no correct leader sends. openraft trusts its peers, and a gap in the log would stop
-/// this node.
+/// Rejects a malformed append request, such as one with non-consecutive entries. We must check this
+/// ourselves, because openraft trusts its peers, and a gap in the log would stop this node.
 fn check_append_request(request: &AppendEntriesRequest<TypeConfig>) -> Result<(), WireError> {
     const MESSAGE: &str = "AppendRequest";
     if !request.vote.committed {

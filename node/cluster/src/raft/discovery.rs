@@ -27,7 +27,8 @@ use crate::members::Members;
 use crate::net::access::Caller;
 use crate::{known_members, os};
 
-/// The pause between two exchanges while the membership does not change, and the timeout of each exchange.
+/// How often memberships are exchanged with each peer while nothing changes. This is also the timeout of each
+/// exchange.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Exchanges the committed membership with the peers, and keeps a copy in the data directory.
@@ -86,7 +87,8 @@ impl Discovery {
         learnt.inspect_err(|error| debug!(%error, node_id = envelope.to, "invalid membership")).ok()
     }
 
-    /// Responds to any node of this cluster, even if that node is unknown or was removed.
+    /// Handles a peer's `Discover` request, and returns the membership that this node knows. Any node of this
+    /// cluster gets a response, even if it is unknown here or was removed.
     pub(super) fn respond_to_discover(
         &self,
         caller: &Caller,
@@ -123,8 +125,9 @@ impl Discovery {
         }
         let members = &self.identity.members;
         let sender = theirs.entries().find(|node| node.id == from);
-        // The membership of a forced node may be outdated or missing. Adopting the peer's `last_node_id`
-        // makes the nodes that were added meanwhile count as removed.
+        // If this node was forced to serve alone, it may not know the nodes that joined while it was down.
+        // Raise `last_node_id` to the peer's value. Those nodes then count as removed, because their ids are
+        // within the used range but missing from our membership.
         if self.membership.is_forced() && !self.membership.is_learner() && theirs.cluster_id != 0 {
             members.change(|known| {
                 known.inherit_id(&theirs);
@@ -134,12 +137,13 @@ impl Discovery {
         if Generation::from(known.generation) == self.identity.generation {
             members.adopt(theirs);
         } else if theirs.is_removed(self.identity.id) {
-            // The peer's generation has removed this node, which missed the removal and was then forced to
-            // serve alone. Adopt the peer's membership, so that this node stops.
+            // The peer belongs to another generation, in which this node has been removed. This node must
+            // have missed its removal before it was forced to serve alone. Adopt the peer's membership, so
+            // that this node stops.
             members.change(|known| *known = theirs);
         }
-        // If a node is still reachable at its known address, a sender with the same id at another address
-        // must be a clone. The clone's address is ignored.
+        // Accept a new address from the sender, unless a node with the same id is still reachable at the old
+        // address. In that case the sender must be a clone of that node.
         let may_be_copy = !is_at_known_address && self.liveness.reachable_peers().any(|peer| peer.0 == from);
         members.change(|known| {
             let has_moved =
@@ -151,8 +155,8 @@ impl Discovery {
         Ok(())
     }
 
-    /// Keeps the membership file in the data directory current, and forgets the recorded start numbers of
-    /// removed nodes. Never returns.
+    /// Rewrites the membership file in the data directory whenever the membership changes. Also deletes the
+    /// start counters that this node has stored for peers that are now removed. Never returns.
     pub(super) async fn store_members(self: Arc<Self>) {
         let mut newest = self.identity.members.subscribe();
         loop {

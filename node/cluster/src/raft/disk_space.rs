@@ -59,8 +59,9 @@ impl DiskSpace {
         }
     }
 
-    /// Whether new opens may be proposed here: both this node and a quorum have disk space. So one peer with
-    /// a full disk does not block new durable opens in the whole cluster.
+    /// Whether this node may propose new opens, which requires disk space on this node and on a quorum. A
+    /// quorum is enough, so that one peer with a full disk does not block new durable opens in the whole
+    /// cluster.
     pub(crate) fn has_space_for_opens(&self) -> bool {
         let peers = self.liveness.peers();
         let has_space =
@@ -70,8 +71,8 @@ impl DiskSpace {
     }
 }
 
-/// Whether a disk has space for the log and for two checkpoints. A new checkpoint is written before the old
-/// one is removed.
+/// Whether the disk has space for the log and for two checkpoints. Two must fit, because a new checkpoint is
+/// written before the old one is removed.
 fn has_space(data_dir: &Path, state_len: u64) -> bool {
     const FOR_LOG: u64 = 128 * 1024 * 1024;
     let Ok(disk) = statvfs(data_dir) else { return false };

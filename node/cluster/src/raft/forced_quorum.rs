@@ -69,8 +69,9 @@ impl ForcedQuorum {
         Ok(())
     }
 
-    /// Waits until this node is forced or meets a peer of a later generation, and stores the new generation.
-    /// The SMB service has self-fenced by then. The sidecar must then restart, which discards the state.
+    /// Waits until this node is forced to serve alone, or meets a peer from a later generation of the
+    /// cluster, and then writes the new generation to disk. The SMB service has already been stopped by then.
+    /// The sidecar must restart afterwards, which discards the replicated state.
     ///
     /// # Errors
     ///
@@ -85,9 +86,11 @@ impl ForcedQuorum {
         let data_dir = self.store.data_dir.clone();
         let members = self.membership.newest_known();
         let old = self.identity.generation;
-        // Save the membership file first, because the log is discarded at the next start.
+        // Save the list of members before the new generation. Once the generation is saved, the next start
+        // discards the log, including the membership entries in it.
         os::run_blocking(move || {
-            // A node without a state passes on the settings that it has inherited, or got from a backup.
+            // If the replicated state has no settings yet, keep the settings in the generation file, which
+            // came from an earlier generation or from a backup.
             let inherited = inherited.map_or_else(|| StoredGeneration::open(&data_dir), Ok)?;
             let stored = StoredGeneration { pending: Some(entry), generation, ..inherited };
             known_members::save(&data_dir, &members, old).and_then(|()| stored.save(&data_dir))
@@ -107,8 +110,8 @@ pub(super) fn inherited_settings(applied: &AppliedState) -> Option<StoredGenerat
         timing: Some(values.timing),
         limits: Some(values.limits),
         remediation: Some(values.remediation),
-        // A cluster that was still switching protection on restarts in observe mode, because `smbd` on an
-        // unreachable node may still run without a lease.
+        // If the switch from observe mode to protect mode was not complete, restart in observe mode, because
+        // `smbd` on an unreachable node may still be running without a service lease.
         observes: Some(settings.mode != Mode::Protect),
     })
 }

@@ -96,7 +96,7 @@ async fn forward(
                 // Also fail the proposals that were queued meanwhile, because they could not be sent either.
                 let mut refused = Some(first);
                 while let Some(Proposal { responder, .. }) = refused {
-                    // The receiver is gone if the caller has given up.
+                    // Ignore a send error, which only means that the caller has stopped waiting.
                     let _ = responder.send(Err(ForwardError::NotSent));
                     refused = proposals.try_recv().ok();
                 }
@@ -137,14 +137,15 @@ async fn carry(
         }
         Err(PeerStreamError::Closed)
     };
-    // When either half ends, the proposals in flight fail with [`ForwardError::Lost`].
+    // Stop as soon as sending or receiving ends. This drops `in_flight`, so all unanswered proposals fail
+    // with [`ForwardError::Lost`].
     tokio::select! {
         sent = send => sent,
         received = receive => received,
     }
 }
 
-/// Proposals without a response, by id.
+/// The response channels of the proposals that have been sent but not yet answered, keyed by request id.
 #[derive(Default)]
 struct InFlight(Mutex<HashMap<u64, Responder>>);
 
@@ -158,7 +159,7 @@ impl InFlight {
     }
 
     fn end(&self, response: pb::ProposeResponse) {
-        // The receiver is gone if the caller has given up.
+        // Pass the response to the caller. Sending fails harmlessly if the caller has stopped waiting.
         if let Some(responder) = self.0.lock().remove(&response.id) {
             let _ = responder.send(Ok(response));
         }

@@ -22,13 +22,14 @@ use crate::liveness::Liveness;
 /// How long the leader may take to respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a transfer waits for the next leader. This must be shorter than the 5 s for which the operator's
-/// command waits, and longer than the leader lease that delays the election. That lease is at most a second
-/// unless it is overridden.
+/// How long a leadership transfer waits for the new leader to be elected. This must be shorter than the 5 s
+/// timeout of the operator's command. It must also be longer than the leader lease (by default at most a
+/// second), because the election cannot start until that lease has expired.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// How many entries a successor may lag behind. It has one heartbeat interval to catch up before this leader
-/// steps down, or it gets no votes. A few hundred entries can be sent in that time.
+/// How many log entries a node may lag behind and still be chosen as the next leader. To win the election, it
+/// must catch up in the one heartbeat interval before the current leader steps down. A few hundred entries
+/// can be sent in that time.
 const ENTRIES_LACKED_MAX: u64 = 200;
 
 /// Chooses a successor for the leader, and makes the leader step down.
@@ -85,7 +86,8 @@ impl HandOver {
             _ => {}
         }
         let to = to.or_else(|| self.successor(|_| true));
-        // The peers need a quorum of their own, because this node abstains from the next election.
+        // This node will abstain from the next election, so refuse to step down unless the other nodes can
+        // form a quorum without it.
         if !self.liveness.others_form_quorum() {
             return refuse(
                 "the other nodes have no majority without this leader: start the nodes that do not answer first",

@@ -23,7 +23,8 @@ use crate::liveness::Liveness;
 use crate::os;
 use crate::state_digest::{self, Comparison};
 
-/// How often the stores and the digests are checked.
+/// How often the node checks whether a store has failed, and compares its state digest with its peers'
+/// digests.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Reports the problems of this node: warnings for the status, and failures that must end the sidecar.

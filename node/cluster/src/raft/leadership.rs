@@ -50,21 +50,21 @@ impl Leadership {
         self.watched.leader()
     }
 
-    /// The leadership of this node, if it leads. The result may be stale: another leader may have been
-    /// elected at any time after [`Self::last_quorum_acked`].
+    /// Returns the term and other details if this node is the leader, and `None` otherwise. The result may be
+    /// stale: another leader may have been elected at any time after [`Self::last_quorum_acked`].
     #[must_use]
     pub(crate) fn leading(&self) -> Option<Leading> {
         let (term, caught_up) = {
             let metrics = self.watched.metrics.borrow_watched();
             let is_leader = metrics.state == ServerState::Leader && metrics.current_leader == Some(self.id.0);
-            // A node with a stale data directory must not lead, even if it was elected by peers that do not
-            // know this.
+            // A node whose data directory turns out to be stale must not act as the leader, even if its peers
+            // have elected it, so check `state_is_intact` too.
             if !is_leader || !self.voting.state_is_intact() {
                 return None;
             }
             let term = metrics.current_term;
-            // A leader has caught up once it applies an entry of its own term, which follows all older
-            // commits.
+            // The leader has caught up once it has applied an entry from its own term, because all entries
+            // committed by earlier leaders come before that entry.
             (term, metrics.last_applied.is_some_and(|applied| applied.leader_id.term == term))
         };
         let since = self.clock.lock().leads_in(term, Instant::now());
@@ -88,7 +88,8 @@ impl Leadership {
         }
     }
 
-    /// Waits until this node is the leader. It may not have caught up yet.
+    /// Waits until this node is the leader. On return, it may not yet have applied all entries from earlier
+    /// terms.
     pub(crate) async fn until_elected(&self) {
         self.watched.until_leader(|leader| leader == self.id).await;
     }

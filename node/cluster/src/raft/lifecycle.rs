@@ -56,8 +56,8 @@ const VOTE_TIMEOUT: Duration = Duration::from_secs(2);
 /// peer is noticed earlier, because its heartbeats stop.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How often openraft sends its own heartbeats. The interval also affects recovery: once no quorum has
-/// responded for [`VOTE_TIMEOUT`], openraft accepts no proposal until its next heartbeat.
+/// How often openraft sends its own heartbeats. This also determines how soon commits resume after an outage:
+/// if no quorum has responded for [`VOTE_TIMEOUT`], openraft rejects proposals until its next heartbeat.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The maximum number of entries in one message. A message also has a limit in bytes.
@@ -79,7 +79,8 @@ pub struct RaftNodeConfig {
     pub memory_dir: Option<PathBuf>,
     /// The size limits of the log.
     pub log_limits: LogLimits,
-    /// The timeouts until the cluster has settings. A new cluster starts with these timeouts and `limits`.
+    /// The timeouts to use until this node knows the cluster's replicated settings. A new cluster also takes
+    /// its initial timeouts from here.
     pub timing: TimingConfig,
     /// The lease of this node's SMB service. The node begins to renew it during startup.
     pub lease: Arc<ServiceLease>,
@@ -87,7 +88,7 @@ pub struct RaftNodeConfig {
     pub cluster_name: String,
     /// The id of the cluster. If it is set, this node never forms a new cluster.
     pub cluster_id: Option<u64>,
-    /// The limits of the state until the cluster has settings.
+    /// The size limits of the replicated state, used until this node knows the cluster's replicated settings.
     pub limits: Limits,
     /// Whether a new cluster starts in observe mode.
     pub observes: bool,
@@ -137,8 +138,9 @@ impl RaftNodeConfig {
         Ok(stored)
     }
 
-    /// Completes a pending switch to a new generation, whose stores are empty. A forced node writes the first
-    /// log entry: a membership of all nodes, in which the forced node is the only voter.
+    /// Completes the switch to a new generation of the cluster, if one is pending. The stores are empty in
+    /// that case. If this is the node that was forced to serve alone, it writes the first log entry: a
+    /// membership that lists all nodes, with itself as the only voter.
     async fn enter(
         &self,
         stored: StoredGeneration,
@@ -186,8 +188,9 @@ impl RaftNode {
         let stored = config.open_generation().await?;
         let remediation = stored.remediation.and_then(RemediationLimit::at).unwrap_or_default();
         let identity = config.identity(stored.generation).await?;
-        // The liveness thread starts first, because loading the state may take as long as a service lease. So
-        // an SMB service that has survived a restart of the sidecar keeps its lease.
+        // Start the liveness thread, which renews the service lease, before loading the state. Loading can be
+        // slow, and an SMB service that kept running while the sidecar restarted could otherwise lose its
+        // lease.
         let liveness = Liveness::start(identity.clone(), &config.transport, Arc::clone(&config.lease));
         let liveness = Arc::new(liveness.context("cannot start the liveness thread")?);
         let OpenedStores { log, state_machine, voting, tail } = {
@@ -266,7 +269,8 @@ impl RaftNode {
         spawn_until(stop, "membership", Arc::clone(&self.membership_changes).advance_membership());
         spawn_until(stop, "discovery", Arc::clone(&self.discovery).discover(config.nodes.clone()));
         spawn_until(stop, "store-members", Arc::clone(&self.discovery).store_members());
-        // Only the first generation is formed here. A forced node begins each later generation.
+        // The node with the lowest id forms a new cluster. This applies only to the first generation, because
+        // every later generation is started by the node that was forced to serve alone.
         let is_first = self.is_of_first_generation();
         if is_first && base.identity.nodes().first() == Some(&config.id.0) && self.formation.may_form() {
             let form = Arc::clone(&self.formation).form_cluster();
@@ -291,8 +295,8 @@ impl RaftNode {
         if let Err(error) = self.base.openraft.shutdown().await {
             return warn!(%error, "Raft did not stop cleanly");
         }
-        // This node no longer votes or acknowledges entries. Sync both and record a clean stop, so that a
-        // later crash of the machine does not force a recovery.
+        // Raft has stopped, so there will be no more votes or log entries. Sync the existing ones and record
+        // a clean shutdown, so that the node needs no recovery if the machine crashes later.
         let stopped = async {
             self.early_acknowledgement.stop().await?;
             self.base.voting.write(ElectionStore::stop).await
@@ -405,8 +409,9 @@ fn openraft_config(timeouts: &Timeouts) -> openraft::Config {
         // openraft's heartbeats serve to make a follower notice missing entries. The leases depend on the
         // separate heartbeats of the liveness thread.
         heartbeat_interval: Millis::from(HEARTBEAT_INTERVAL).0,
-        // The timeout of a vote request. openraft also uses this value for its own leader lease. `server.rs`
-        // bypasses that lease, because the liveness thread decides when a node may vote.
+        // openraft uses the election timeout both for vote requests and for its own leader lease. Only the
+        // first use matters to us: `vote_request` bypasses openraft's lease, because our liveness thread
+        // decides when a node may vote.
         election_timeout_min: Millis::from(vote_timeout).0,
         election_timeout_max: Millis::from(vote_timeout).0 + 1,
         max_payload_entries: REPLICATE_ENTRIES_MAX,
@@ -414,13 +419,15 @@ fn openraft_config(timeouts: &Timeouts) -> openraft::Config {
         // purged.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
-        // The leader replicates an entry in parallel with its own sync.
+        // Let the leader send an entry to its followers while it is still syncing the entry to its own disk.
         broadcast_submitted_on_append: Some(true),
         // A short backoff, so that a restarted peer gets entries again within a few heartbeats.
         backoff: "10ms 20ms 40ms ...100ms".to_owned(),
-        // The liveness thread decides which node campaigns, and when.
+        // Disable openraft's automatic elections, because our liveness thread decides which node campaigns,
+        // and when.
         enable_elect: false,
-        // A restarted leader has lost the cluster clock of its term, so it must be elected again.
+        // Do not let a restarted leader resume its old term. It has lost the in-memory clock with which it
+        // timestamped that term's entries, so it must be elected again.
         enable_leader_restore: Some(false),
         ..openraft::Config::default()
     }

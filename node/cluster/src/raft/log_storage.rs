@@ -38,8 +38,8 @@ use super::sync_time::SyncTimes;
 use super::types::{Entry, LogId, Payload, TypeConfig, Vote};
 use crate::os::{self, LogStore};
 
-/// The limit on the payload bytes of one read for replication. A message stays below `MESSAGE_LEN_MAX` even
-/// with one more entry of the largest size, plus the framing.
+/// The maximum number of payload bytes that are read from the log for one replication message. The value
+/// leaves room below `MESSAGE_LEN_MAX` for the framing and for one extra entry of the largest size.
 const REPLICATE_LEN_MAX: usize = 1024 * 1024;
 
 /// The log as openraft uses it.
@@ -58,7 +58,7 @@ pub(super) struct LogStorage {
     tail: Option<Arc<Tail>>,
     pub(super) acknowledgements: Arc<Acknowledgements>,
     activity: Activity,
-    /// When an append has last asked for a sync.
+    /// The time of the last append that requested a sync of the log.
     sync_asked_at: Instant,
 }
 
@@ -128,8 +128,8 @@ impl LogStorage {
             .collect()
     }
 
-    /// Writes changes to the tail. Returns the sequence number that the tail has assigned to this write, or
-    /// `None` if nothing was written.
+    /// Writes changes to the tail, which is the copy of the newest log entries in `memory_dir`. Returns the
+    /// sequence number of the write, or `None` if there is no tail or the write failed.
     fn keep(&self, changes: impl IntoIterator<Item = Change>) -> Option<u64> {
         match self.tail.as_ref()?.write(changes) {
             Ok(number) => Some(number),
@@ -165,14 +165,16 @@ impl LogStorage {
             let election = Arc::clone(&self.election);
             os::run_blocking(move || election.acknowledge_early(false)).await?;
         }
-        // Clear the flag in memory last, because `EarlyAcknowledgement::run` would set it again while the
-        // flag on disk is still set. This order is safe, because no entry has been appended since the sync.
+        // Clear the in-memory early-acknowledgement flag only after the flag on disk. Otherwise
+        // `EarlyAcknowledgement::run` could see the flag on disk and set the in-memory flag again. This order
+        // is safe, because no entry has been appended since the sync above.
         self.acknowledgements.set_early(false);
         Ok(())
     }
 
-    /// Whether an append may skip its sync. An idle cluster appends only canaries, which a later sync covers.
-    /// Losing them in a power failure merely postpones deadlines.
+    /// Whether an append may skip its sync because the cluster is idle. An idle cluster appends only canaries
+    /// (periodic test entries), which can wait for a later sync. If a power failure loses them, cluster time
+    /// falls back a little, which merely postpones deadlines.
     fn may_omit_sync(&self) -> bool {
         self.activity.is_idle()
             && self.sync_asked_at.elapsed() < IDLE_CHECK_INTERVAL
@@ -189,12 +191,14 @@ impl LogStorage {
         let appended_at = Instant::now();
         Box::new(move |result| {
             match result {
-                // A request that waits for the disk may also have to wait for the preceding sync, so measure
-                // the time since the append.
+                // If the acknowledgement had to wait for this sync, record the whole time since the append,
+                // which includes any wait for the preceding sync. Otherwise record only the sync's own
+                // duration.
                 Ok(_) if waits_for_disk => sync_times.add(appended_at.elapsed()),
                 Ok(took) => sync_times.add(took),
                 Err(error) => {
-                    // Record the failure here: appends that were acknowledged early cannot report it.
+                    // Record the failure in the shared store status. If the append was acknowledged before
+                    // its sync, it is too late to report the error through openraft's callback.
                     let _ = stores.fail(error.clone());
                     return acknowledgements.failed(|| std::io::Error::other(error.clone()));
                 }
@@ -214,7 +218,7 @@ impl LogStorage {
 
 async fn sync(store: &LogStore) -> Result<(), StoreError> {
     let (done, synced) = oneshot::channel();
-    // The receiver is gone if the node is shutting down.
+    // The callback ignores a send error, which only means that the node is shutting down.
     store.sync(Box::new(move |result| drop(done.send(result))))?;
     synced.await.expect("the store calls every callback")?;
     Ok(())
@@ -268,12 +272,14 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
         os::run_blocking(move || election.save_vote(vote)).await.map_err(|error| self.failed(error))?;
         let stores = self.applied.status();
         let on_synced: OnSynced = Box::new(move |result| {
-            // Only record a failure here. Raft gets the error with its next write.
+            // Nobody waits for the vote to be synced, so just record a failure. Raft will get the error from
+            // its next write.
             let _ = result.map_err(|error| stores.fail(error));
         });
         self.store.save_vote(vote, on_synced).map_err(|error| self.failed(error))?;
-        // Reserve terms for later votes in the background. An error is ignored here, because a vote that
-        // needs those terms tries again and reports it.
+        // A node may vote without a sync only in terms that it has reserved on disk, so reserve more terms in
+        // the background. Errors can be ignored: a later vote that needs the terms retries the reservation
+        // and reports the error.
         let election = Arc::clone(&self.election);
         tasks::spawn("reserve-terms", os::run_blocking(move || election.reserve_terms()));
         Ok(())
@@ -347,7 +353,7 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
         let next = next_index(keep);
         self.keep([Change::Truncate { from: next }]);
         let (done, synced) = oneshot::channel();
-        // The receiver is gone if Raft is shutting down.
+        // The callback ignores a send error, which only means that Raft is shutting down.
         let on_synced: OnSynced = Box::new(move |result| drop(done.send(result)));
         self.store.truncate_after(keep, on_synced).map_err(|error| self.failed(error))?;
         synced.await.map_err(io::Error::other)?.map_err(|error| self.failed(error))?;
@@ -364,7 +370,8 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
         self.keep([Change::Purge(state_log_id(&upto))]);
         // Do not wait for the sync. If a crash undoes the purge, the log only has extra entries.
         self.store.purge(state_log_id(&upto), Box::new(drop)).map_err(|error| self.failed(error))?;
-        // After a snapshot is installed, the purge may remove all entries and so move the last position.
+        // Refresh the cached last position. A purge after the installation of a snapshot can go beyond the
+        // end of the log, and so change that position.
         *self.last.lock() = self.store.state().map_err(|error| self.failed(error))?.last;
         Ok(())
     }

@@ -57,8 +57,9 @@ impl LoggedMembership {
         !self.voters().ids().contains(&self.identity.id)
     }
 
-    /// Whether this node may campaign. A removed voter may campaign until its removal is committed. It may be
-    /// the only node that has the removal entry, and would then refuse every other candidate's older log.
+    /// Whether this node may stand for election. A voter that is being removed may still do so until the
+    /// removal is committed. Otherwise elections could stall: if only this node has the removal entry, it
+    /// refuses to vote for any other candidate, because their logs are older.
     pub(super) fn may_campaign(&self) -> bool {
         !self.is_learner() || self.committed().voter_ids().any(|node| node == self.identity.id)
     }

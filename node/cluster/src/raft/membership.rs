@@ -35,10 +35,10 @@ use crate::voters::{Presence, Voters};
 /// before an election.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long the commit of a membership may take before the leader decides again.
+/// How long the leader waits for a membership entry to be committed before it gives up on that attempt.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long learners must participate before they vote.
+/// How long a learner must have been reachable and caught up before it is promoted to a voter.
 const STEADY_AFTER: Duration = Duration::from_secs(2);
 
 /// The error for a change that was not committed in time.
@@ -143,17 +143,18 @@ impl MembershipChanges {
         known.entries().for_each(|node| members.update(&node));
         members.inherit_id(&known);
         members.last_node_id = members.last_node_id.max(known.last_node_id);
-        // The cluster id is chosen here and not at formation. An interrupted formation is repeated, and must
-        // write the same first entry, so that entry cannot contain a random number.
+        // Choose a random cluster id if there is none yet. This cannot be done when the cluster is formed,
+        // because an interrupted formation is repeated and must write an identical first log entry each time.
         if members.cluster_id == 0 {
             members.cluster_id = rand::random();
         }
         members
     }
 
-    /// Whether a regular node may be added or removed now. The regular nodes must have been the committed
-    /// voters for `node_down_after` within this leader's term. By then, no interim lease depends on an
-    /// earlier set of nodes (`interim.rs`).
+    /// Whether the membership has been stable for long enough that a node may be added or removed. This
+    /// requires that exactly the regular nodes are the committed voters, and that this leader has seen no
+    /// change of voters for `node_down_after`. By then, all interim leases granted by an earlier set of nodes
+    /// have expired (see `interim.rs`).
     fn is_settled(&self, members: &Members) -> bool {
         let leading = self.leadership.leading().filter(|leading| leading.caught_up);
         let are_committed = *self.membership.committed().membership().get_joint_config() == members.voters.0;
@@ -252,17 +253,17 @@ impl MembershipChanges {
         timeout(CHANGE_TIMEOUT, committed).await.ok().flatten().ok_or_else(not_committed)
     }
 
-    /// Commits one step of a membership change, if the newest membership is still the one at `to.position`,
-    /// from which `to` was derived. Returns `None` on failure.
+    /// Commits `to` as the next membership. `to.position` identifies the membership from which `to` was
+    /// derived, and the commit fails if the log has a newer one. Returns `None` on any failure.
     async fn commit_members(&self, to: &Members) -> Option<()> {
         let leading = self
             .leadership
             .leading()
             .filter(|leading| leading.caught_up && !self.liveness.has_stepped_down())?;
-        // Before each step, wait until a quorum of the current voters has accepted a new heartbeat of this
-        // leader. Service leases count from the newest such heartbeat, and are safe only if the next election
-        // needs the vote of a node that accepted it. The new voters must therefore accept a heartbeat before
-        // they can elect a leader without the old voters.
+        // Before changing the membership, wait until a quorum of the current voters has accepted a fresh
+        // heartbeat from this leader. Service leases are measured from the last accepted heartbeat, and are
+        // safe only if electing another leader requires the vote of a node that accepted it. Without this
+        // wait, a series of changes could produce a quorum in which no node has seen that heartbeat.
         let asked_at = LeaseInstant::now();
         self.liveness.wake();
         while self.liveness.quorum_followed_at(leading.term) < Some(asked_at) {

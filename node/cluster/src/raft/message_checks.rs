@@ -38,8 +38,9 @@ impl MessageChecks {
         let own_start = self.voting.store().start();
         let known = self.voting.store().start_of(from);
         let is_outdated = own_start.is_superseded_by(known_start);
-        // Without TLS an envelope could be forged. So its start numbers are not stored, and the peer is
-        // queried at its configured address instead.
+        // The envelope suggests that the sender has restarted, or that our data directory is stale. We do not
+        // store its start numbers, because an envelope can be forged if TLS is off. Instead, schedule a query
+        // to the peer's configured address.
         if is_outdated || (start != Start::default() && start != known) {
             self.voting.unknown_starts.send_if_modified(|unknown| unknown.insert(from));
         }
@@ -55,7 +56,8 @@ impl MessageChecks {
         Ok(from)
     }
 
-    /// The values against which this node checks the numbers from its peers.
+    /// Returns this node's term, applied index and cluster time, which are used to reject implausible values
+    /// in messages from peers.
     pub(super) fn known(&self) -> Known {
         let (index, now) =
             self.applied.read(|state| (state.applied().map_or(0, |applied| applied.index), state.now()));

@@ -52,8 +52,9 @@ use crate::net::peer_stream::{self, MESSAGE_LEN_MAX, PeerStream, PeerStreamError
 use crate::net::transport::Transport;
 use crate::os;
 
-/// A snapshot message is sent once it has this many bytes. The last record cannot push it beyond
-/// [`MESSAGE_LEN_MAX`]: an open with its image and the maximum number of locks takes less than 1 MiB.
+/// Records are added to a snapshot message until it reaches this many bytes. The last record may overshoot
+/// this size, but the message stays below [`MESSAGE_LEN_MAX`], because even the largest open takes less than
+/// 1 MiB.
 const SNAPSHOT_CHUNK_LEN: usize = 1024 * 1024;
 
 /// How many messages of a snapshot are prepared in advance.
@@ -91,8 +92,9 @@ struct Connections {
     forwarder: Forwarder,
 }
 
-/// Builds the envelopes of requests. An envelope names the sender and the receiver, with the start numbers
-/// that the sender knows for both.
+/// Builds the envelope (header) of each request to a peer. An envelope names the sender and the receiver. It
+/// also carries the newest start number that the sender knows for each of them, which identifies one run of a
+/// sidecar.
 #[derive(Clone, Debug)]
 struct Envelopes {
     identity: Identity,
@@ -253,7 +255,8 @@ impl Peers {
         Some(self.connections(peer)?.forwarder.clone())
     }
 
-    /// Opens a separate peer stream for probes, because a lost probe delays all later messages on its stream.
+    /// Opens a dedicated stream for probing the link to a peer. Probes do not share a stream with other
+    /// traffic, because a lost probe would delay all messages behind it.
     pub(super) async fn open_probes(&self, peer: u64) -> Result<PeerStream<pb::Probe>, PeerStreamError> {
         self.open(peer, pb::PeerStream::Probes).await
     }
@@ -282,8 +285,8 @@ impl Peers {
         self.shared.acknowledged.lock().get(&peer)?.newest().upto.map(|newest| newest.index.min(applied))
     }
 
-    /// Discards what all peers have acknowledged, because this node has to be rebuilt. The cluster may have
-    /// replaced these entries.
+    /// Forgets which entries the peers acknowledged while this node was the leader. Called when this node has
+    /// to be rebuilt, because the cluster may have replaced those entries since.
     pub(super) fn forget_acknowledged(&self) {
         self.shared.acknowledged.lock().values().for_each(Acknowledged::forget);
     }
@@ -445,9 +448,9 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         Box::pin(async move {
-            // After a failure, openraft backs off by delaying the first request of the next stream. So
-            // connect only when that request arrives. The stream may also be empty, and must not be polled
-            // after its end.
+            // Wait for the first request before connecting. After a failure, openraft backs off by delaying
+            // that request, so connecting earlier would bypass the backoff. `input` is fused because it must
+            // not be polled after it has ended.
             let mut input = input.fuse();
             let Some(first) = input.next().await else { return Ok(futures::stream::empty().boxed()) };
             let target = self.target;
@@ -484,7 +487,8 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let mut peer = self.peer()?;
-        // Check the leader lease here too: a candidate's vote for itself does not pass through `server`.
+        // Do not ask for votes while the previous leader's lease is valid. Incoming vote requests are checked
+        // for this in the gRPC server, but a candidate's vote for itself never passes through that server.
         if !self.peers.shared.liveness.may_vote(rpc.vote.leader_id.term) {
             let why = "this node must not campaign before the leader lease expires";
             return Err(RPCError::Unreachable(Unreachable::from_string(why)));
@@ -567,7 +571,8 @@ pub(super) fn send_snapshot(
         {
             rest = more;
             if chunks.send(pb::SnapshotChunk { chunk: Some(chunk) }).await.is_err() {
-                // Drop the records on a blocking thread, because freeing them is slow too.
+                // The transfer was abandoned. Drop the remaining records on a blocking thread, because
+                // freeing them is slow.
                 drop(os::spawn_blocking(move || drop(rest)));
                 return;
             }
@@ -633,7 +638,7 @@ mod tests {
     use super::*;
     use crate::service_lease::ServiceLease;
 
-    /// The connections of node 1 to others.
+    /// Builds the `Peers` of node 1, given the ids and addresses of the other nodes.
     fn peers(others: impl IntoIterator<Item = (u64, String)>) -> (tempfile::TempDir, Peers) {
         let dir = tempfile::tempdir().unwrap();
         let election = ElectionStore::open(dir.path(), 0, 0, &LogState::default(), false).unwrap();
@@ -650,7 +655,7 @@ mod tests {
         let leader = cluster.leader().await;
         let follower = cluster.follower().await;
         let mut connection = cluster.node(leader).base.peers.connection(follower);
-        // Panics when it is polled after its end, as openraft's streams do.
+        // Build an empty stream that panics if it is polled again after its end, as openraft's streams do.
         let ended =
             || futures::stream::unfold((), |()| async { None::<(AppendEntriesRequest<TypeConfig>, ())> });
         let option = RPCOption::new(Duration::from_millis(TIMING.heartbeat_interval_ms));
@@ -701,7 +706,8 @@ mod tests {
         assert!(to.heartbeat().await.unwrap_err().contains("too far behind"));
     }
 
-    /// If the stream stayed open, the leader would wait for a response and never send another entry.
+    /// The follower must close the replication stream. Otherwise the leader would wait forever for a
+    /// response, and never send another entry.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_follower_that_finds_that_it_has_lost_data_closes_its_peer_stream() {
         let cluster = Cluster::new().await;

@@ -56,7 +56,7 @@ pub struct RaftNode {
     pub hand_over: Arc<HandOver>,
     /// Adds and removes nodes and voters.
     pub membership_changes: Arc<MembershipChanges>,
-    /// Lets this node serve alone.
+    /// Lets an administrator force this node to serve alone after the quorum is lost.
     pub forced_quorum: ForcedQuorum,
     /// Raises the cluster version after an upgrade.
     pub settings_changes: Arc<SettingsChanges>,

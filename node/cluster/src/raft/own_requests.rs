@@ -16,7 +16,8 @@ type Key = (Owner, u64);
 /// The channel that returns the entry's position and outcome to the waiting request.
 pub(super) type Responder = oneshot::Sender<(LogId, Outcome)>;
 
-/// The requests that wait for their entries.
+/// The requests that this node has forwarded to the leader, and whose callers are waiting for the resulting
+/// log entries to be applied here.
 #[derive(Debug, Default)]
 pub(super) struct OwnRequests(Mutex<BTreeMap<Key, Responder>>);
 
@@ -30,7 +31,8 @@ impl OwnRequests {
         let _expected = Expected { requests: self, key };
         match responded.await {
             Ok(decided) => decided,
-            // A retry of the same request has replaced this waiter.
+            // A retry of the same request has replaced our sender in the map and will receive the outcome, so
+            // this call never completes.
             Err(_) => std::future::pending().await,
         }
     }

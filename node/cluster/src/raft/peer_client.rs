@@ -20,7 +20,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// It must be shorter than the 5 s for which the operator's command waits.
 pub const REPORT_ON_OPENS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long a node may take to sign a certificate, and to sync its record.
+/// How long a peer may take to renew a certificate, which includes syncing the CA's record of it to disk.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What the SMB service, the storage fence and client steering may ask of the other nodes.
@@ -35,9 +35,9 @@ pub trait PeerRequests: Send + Sync {
     /// The address at which the peers reach this node, according to this node's own files.
     fn own_address(&self) -> String;
 
-    /// Asks the sidecar at an address whether it objects to the fence of `peer`. Returns `None` if no sidecar
-    /// responds within `timeout`. The caller supplies the address, because a malicious leader could forge the
-    /// membership.
+    /// Asks the sidecar at `address` whether it objects to `peer` being fenced from the storage. Returns
+    /// `None` if no sidecar responds within `timeout`. The address is not looked up in the membership,
+    /// because a malicious leader could forge it there.
     ///
     /// The response must be authenticated by the certificate of `answerer`, or by any node's certificate if
     /// `answerer` is `None`. A refused request counts as an objection, because it proves that the machine is
@@ -50,13 +50,14 @@ pub trait PeerRequests: Send + Sync {
         timeout: Duration,
     ) -> Option<bool>;
 
-    /// Asks a peer whether the records of an open are settled. Returns false if
-    /// there is no response within `timeout`.
+    /// Asks a peer whether Samba's records of `open` are ready to be read, because the peer either holds the
+    /// open or has restored its records after a failover. The peer first applies the log up to the index
+    /// `applied`. Returns false if there is no response within `timeout`.
     async fn is_settled_at(&self, peer: NodeId, open: DurableFileId, applied: u64, timeout: Duration)
     -> bool;
 
-    /// Asks a peer to confirm that no late write can come from these processes. Returns false if there is no
-    /// response within `timeout`.
+    /// Asks a peer to confirm that none of the `smbd` processes in `writers` was killed with writes that
+    /// could still reach the storage. Returns false if there is no response within `timeout`.
     async fn are_writers_settled_at(&self, peer: NodeId, writers: Vec<u32>, timeout: Duration) -> bool;
 
     /// Tells a peer which clients are connected to the SMB service of this node.
@@ -96,9 +97,9 @@ impl PeerClient {
         Ok(response.into_inner().certificate)
     }
 
-    /// Requests a peer's report on itself. Returns `None` if the peer does not respond in time.
-    /// `facts_version` is the version of the peer's facts that this node already has. For `key_proof`, see
-    /// `ReportRequest.key_proof`.
+    /// Requests a peer's status report. Returns `None` if the peer does not respond in time. `facts_version`
+    /// tells the peer which version of the report's `facts` this node already has. `key_proof` proves that
+    /// this node has the file servers' key, without which the report omits user accounts.
     pub async fn report_of(
         &self,
         peer: NodeId,

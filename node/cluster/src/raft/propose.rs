@@ -133,7 +133,8 @@ impl Proposals {
             if let Some(result) = definite(self.propose_to(leader, command()).await) {
                 return result;
             }
-            // Also retry without a leader change: the leader may have been unready, unreachable or slow.
+            // Retry when the leader changes, or after `RETRY_INTERVAL` at the latest, because the same leader
+            // may only have been briefly unready, unreachable or slow.
             let _ = tokio::time::timeout(RETRY_INTERVAL, newest_leader.changed()).await;
         }
     }
@@ -147,7 +148,8 @@ impl Proposals {
             Some(leader) if leader == self.id => self.as_leader(command).await,
             Some(leader) => tokio::select! {
                 biased;
-                // This node usually applies the entry before the leader's response arrives.
+                // Take the outcome from the local state machine if it applies the entry before the leader's
+                // response arrives, as it usually does.
                 decided = self.applied.own_requests.decided(&command) => Ok(decided),
                 answer = self.propose_remote(leader, &command) => answer,
                 // Stop waiting when another leader is elected, because a hung leader may never respond.
@@ -187,8 +189,8 @@ impl Proposals {
 
     async fn propose_leading(&self, term: Option<u64>, command: Command) -> Answer {
         let not_leader = || ProposeError::NotLeader { leader: self.leadership.leader() };
-        // Refuse all other commands until the cluster's first settings are committed, because all replicas
-        // must apply commands with the same limits.
+        // Until the cluster's first settings are committed, accept only `ChangeSettings`. Other commands must
+        // wait, because all replicas have to apply them with the same limits.
         if !self.timeouts.are_agreed() && !matches!(command, Command::ChangeSettings(_)) {
             return Err(not_leader());
         }
@@ -205,7 +207,8 @@ impl Proposals {
             return Err(ProposeError::Refused { reason });
         }
         let (responder, answer) = ProgressResponder::complete_only();
-        // The timestamp is valid only in this term, so the write is bound to the term ([`super::clock`]).
+        // The entry's timestamp is valid only in the current term ([`super::clock`]), so `with_leader` makes
+        // the write fail if the term has changed.
         let write = self.openraft.write(Arc::new(proposed)).responder(responder).with_leader(leading.term);
         write.await.map_err(|_| ProposeError::ShuttingDown)?;
         match tokio::time::timeout(PROPOSE_TIMEOUT, answer).await {
@@ -216,8 +219,8 @@ impl Proposals {
             Ok(Ok(Err(ClientWriteError::ForwardToLeader(_) | ClientWriteError::PreconditionFailed(_)))) => {
                 Err(not_leader())
             }
-            // The entry may have been replaced by a new leader, Raft has stopped, or there was no quorum in
-            // time.
+            // The outcome is unknown if a new leader may have replaced the entry, if Raft has stopped, or if
+            // no quorum responded in time.
             Ok(Ok(Err(_)) | Err(_)) | Err(_) => Err(ProposeError::Unknown),
         }
     }
@@ -226,8 +229,8 @@ impl Proposals {
         use pb::propose_response::Result as PbResult;
         let nobody = || ProposeError::NotLeader { leader: None };
         let forwarder = self.peers.forwarder(leader.0).ok_or_else(nobody)?;
-        // Mark the cluster as active now. Appending the entry would do so too, but over a faulty link the
-        // request may never reach the log.
+        // A request from an SMB server means that the cluster is no longer idle. Record that now instead of
+        // when the entry is appended, because a faulty link may keep the request from ever reaching the log.
         if matches!(command, Command::FromSmbServer { .. }) {
             self.peers.activity().note();
         }

@@ -32,8 +32,8 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long openraft may take for a step of a purge before the size is checked again.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A state of up to this many bytes counts as small. Its checkpoint costs little more than the syncs, so its
-/// size never postpones a purge.
+/// A replicated state of up to this many bytes counts as small. Writing a checkpoint of it is cheap, so a
+/// purge of the log is never postponed because of its size.
 const SMALL_STATE_LEN: u64 = 4 * 1024 * 1024;
 
 /// Once the log has this many entries, it is purged regardless of the size of the state, because a restart
@@ -76,7 +76,8 @@ impl LogLimits {
         if needed <= entries_in(self.len_for_peers) {
             kept = kept.max(needed);
         }
-        // A purge needs a checkpoint, so wait until it would remove more entries than it keeps.
+        // Each purge costs a checkpoint, so purge only if more entries would be removed than kept. That rule
+        // is waived once the log exceeds `len_for_peers`.
         let purged_min = if log.len > self.len_for_peers { 0 } else { kept };
         (log.entries > kept + purged_min).then_some(kept)
     }
@@ -139,8 +140,8 @@ impl Purger {
         let [purged, last] = [state.purged, state.last].map(|position| position.map_or(0, |at| at.index));
         let needed = self.needed_after(purged).map_or(0, |index| last.saturating_sub(index));
         let size = Size { entries: last - purged, len };
-        // When space is short, purge as if the state were small, so that the log leaves room for the next
-        // checkpoint.
+        // A large state normally postpones the purge. If disk space is short, pass a state size of 0 instead,
+        // so that the log is purged early and leaves room for the next checkpoint.
         let state_len = if self.store.lacks_space() { 0 } else { self.applied.read(checkpoint::len_of) };
         let Some(kept) = self.limits.entries_to_keep(size, state_len, needed) else {
             return Ok(());
@@ -155,7 +156,7 @@ impl Purger {
         // Write the checkpoint first. Otherwise the purge itself would have to write it, and would block Raft
         // meanwhile.
         self.state_machine.store_through(upto).await?;
-        // A timeout is not an error: the next round retries.
+        // Timeouts of the waits below are ignored, because the next call of this function retries the purge.
         let wait = || self.openraft.wait(Some(COMPLETION_TIMEOUT));
         self.openraft.trigger().snapshot().await?;
         if wait().metrics(|now| index(&now.snapshot) >= Some(upto), "snapshot").await.is_ok() {

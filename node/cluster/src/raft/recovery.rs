@@ -49,7 +49,7 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_millis(2500);
 /// serve while it waits. If there is no leader, the peers usually respond at once, or are down.
 const CONFIRM_AT_START_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The pause between two rounds of requests.
+/// The pause before a recovering node queries all its peers again.
 const ROUND_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The pause before a failed rebuild is retried. It is long, because the leader has to copy all opens for
@@ -60,7 +60,8 @@ const REBUILD_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// for a million opens.
 const COPY_START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The responses of one round, by peer. The value is `None` for a peer that is unreachable.
+/// The peers' responses to one round of `Confirm` requests, keyed by node id. The value is `None` for a peer
+/// that is unreachable.
 type Round = BTreeMap<u64, Option<pb::ConfirmResponse>>;
 
 /// The initial voting state of a node, derived from its election store.
@@ -69,8 +70,9 @@ pub(super) fn voting_at_start(store: ElectionStore, peers: BTreeSet<u64>) -> Vot
     Voting::new(store, is_intact, peers)
 }
 
-/// Asks all peers to commit a barrier. If a peer commits one, returns only that peer's response. Otherwise
-/// returns all responses. `term` is the term of this node's vote.
+/// Asks all peers to commit a barrier (a no-op log entry), which only a leader can do. If a peer succeeds,
+/// returns only that peer's response. Otherwise returns all responses. `term` is the term of this node's
+/// vote.
 async fn request_barrier(peers: &Peers, term: u64) -> Round {
     let request = |mut peer: network::Peer| async move {
         let request = pb::ConfirmRequest { envelope: Some(peer.envelope), term };
@@ -102,9 +104,10 @@ fn waiting(round: &Round) -> RecoveryStatus {
     RecoveryStatus::Waiting { silent: peers(Option::is_none), recovering }
 }
 
-/// Ensures, before Raft starts, that a vote which was lost in a machine crash cannot count. This node could
-/// always do so by skipping every term in which it may have voted (its reserved terms), but that would depose
-/// the current leader. So it skips them only if there is no leader.
+/// Handles votes that this node may have forgotten in a machine crash. Called before Raft starts. If a leader
+/// can commit an entry without this node, the forgotten votes are harmless. Otherwise the node skips every
+/// term in which it may have voted (its reserved terms). We avoid skipping terms while there is a leader,
+/// because a higher term would depose it.
 pub(super) async fn settle_votes(id: u64, voting: &Voting, peers: &Peers) -> Result<(), StoreError> {
     if voting.store().forgotten() != LostState::Votes {
         return Ok(());
@@ -161,12 +164,14 @@ impl Recoverer {
             if !self.voting.state_is_intact() {
                 tokio::select! {
                     () = self.recover() => {}
-                    // The state also becomes intact when a new cluster is formed.
+                    // Also stop recovering if a new cluster is formed, which marks this node's empty state as
+                    // intact.
                     () = self.voting.until_state_is_intact(true) => {}
                 }
             }
-            // Wait for one leader lease before voting. This must follow the recovery, because a rebuilt node
-            // learns the length of the lease only from the copied state.
+            // Before voting, wait until any leader lease that this node granted before its restart has
+            // expired. The wait comes after the recovery, because a rebuilt node learns the lease duration
+            // only from the state that it has copied.
             self.voting.wait_for_lease(self.timeouts.now().leader_lease()).await;
             self.voting.status.send_replace(None);
             self.liveness.wake();
@@ -260,9 +265,10 @@ impl Recoverer {
             let written = self.voting.write(move |store| store.exclude(peer)).await;
             written.map_err(|error| error.to_string())?;
         }
-        // Vote in the new term, which rules out further votes in earlier terms. This node must vote for
-        // itself. If it voted for a peer, the peer would adopt that vote as its own without having
-        // campaigned, and could then become the leader with the help of an older vote.
+        // Cast a vote in a term beyond any in which this node may have voted, so that it cannot vote in those
+        // terms again. The vote must be for this node itself. If it were for a peer, that peer would adopt
+        // the vote without having campaigned, and could then become the leader with the help of an older
+        // vote.
         let beyond = self.voting.store().vote_beyond_forgotten(self.id.0);
         let term = beyond.term.saturating_add(TERMS_SKIPPED_AFTER_LOSS);
         let request = vote_request(Vote::new(term, beyond.voted_for), oldest_log.map(log_id));

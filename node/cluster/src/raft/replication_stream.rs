@@ -38,7 +38,7 @@ type Connected = Result<PeerStream<pb::AppendResponse>, PeerStreamError>;
 /// An open peer stream.
 pub(super) struct OpenPeerStream {
     frames: PeerStream<pb::AppendResponse>,
-    /// The requests without a response, in order.
+    /// The requests that have been sent but not yet answered, oldest first.
     unanswered: VecDeque<Asked>,
 }
 
@@ -62,7 +62,8 @@ impl ReplicationStream {
             *self = Self::Opening(tasks::spawn("open-replication-stream", connect()));
         }
         if let Self::Opening(opening) = self {
-            // The task is only cancelled when this process ends.
+            // Treat a cancelled connect task as a closed stream. That happens only when this process is
+            // exiting.
             let opened = opening.await.unwrap_or(Err(PeerStreamError::Closed));
             // Reset the state before `opened?` can return an error, because a finished task must not be
             // polled again.
@@ -74,7 +75,8 @@ impl ReplicationStream {
         Ok(stream::poll_fn(move |cx| {
             let Self::Open(open) = self else { return Poll::Ready(None) };
             let response = ready!(open.poll_response(&mut input, &mut stale, &activity, cx));
-            // The follower closes the peer stream after any response that is not an acknowledgement.
+            // The follower closes the stream after any response other than an acknowledgement, so close our
+            // end too. The next call reconnects.
             if response.as_ref().is_some_and(|response| !matches!(response, Ok(Ok(_)))) {
                 *self = Self::Closed;
             }
@@ -108,7 +110,8 @@ impl OpenPeerStream {
                 Poll::Pending => break,
             }
         }
-        // Unflushed data is sent later: this task is polled again when the socket is writable.
+        // Start flushing, but do not wait for it to finish. This task is polled again when the socket becomes
+        // writable, and sends the rest then.
         let _ = SinkExt::<pb::AppendRequest>::poll_flush_unpin(&mut self.frames, cx)?;
         loop {
             if input.is_none() && self.unanswered.is_empty() {

@@ -18,8 +18,9 @@ use super::base::Base;
 use super::propose::Proposals;
 use super::state_machine::AppliedState;
 
-/// How long to wait, after the leader's response, until this node has applied the request's entry. Only then
-/// does the node know whether a barrier is needed. On a timeout, the node commits a barrier anyway.
+/// How long to wait for this node to apply a request's log entry after the leader has responded. Applying the
+/// entry reveals whether it revoked caching, in which case a barrier entry must be committed to force a sync.
+/// If the wait times out, the barrier is committed just in case.
 const APPLY_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// Delays responses until a quorum has synced the entries that revoked caching.
@@ -40,8 +41,9 @@ impl Revocations {
         }
     }
 
-    /// Waits until a quorum has synced the cache revocations of a file, or of all files, up to the entry
-    /// `decided`. Usually none is unsynced. Returns false if this node is shutting down.
+    /// Waits until a quorum has synced every entry up to `decided` that revoked a client's right to cache
+    /// `file`, or any file if `file` is `None`. Usually there is nothing to wait for. Returns false if this
+    /// node is shutting down.
     pub(crate) async fn synced(&self, decided: LogId, file: Option<FileKey>) -> bool {
         let unsynced = || self.applied.unsynced_revocation(decided.index, file);
         let sync = async || {

@@ -22,11 +22,13 @@ use crate::net::peer_stream::MESSAGE_LEN_MAX;
 
 /// Handles the requests of peers that do not concern Raft.
 pub trait PeerRequestHandler: Send + Sync + 'static {
-    /// Whether the records of an open are settled at this node, once it has applied the entry at `applied`.
-    /// See `SettledResponse`.
+    /// Whether Samba's records of `open` are ready to be read, because this node either holds the open or has
+    /// restored its records after a failover. The node first applies the log up to the index `applied`. See
+    /// `SettledResponse`.
     fn is_settled(&self, open: DurableFileId, applied: u64) -> impl Future<Output = bool> + Send;
 
-    /// Whether no late write can come from these processes any more. See `SettledRequest.writers`.
+    /// Returns false if one of these `smbd` processes was killed and its writes may still reach the storage.
+    /// See `SettledRequest.writers`.
     fn are_writers_settled(&self, writers: &[u32]) -> bool;
 
     /// This node's status report.
@@ -47,7 +49,7 @@ pub trait PeerRequestHandler: Send + Sync + 'static {
     ) -> impl Future<Output = Result<(), WireError>> + Send;
 }
 
-/// The handler of a node without a Samba.
+/// A stub handler for test nodes, which have no Samba.
 #[cfg(test)]
 pub(crate) struct NoPeerRequests;
 
@@ -200,7 +202,8 @@ impl<A: PeerRequestHandler> Raft for RaftService<A> {
         let (caller, request) = split_caller(request)?;
         let envelope = required("RecallRequest", "envelope", request.envelope).map_err(invalid)?;
         let from = self.node.base.identity.check(&caller, Some(envelope))?;
-        // Called only for its side effect: if the peer has restarted, this node sends it a `Recall`, too.
+        // We call `sender` only for its side effect: if the envelope shows that the peer has restarted, it
+        // schedules our own `Recall` request to the peer.
         let _ = self.node.base.checks.sender(&caller, Some(envelope));
         self.node.starts.respond_to_recall(from, envelope.known_start.into()).await.map(Response::new)
     }

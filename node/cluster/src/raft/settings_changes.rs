@@ -63,8 +63,8 @@ impl SettingsChanges {
                         changed.await;
                         continue;
                     }
-                    // An unreachable node blocks the upgrade, because its version is `None`, which is less
-                    // than every other version.
+                    // Upgrade to the highest version that all nodes support. An unreachable node blocks the
+                    // upgrade, because its version is `None`, which sorts below every other version.
                     _ => match self.newest_versions().into_values().min().flatten() {
                         Some(version) if version > settings.version => SettingsChange::Upgrade(version),
                         _ => continue,
@@ -72,7 +72,8 @@ impl SettingsChanges {
                 },
             };
             let command = Command::ChangeSettings(Box::new(ChangeSettings { after, change }));
-            // Bind the proposal to this term, because the waiting time was measured only within this term.
+            // Propose only if this node still leads in the same term, because the delay before `Settle` was
+            // measured within that term.
             match self.proposals.in_term(leading.term, command).await {
                 Ok((_, Outcome::SettingsChanged)) => {}
                 Ok((_, outcome)) => debug!(%outcome, "the change of settings was refused"),
@@ -96,8 +97,8 @@ impl SettingsChanges {
         let versions = self.newest_versions();
         let newest = versions.values().copied().flatten().max();
         let version = self.identity.timeouts.version();
-        // A new cluster gets its version only after every node has been reachable, and does not count as
-        // upgrading until then.
+        // Report no upgrade while the cluster still has the default version. A new cluster keeps that version
+        // until every node has been reachable.
         if version == ClusterVersion::default() || newest <= Some(version) {
             return Vec::new();
         }

@@ -35,7 +35,8 @@ use crate::os;
 /// and deletions.
 const SNAPSHOT_RECORDS_MAX: usize = 16 * 1024 * 1024;
 
-/// The maximum size of the history in a snapshot. It has room for [`SNAPSHOT_RECORDS_MAX`] waiting opens.
+/// The maximum size in bytes of the failover history in a snapshot. It is enough to list
+/// [`SNAPSHOT_RECORDS_MAX`] opens that are waiting to be reclaimed.
 const HISTORY_LEN_MAX: usize = 512 * 1024 * 1024;
 
 /// How long the next message of a snapshot may take.
@@ -147,7 +148,8 @@ impl Snapshots {
         Ok((vote, snapshot))
     }
 
-    /// Builds the state from the received records, and checks its numbers against `known`.
+    /// Builds the state from the records of a received snapshot, and checks that its log position, time,
+    /// version and counters are plausible.
     async fn build(
         &self,
         last_log_id: Option<stored::LogId>,
@@ -176,7 +178,8 @@ impl Snapshots {
         Ok(SnapshotOf::<TypeConfig, _> { meta, snapshot: SnapshotState::Whole(Box::new(state), history) })
     }
 
-    /// Refuses a snapshot that no correct leader sends. openraft would stop this node if it got one.
+    /// Rejects a snapshot whose header no correct leader could have sent. Passing such a snapshot to openraft
+    /// would stop this node.
     fn check_head(
         &self,
         vote: &Vote,

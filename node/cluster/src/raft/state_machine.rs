@@ -84,12 +84,12 @@ pub struct AppliedEntry {
     pub transitions: Vec<Transition>,
     /// The leader's time of day when it proposed the command, in ms since 1970 (UTC).
     pub unix_ms: u64,
-    /// What the command has done to the failovers.
+    /// The progress that failovers have made as a result of this command.
     pub failovers: Vec<FailoverProgress>,
 }
 
 impl AppliedEntry {
-    /// Applies a command outside of Raft, and without a history.
+    /// Applies a command directly to `state`, bypassing Raft. The failover history is not updated.
     pub fn apply(
         state: &mut State,
         log_id: statedb::LogId,
@@ -128,15 +128,16 @@ pub struct AppliedState {
     published: broadcast::Sender<Arc<StateChange>>,
     events: Arc<EventRing>,
     observers: Vec<Arc<dyn Observer>>,
-    /// The newest entry that was in the log when this process started. Entries up to this index are replays,
-    /// and are not counted again.
+    /// The index of the newest log entry when this process started. Entries up to this index are treated as
+    /// replays, so that their events are not counted twice.
     replays_through: Option<u64>,
     identity: Identity,
     pub(crate) digests: Arc<Digests>,
     pub(super) own_requests: OwnRequests,
 }
 
-/// The data that changes together with each entry.
+/// The replicated state and related data. One lock protects all fields, so that readers see each entry's
+/// effects atomically.
 #[derive(Debug)]
 struct Machine {
     state: State,
@@ -191,9 +192,10 @@ impl AppliedState {
         }
     }
 
-    /// The index up to which a quorum must sync the log, so that no revocation up to `index` can be lost.
-    /// Returns `None` if no sync is needed. Entries that are not applied here yet count as revocations. With
-    /// a `file`, the revocations of other files are ignored.
+    /// Returns the index up to which a quorum must sync the log, so that a power failure cannot undo a
+    /// revocation of client caching at or before `index`. Returns `None` if no sync is needed. An entry that
+    /// is not yet applied here is assumed to be a revocation. If `file` is given, revocations for other files
+    /// are ignored.
     pub(super) fn unsynced_revocation(&self, index: u64, file: Option<statedb::FileKey>) -> Option<u64> {
         let machine = self.machine();
         let unsynced = &machine.unsynced_revocations;
@@ -275,8 +277,9 @@ pub(super) struct StateMachine {
 }
 
 impl StateMachine {
-    /// Decodes the `checkpoint` of `store`. Raft then replays the log. `limits` apply until the state has
-    /// settings. The timeouts in the settings are published through `identity.timeouts`.
+    /// Restores the state machine from `checkpoint`, or creates an empty one if there is no checkpoint. Raft
+    /// replays the rest of the log afterwards. `limits` are used until the state contains settings. If it
+    /// already does, their timeouts are published through `identity.timeouts`.
     pub(super) fn load(
         checkpoint: Option<Applied>,
         store: AppliedStore,
@@ -349,7 +352,8 @@ impl StateMachine {
         self.checkpoints.write(|| (!self.checkpoints.cover(index)).then(take)).await.map(drop)
     }
 
-    /// Tells the log whether there are persistent opens, whose changes must be on disk.
+    /// Sets a flag if `state` contains persistent opens. The flag makes the log sync all entries before it
+    /// acknowledges them.
     fn note_persistent(&self, state: &State) {
         if state.opens().any(|open| open.description.must_be_on_disk()) {
             self.checkpoints.status.note_persistent();
@@ -406,7 +410,8 @@ impl StateMachine {
         self.shared.observers.iter().for_each(|observer| observer.applied(&entries, are_new));
         self.shared.publish(applied, StateChange::Applied { upto: applied, entries, changes });
         responses.into_iter().for_each(|(responder, outcome)| responder.send(outcome));
-        // The receiver is gone if the leader has responded, or the request was abandoned.
+        // Answer the requests that this node forwarded to the leader. Sending fails harmlessly if the caller
+        // already has the leader's response, or has given up.
         for OwnResponse { responder, log_id, outcome } in own_responses {
             let _ = responder.send((log_id, outcome));
         }
@@ -446,8 +451,8 @@ impl StateMachine {
         proposed: Arc<Proposed>,
         effects: &mut Effects,
     ) -> Outcome {
-        // The log checks for persistent opens when it appends an entry. Check again here, to cover entries
-        // that are replayed after a restart.
+        // Record that persistent opens may exist. The log storage does this when it appends an entry, but
+        // entries that are replayed after a restart are not appended again.
         if acknowledge::makes_persistent(&proposed.command) {
             self.checkpoints.status.note_persistent();
         }
@@ -486,7 +491,8 @@ impl StateMachine {
     }
 }
 
-/// The SMB service that loses its clients according to this event, if any.
+/// If the event reports that an SMB service is down or drained, and so loses its clients, returns that
+/// service.
 fn lost_clients(event: &Event) -> Option<Owner> {
     match event.kind {
         EventKind::NodeDown { owner, .. } | EventKind::NodeDrained { owner } => Some(owner),
@@ -501,7 +507,7 @@ pub(super) enum SnapshotState {
     /// A marker without data, which stands for the applied state. openraft takes this kind of snapshot only
     /// to learn how far it may purge the log.
     Applied,
-    /// A copy for a peer.
+    /// A copy of the state and its history, to be sent to a peer.
     Copy(Box<Snapshot>, ReplicatedHistory),
     /// A state that was received from a peer.
     Whole(Box<State>, ReplicatedHistory),
@@ -532,7 +538,8 @@ impl SnapshotState {
 
 impl Machine {
     fn new(state: State, history: ReplicatedHistory, membership: StoredMembership) -> Self {
-        // A loaded state does not show whether its newest entries revoked caching, so assume that they did.
+        // We cannot tell from a loaded state whether its newest entries revoked any client's caching. To be
+        // safe, record an unsynced revocation for all files (the key `None`).
         let unsynced_revocations = state.applied().map(|applied| (None, applied.index)).into_iter().collect();
         Self {
             state,
@@ -637,7 +644,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     ) -> io::Result<()> {
         let limits = self.shared.read(State::limits);
         let state_machine = self.clone();
-        // Runs on a blocking thread, because it visits all opens of the cluster.
+        // Prepare the state on a blocking thread, because this iterates over all opens in the cluster.
         let building = os::run_blocking(move || {
             let (state, history) = snapshot.into_state(limits)?;
             state_machine.note_persistent(&state);

@@ -20,7 +20,8 @@ use crate::os::LogStore;
 /// References to the log and the stored state. openraft owns both stores.
 pub struct Store {
     pub(super) data_dir: PathBuf,
-    /// The limits of a state that has no settings yet.
+    /// The configured size limits of the replicated state, which apply until the state contains the cluster's
+    /// settings.
     pub(super) first_limits: Limits,
     pub(super) status: Arc<store_status::StoreStatus>,
     pub(super) log: Weak<LogStore>,
@@ -32,7 +33,8 @@ pub struct Store {
 impl Store {
     /// Waits until all entries are on disk. After a failure, the sidecar exits.
     pub(super) async fn sync_log(&self) -> Result<(), StoreError> {
-        // A closed log is already synced, unless it had failed.
+        // If the log has been closed, it is already synced, so only an earlier failure remains to be
+        // reported.
         let Some(log) = self.log.upgrade() else {
             return self.status.failure().map_or(Ok(()), |failure| Err(failure.clone()));
         };
@@ -43,7 +45,8 @@ impl Store {
         synced.map(drop).inspect_err(|error| _ = self.status.fail(error.clone()))
     }
 
-    /// The duration of the longest recent sync of the log. A sync in progress counts with its age so far.
+    /// The duration of the longest recent sync of the log, including the time that a sync in progress has
+    /// taken so far.
     pub fn sync_time(&self) -> Duration {
         self.sync_times.longest().max(self.acknowledgements.syncs.age())
     }

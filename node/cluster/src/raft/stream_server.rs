@@ -141,15 +141,17 @@ impl StreamServer {
             if let Some(upto) = upto {
                 self.store.acknowledgements.reach(upto.index).await;
             }
-            // Check again before acknowledging, because this node may just have learnt that its data
-            // directory is stale. Also refuse a leader that was removed from the cluster: if this node lost
-            // the entries in a crash, its recovery would not ask that leader for them.
+            // End the stream without acknowledging in two cases. First, this node may have learnt since the
+            // stream was opened that its data directory is stale. Second, the leader may have been removed
+            // from the cluster. Recovery does not query removed nodes, so entries from that leader could be
+            // lost in a crash without being noticed.
             if !self.voting.state_is_intact() || self.identity.members.now().is_removed(from) {
                 return None;
             }
-            // The first request after new entries only announces their commit. Its response repeats the
-            // previous one, and may be delayed. Later requests are heartbeats with a timeout, and are
-            // answered at once.
+            // Decide whether the response must be sent at once. After sending new entries, the leader sends
+            // one request that only announces their commit. The response to it repeats the previous `upto`,
+            // and may be delayed. Further empty requests are heartbeats, which can time out, so `before` is
+            // reset to have them answered at once.
             let is_awaited = upto.is_none() || upto != before;
             before = upto.filter(|_| is_awaited);
             Some((

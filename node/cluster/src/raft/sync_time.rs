@@ -7,7 +7,8 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
 use support::metrics::latencies;
 
-/// The window for the longest recent sync. A sync is remembered for between half and all of this time.
+/// How far back we look for the longest recent sync. The window advances in two halves, so a sync may be
+/// forgotten after only half of this time.
 const REMEMBERED_FOR: Duration = Duration::from_secs(20);
 
 /// How long syncs of the log take.
@@ -16,9 +17,9 @@ pub(super) struct SyncTimes {
     /// The longest sync in the current and in the previous period. Each period lasts half of
     /// [`REMEMBERED_FOR`].
     recent: Mutex<Halves>,
-    /// All syncs since this process started.
+    /// The durations of all syncs since this process started.
     pub(super) all: Histogram,
-    /// The appends whose acknowledgement has waited for a sync.
+    /// The number of appends that could be acknowledged only after a sync.
     pub(super) awaited: Counter,
 }
 

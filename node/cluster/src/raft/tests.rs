@@ -49,8 +49,8 @@ use crate::replica::Replica;
 use crate::service_lease::ServiceLease;
 use crate::settings::CurrentTimeouts;
 
-/// The service lease and the timeout are much longer than the defaults, because many tests run at the same
-/// time on few processors.
+/// The timeouts of the test clusters. `self_fence_after_ms` and `node_down_after_ms` are much longer than
+/// their defaults, because many tests run concurrently on few processors.
 pub(super) const TIMING: TimingConfig = TimingConfig {
     heartbeat_interval_ms: 50,
     leader_lease_ms: 400,
@@ -87,7 +87,7 @@ fn identity() -> Identity {
     identity_among([2, 3].map(|id| (id, format!("node{id}:7400"))))
 }
 
-/// Node 1, with peers at these addresses.
+/// Builds the identity of node 1 in a cluster whose other nodes have the given ids and addresses.
 pub(super) fn identity_among(peers: impl IntoIterator<Item = (u64, String)>) -> Identity {
     let own = Peer::unnamed(1, "node1:7400".to_owned());
     let peers = peers.into_iter().map(|(id, address)| Peer::unnamed(id, address));
@@ -141,7 +141,7 @@ pub(super) struct Cluster {
     snapshots: Arc<Snapshots>,
 }
 
-/// The snapshots that leaders send to the nodes of a cluster.
+/// Lets a test count and delay the snapshot transfers in its cluster.
 #[derive(Default)]
 struct Snapshots {
     /// How many snapshot transfers have begun.
@@ -161,7 +161,7 @@ impl Snapshots {
     }
 }
 
-/// A node with a separate runtime. Dropping the runtime ends the node at any point of its work.
+/// A running node. It has its own Tokio runtime, so that a test can kill it abruptly by dropping the runtime.
 struct Running {
     node: Arc<RaftNode>,
     /// The node's runtime. It is an `Option` so that `drop` can take it and shut it down in the background,
@@ -226,7 +226,7 @@ impl Cluster {
 
     async fn start(&mut self, id: u64) {
         let address = &self.nodes[&NodeId(id)];
-        // The listener thread of a previous run may take a moment to end.
+        // Retry the bind, because the listener thread from the node's previous run may still hold the port.
         let listener = wait::until!(TcpListener::bind(address.as_str()).await, "the port");
         let listener = listener.into_std().expect("a listener");
         let config = self.config(id);
@@ -328,7 +328,8 @@ impl Cluster {
         *self.running.keys().find(|id| **id != leader).expect("there is another")
     }
 
-    /// Registers an instance through a node, and waits until every running node has applied the entry.
+    /// Registers an SMB server instance by proposing the command on the node `through`, and waits until every
+    /// running node has applied the entry.
     async fn register(&self, through: u64, instance: u8) -> LogId {
         let (log_id, outcome) = commit(self.node(through), register(instance)).await;
         assert!(matches!(outcome, Outcome::Registered { .. }), "{outcome}");
@@ -417,8 +418,8 @@ async fn a_cluster_forms_elects_and_answers_through_every_node() {
     }
     cluster.states_are_equal();
     let leader = cluster.leader().await;
-    // The acknowledgement takes a moment, because a follower confirms the leader only after it has applied
-    // the settings.
+    // Poll until a quorum has acknowledged the leader's heartbeat. This takes a moment, because a follower
+    // does so only after it has applied the settings.
     let acked = wait::until!(cluster.node(leader).last_quorum_acked(), "an acknowledgement");
     assert!(acked.elapsed() < wait::LIMIT);
     assert_eq!(cluster.node(cluster.follower().await).last_quorum_acked(), None);
@@ -461,7 +462,8 @@ async fn a_node_without_its_disk_votes_only_after_it_is_rebuilt_by_a_snapshot() 
     cluster.register(lost, 51).await;
     cluster.kill(lost).await;
 
-    // The leader has purged the entries that the lost node would need.
+    // Purge the entries that the killed node would need from the leader's log, so that only a snapshot can
+    // rebuild the node.
     let leader = cluster.leader().await;
     let upto = cluster.register(leader, 52).await;
     purge(cluster.node(leader), upto).await;
@@ -642,7 +644,8 @@ async fn lose_newest_entries(
     (leader, node)
 }
 
-/// Waits until a node has heard what a peer remembers of it. Returns whether it still participates.
+/// Makes `node` ask `peer` which of its starts and acknowledgements the peer has seen. Returns false if
+/// `node` concludes that its own data directory is stale.
 async fn remembers_after_recall(node: &RaftNode, peer: u64) -> bool {
     wait::until!(node.starts.recall(peer).await, "an answer of node {peer}");
     node.base.voting.state_is_intact()
@@ -689,7 +692,8 @@ async fn a_node_that_recovers_without_a_leader_votes_only_for_itself() {
     let node = cluster.node(id);
     let term = node.term();
 
-    // Raft refuses the vote until the lease of the last leader is over.
+    // Retry `resume`, because Raft refuses the node's vote for itself until the previous leader's lease has
+    // expired.
     let recoverer = recovery::Recoverer::new(&node.base, &node.elections, &node.snapshots);
     wait::until!(recoverer.resume(Vec::new(), node.last_position()).await.is_ok(), "its own vote");
 
@@ -720,8 +724,8 @@ async fn after_a_crash_of_the_machine_a_node_does_not_vote_twice_in_a_term() {
     assert!(vote(&cluster, 50, others[0]).await.vote_granted);
     cluster.kill(voter).await;
 
-    // The machine loses power before the vote is synced. Synced data is still there, including the
-    // reservation of terms.
+    // Simulate a power failure before the vote was synced, by restoring the earlier copy of the data
+    // directory. Keep the current `election` file, because the terms reserved in it had been synced.
     for lost in ["log", "applied", "vote"] {
         let path = data_dir.join(lost);
         let _ = std::fs::remove_dir_all(&path);
@@ -762,7 +766,8 @@ async fn a_vote_does_not_wait_for_the_disk_and_an_entry_does() {
     let acknowledged = tokio::time::timeout(Duration::from_millis(50), on_disk.reach(0)).await;
     assert!(acknowledged.is_err(), "the entry is not on disk");
 
-    // A copy of the directory has the same content that a killed process would leave behind.
+    // Simulate a restart after a kill by opening a copy of the directory. The unsynced vote must be in the
+    // copy.
     let left = tempfile::tempdir().expect("a directory");
     copy_dir(dir.path(), left.path());
     let (mut left, _state_machine) = open_stores(left.path()).await;
@@ -797,7 +802,8 @@ async fn persistent_handles_and_incarnations_are_synced_before_they_are_acknowle
     }
 }
 
-/// The new membership may make this node the only voter, which could not recover lost entries from any peer.
+/// Appending a membership entry must turn early acknowledgement off. The new membership may make this node
+/// the only voter, which could not recover lost entries from any peer.
 #[tokio::test]
 async fn a_membership_entry_ends_early_acknowledgement_on_disk() {
     use openraft::storage::RaftLogStorage;
@@ -845,8 +851,8 @@ async fn ask(
     outcomes
 }
 
-/// The first write has already broken the lease, so the second write breaks nothing. It must still wait,
-/// because a power failure could undo the break.
+/// Two writes go to the same file, and only the first breaks a lease. The second must still wait until that
+/// break is synced, because a power failure could otherwise undo it.
 #[tokio::test]
 async fn after_a_break_no_request_for_its_file_is_answered_until_a_majority_has_synced_it() {
     let cluster = Cluster::new().await;
@@ -877,7 +883,8 @@ async fn after_a_break_no_request_for_its_file_is_answered_until_a_majority_has_
     assert_eq!(outcome, Outcome::Updated);
     assert!(!has_unsynced_break());
 
-    // A dirty write and `KeepFile` are each followed by a barrier. A clean write, the control case, is not.
+    // After a dirty write or a `KeepFile` request, the node must commit a barrier entry to force a sync. A
+    // clean write must not cause a barrier.
     let dirty =
         FileChanging { file: FILE, opens: Vec::new(), until_ns: 1, changes_data: true, is_dirty: true };
     for (request, is_synced) in
@@ -953,7 +960,8 @@ async fn cluster_time_stands_still_while_all_nodes_are_down() {
     let restarted_for = u64::try_from(restarting.elapsed().as_millis()).expect("a short time");
     assert!(counted.0 <= restarted_for, "{counted} in {restarted_for} ms: time went on without a leader");
 
-    // The SMB service has died with its node. The client still has the full timeout to reclaim its open.
+    // Declare the SMB service down, since it died with its node. Despite the outage, the client must get the
+    // full timeout to reclaim its open.
     let owner = owner(57);
     let declaration = Command::NodeDown { node: owner.node, incarnation: owner.incarnation, silence: None };
     let (log_id, outcome) = within(cluster.node(leader).propose(declaration)).await.expect("a quorum");
@@ -1165,7 +1173,8 @@ fn version(state: &State) -> ClusterVersion {
     state.settings().map(|settings| settings.version).unwrap_or_default()
 }
 
-/// Without its peers the node writes nothing, so Raft does not notice the failure.
+/// A node whose peers are down writes nothing to its log, so Raft never sees that the store has failed. The
+/// health check must report the failure anyway.
 #[tokio::test]
 async fn a_failed_sync_ends_a_node_that_waits_for_others() {
     let mut cluster = Cluster::new().await;
@@ -1286,7 +1295,7 @@ async fn the_log_is_purged_at_its_limit_although_a_peer_never_stores_its_snapsho
     commit_until(&leader, |_| purged(&leader) > sent).await;
 }
 
-/// The panic is in a task of openraft, which `support::tasks` does not supervise.
+/// `support::tasks` does not supervise openraft's tasks, so the node has to detect a panic in them by itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_panic_inside_openraft_is_a_failure_of_the_node() {
     let cluster = Cluster::of(1).await;

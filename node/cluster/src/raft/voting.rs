@@ -21,7 +21,8 @@ use tokio::sync::watch;
 
 use crate::os;
 
-/// The response to a leader while this node may have lost votes or entries.
+/// The error message with which this node refuses a leader's entries and snapshots while it recovers from a
+/// possible loss of data.
 pub(super) const IS_RECOVERING: &str = "this node may have lost data, and is being rebuilt";
 
 /// Why a node is still non-voting after it may have lost votes or entries.
@@ -94,12 +95,13 @@ pub(super) struct Voting {
     lease_is_over: AtomicBool,
     /// Why this node is non-voting. The value is `None` if it participates.
     pub(super) status: watch::Sender<Option<RecoveryStatus>>,
-    /// The peers with which this node still has to exchange start numbers, after a start of either node.
+    /// The peers that this node must still query to find out whether either node's data directory is stale. A
+    /// peer is added whenever it or this node restarts.
     pub(super) unknown_starts: watch::Sender<BTreeSet<u64>>,
 }
 
 impl Voting {
-    /// The state at the start of a node.
+    /// Creates the voting state of a node that has just started.
     pub(super) fn new(store: ElectionStore, is_intact: bool, peers: BTreeSet<u64>) -> Self {
         Self {
             store: Arc::new(store),
@@ -137,7 +139,8 @@ impl Voting {
         let _ = self.is_intact.subscribe().wait_for(|is_intact| *is_intact == wanted).await;
     }
 
-    /// Lets this node participate, because the cluster was formed with it or the leader has rebuilt it.
+    /// Marks this node's state as intact, so that it may take part in Raft. Called when a new cluster is
+    /// formed, and after the leader has rebuilt this node.
     pub(super) async fn remember(&self) -> Result<(), StoreError> {
         self.write(ElectionStore::remember).await?;
         self.is_intact.send_replace(true);

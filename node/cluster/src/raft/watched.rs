@@ -18,7 +18,7 @@ use super::types::{self, StoredMembership, TypeConfig};
 use crate::known_members::KnownMembers;
 use crate::liveness::Liveness;
 
-/// What openraft reports.
+/// Watch channels for openraft's metrics, and for values derived from them.
 #[derive(Clone)]
 pub(super) struct Watched {
     pub(super) metrics: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>,
@@ -85,7 +85,8 @@ impl Watched {
                     if metrics.borrow_watched().running_state.is_ok() {
                         failure.send_replace(Some("Raft has panicked; this is a bug in Holdfast".to_owned()));
                     }
-                    // Keep the senders alive until the node is dropped.
+                    // Keep this task, and with it the watch channels, alive until the node drops its
+                    // receivers.
                     return failure.closed().await;
                 }
             }

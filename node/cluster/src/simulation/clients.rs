@@ -28,7 +28,7 @@ const IDLE_MS: u32 = 150;
 /// How many milliseconds pass on average until a client without a connection tries to connect.
 const CONNECT_AGAIN_MS: u32 = 20;
 
-/// A client locks single bytes below this offset.
+/// The number of bytes at the start of a file that a client may lock. Each lock covers one byte.
 const LOCKABLE_BYTES: usize = 4;
 
 /// Describes a guarantee that the cluster has broken.
@@ -56,7 +56,7 @@ pub(super) struct Clients {
     next: u64,
     /// How many reclaims have succeeded.
     pub(super) reclaimed: u64,
-    /// How many caches have become stale.
+    /// How many times a write has made another client's cached data stale.
     pub(super) stale_caches: u64,
     /// Whether a write has made a cache stale in the last millisecond.
     pub(super) has_made_cache_stale: bool,
@@ -74,7 +74,7 @@ struct Client {
     asked: Option<Asked>,
 }
 
-/// The parts of an open that change.
+/// The lease state and byte-range locks that a client holds on its open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Held {
     caching: LeaseState,
@@ -87,13 +87,15 @@ struct Held {
 #[derive(Clone, Copy, Debug)]
 struct Promised {
     held: Held,
-    /// What the client holds if its last change was committed, although no response arrived.
+    /// The lease and locks that the client asked for in a request that has not been answered. The request may
+    /// have been committed, so the cluster may have either this value or `held`.
     unanswered: Option<Held>,
     /// The log entry that decided the last answered request for this open.
     answered_by: LogId,
     /// Whether a quorum has synced `answered_by`.
     is_synced: bool,
-    /// [`Clients::next`] at the time when the open was granted.
+    /// The value of the request counter [`Clients::next`] when the open was granted. It shows which writes
+    /// were requested after the grant.
     granted_after: u64,
     /// Whether another client has written since the open was granted.
     is_stale: bool,
@@ -101,14 +103,15 @@ struct Promised {
     is_dirty: bool,
 }
 
-/// A request without a response.
+/// A request that the client has sent, and whose response has not arrived yet.
 #[derive(Clone, Copy, Debug)]
 struct Asked {
     number: u64,
     action: Action,
     /// What the client holds if the request succeeds.
     held: Held,
-    /// Whether the open was stale or dirty when the request was sent.
+    /// Whether a reclaim must fail, because the open had a stale cache or unsynced writes when the request
+    /// was sent.
     must_be_lost: bool,
 }
 
@@ -166,8 +169,8 @@ impl Client {
             share: ShareName::new(&format!("share-{share}")),
             file: FileKey { device: 1, inode, extid: 0 },
             oplock: Oplock::Lease(Lease {
-                // Opens that the client has given up may still exist, and must not share their lease with
-                // this one.
+                // Give each open its own lease key. Earlier opens that the client has abandoned may still
+                // exist, and must not share a lease with this open.
                 key: LeaseKey(u128::from(id).to_be_bytes()),
                 state: held.caching,
                 epoch: LeaseEpoch(held.epoch),
@@ -176,7 +179,8 @@ impl Client {
             durability: if is_persistent { Durability::Persistent } else { Durability::DurableV2 },
             durable_open_timeout: TIMEOUT,
             byte_range_locks: (0..LOCKABLE_BYTES).filter(|byte| held.locks[*byte] > 0).map(lock_of).collect(),
-            // Half of the opens are `relaxed`, so that both synced and unsynced dirty marks are tested.
+            // Make half of the opens of the shared file `relaxed`. The mode determines whether the log entry
+            // that marks an open as dirty must be synced, and we want to test both cases.
             file_state: (self.opens == Opens::CommonDurable)
                 .then(|| FileState { is_relaxed: self.created.is_multiple_of(2), ..FileState::default() }),
             ..description(id)
@@ -192,8 +196,8 @@ impl Client {
             8 if self.opens == Opens::CommonDurable => Action::DirtyWrite,
             _ if self.opens == Opens::CommonDurable => Action::Write,
             8..10 => Action::Write,
-            // Change the lease only rarely, because a lease break makes the following responses wait for the
-            // disks.
+            // Change the lease only rarely. A lease break makes later responses wait for a sync, and we
+            // mostly want to test responses that are sent before the sync.
             10 => Action::ChangeLease,
             _ if held.locks[byte] == 0 => Action::Lock(lock_of(byte)),
             _ => Action::Unlock(lock_of(byte)),
@@ -316,7 +320,7 @@ impl Clients {
         for answer in processes.values().flat_map(|process| process.answers()) {
             let is_asked =
                 |client: &&mut Client| client.asked.is_some_and(|asked| asked.number == answer.number);
-            // If no client waits for this response, the connection was lost.
+            // Drop the response if no client is waiting for it, which happens after a lost connection.
             let Some(client) = self.clients.iter_mut().find(is_asked) else { continue };
             let Some(asked) = client.asked.take() else { continue };
             client.answered(asked, &answer, self.next)?;

@@ -27,13 +27,15 @@ use super::os::Machine;
 use crate::net::transport::Stream;
 use crate::os::real;
 
-/// The port of every node.
+/// The TCP port on which every simulated node listens.
 const PORT: u16 = 4400;
 
-/// How many bytes may be on their way or unread.
+/// The simulated TCP window: the maximum number of bytes that may be in transit, or received but not yet
+/// read.
 const WINDOW: usize = 256 * 1024;
 
-/// The longest packet that passes a link with a wrong MTU. Here each write is a packet.
+/// The size of the largest packet that can pass a link with a misconfigured MTU. The simulator treats each
+/// write as one packet.
 const SMALL_LEN_MAX: usize = 1450;
 
 /// The initial retransmission timeouts of TCP, for a data packet and for a connection request.
@@ -379,7 +381,7 @@ pub(crate) struct SimulatedStream {
     addresses: [SocketAddr; 2],
 }
 
-/// For tests with real connections.
+/// Lets tests that run outside the simulator use a real TCP connection as a `Stream`.
 impl From<real::TcpStream> for Stream {
     fn from(stream: real::TcpStream) -> Self {
         TcpStream::from(stream).into()

@@ -42,9 +42,9 @@ pub(super) struct Machine {
     pub(super) disk: Disk,
     /// The boot id, which changes whenever the machine loses power.
     pub(super) boot: u128,
-    /// How many milliseconds the machine's clocks count in a second.
+    /// The speed of the machine's clocks, in milliseconds per simulated second. An exact clock has 1000.
     pub(super) ms_per_s: u64,
-    /// The error of the machine's time of day, in seconds.
+    /// How many seconds the machine's wall clock is off from the simulated time.
     pub(super) wrong_s: Arc<AtomicI64>,
 }
 
@@ -59,7 +59,7 @@ impl Machine {
         now_ms * self.ms_per_s / 1000
     }
 
-    /// Runs code of this machine at `now_ms` of the simulation.
+    /// Runs `code` as if on this machine, with the machine's clocks set for the simulated time `now_ms`.
     pub(super) fn run<T>(&self, now_ms: u64, code: impl FnOnce() -> T) -> T {
         let wrong_s = self.wrong_s.load(Ordering::Relaxed);
         CLOCK.set(Some(Clock { now_ms: self.counted_ms(now_ms), wrong_s }));
@@ -117,7 +117,7 @@ impl DiskFailure {
     }
 }
 
-/// What is wrong with a disk. By default, nothing.
+/// The faults that are currently injected into a disk. The default value is a healthy disk.
 #[derive(Debug, Default)]
 pub(super) struct DiskFaults {
     /// Overrides the maximum duration of a sync, to simulate a slow disk.
@@ -237,8 +237,8 @@ impl Disk {
         let files = written_files(data_dir)?;
         let path = files.choose(&mut disk.random).expect("the node has written something");
         let mut bytes = fs::read(path)?;
-        // Never truncate a log file. A node cannot tell that damage from a torn last write, which is a known
-        // limit.
+        // Never truncate a `.wal` file. It is a known limitation that a node cannot distinguish a truncated
+        // log from one whose last write was interrupted.
         let may_lose_end = path.extension().is_none_or(|extension| extension != "wal");
         let what = match disk.random.random_range(0..4) {
             0 => {
@@ -377,7 +377,8 @@ impl LogStore {
         write(&self.log, Box::new(move |result| drop(done.send(result))))?;
         let result = result.recv().expect("the log calls each callback");
         let last = self.log.state()?.last;
-        // The queue is gone while the process is being killed.
+        // Ignore a send error, which means that the simulated process is being killed and its sync task is
+        // gone.
         let _ = unsynced.send(Unsynced { on_synced, result, last });
         Ok(())
     }
@@ -405,7 +406,7 @@ async fn sync(disk: Disk, dir: PathBuf, mut queue: mpsc::UnboundedReceiver<Unsyn
     }
 }
 
-/// All files below a directory that are not empty, by name.
+/// Lists all non-empty files under `dir` recursively, sorted by path.
 fn written_files(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(dir)? {

@@ -29,7 +29,8 @@ use crate::service_lease::ServiceLease;
 pub(super) struct Setup {
     /// The initial number of nodes. The cluster never shrinks below it.
     pub(super) nodes: u64,
-    /// Whether the nodes have a `memory_dir`. Without one, every entry waits for the disks.
+    /// Whether the nodes have a `memory_dir`. Without one, a node acknowledges an entry only after syncing it
+    /// to disk.
     pub(super) has_memory_dirs: bool,
     pub(super) log_limits: LogLimits,
     pub(super) profile: Profile,
@@ -47,15 +48,15 @@ pub(super) struct Process {
     /// The simulated time up to which the process has run.
     ran_until_ms: u64,
     shared: Arc<Shared>,
-    /// Takes requests for the SMB server.
+    /// The channel on which client requests are sent to the simulated SMB server.
     asks: mpsc::UnboundedSender<ClientRequest>,
 }
 
-/// What the simulator sees of a process.
+/// The state that a simulated process shares with the simulator.
 #[derive(Debug, Default)]
 struct Shared {
     raft: OnceLock<Arc<RaftNode>>,
-    /// Why the process has ended by itself.
+    /// The error message, if the process has exited because of a failure.
     failure: OnceLock<String>,
     /// Cancelling this token simulates SIGTERM.
     terminate: CancellationToken,
@@ -131,7 +132,7 @@ impl Process {
         self.shared.raft.get()
     }
 
-    /// Why the process has ended by itself.
+    /// Returns the error message if the process has exited because of a failure.
     pub(super) fn failure(&self) -> Option<&str> {
         self.shared.failure.get().map(String::as_str)
     }
@@ -141,7 +142,7 @@ impl Process {
         self.machine.run(self.ran_until_ms, || self.shared.terminate.cancel());
     }
 
-    /// Sends the request of an operator, and ignores the response.
+    /// Asks this node to add or remove a cluster member, as an operator would, and ignores the response.
     pub(super) fn change_nodes(&self, change: Change) {
         let Some((raft, runtime)) = self.raft().cloned().zip(self.runtime.as_ref()) else { return };
         let request = async move {
@@ -188,7 +189,7 @@ impl Drop for Process {
     }
 }
 
-/// What `holdfast run` does for a node without a Samba.
+/// The main function of a simulated process. It does what `holdfast run` does on a node without Samba.
 async fn run(
     config: RaftNodeConfig,
     machine: Machine,

@@ -49,18 +49,18 @@ pub(super) struct ClientRequest {
     /// The server to which the client is connected.
     pub(super) server: Owner,
     pub(super) action: Action,
-    /// The open after the action.
+    /// The state that the open will have if the action succeeds.
     pub(super) open: OpenDescription,
 }
 
-/// What the client is told.
+/// The simulated SMB server's response to a client request.
 #[derive(Clone, Debug)]
 pub(super) struct ClientResponse {
     pub(super) number: u64,
-    /// The log entry with the decision.
+    /// The log entry that determined the outcome.
     pub(super) log_id: LogId,
     pub(super) outcome: Outcome,
-    /// The open that a reclaim has got from the cluster.
+    /// For a reclaim, the open as it was found in the replicated state.
     pub(super) open: Option<OpenDescription>,
 }
 
@@ -71,11 +71,11 @@ pub(super) struct Shared {
     pub(super) answers: Mutex<Vec<ClientResponse>>,
 }
 
-/// An SMB server that is attached.
+/// A simulated SMB server that is attached to its sidecar.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Serving {
     pub(super) owner: Owner,
-    /// The end of its lease.
+    /// When the server's service lease expires.
     until: LeaseInstant,
 }
 
@@ -119,7 +119,7 @@ async fn serve(
     asked: &mut mpsc::UnboundedReceiver<ClientRequest>,
 ) {
     let mut serving: Option<Serving> = None;
-    // The requests for one share are handled one after another.
+    // Each share has a mutex, so that its requests are handled one at a time.
     let mut shares: BTreeMap<ShareName, Arc<tokio::sync::Mutex<()>>> = BTreeMap::new();
     loop {
         let until = serving.map(|serving| serving.until);
@@ -144,12 +144,14 @@ async fn serve(
                     }
                     _ => return,
                 };
-                // All simulated clocks of a machine show the same time, so the value needs no conversion.
+                // `until_ns` is on the monotonic clock, but can be used as a `LeaseInstant` directly, because
+                // both clocks show the same time in the simulation.
                 serving = Some(Serving { owner, until: LeaseInstant::from_ns(until_ns) });
                 *shared.serving.lock() = serving;
             }
             Some(request) = asked.recv() => {
-                // If that incarnation is no longer attached, the client has lost its connection.
+                // Drop the request if it is addressed to an incarnation of the server that is no longer
+                // attached. The client has lost its connection in that case.
                 let Ok(attached) = point.attached(request.server.incarnation.0) else { continue };
                 let share = Arc::clone(shares.entry(request.open.share.clone()).or_default());
                 let raft = Arc::clone(raft);
@@ -232,7 +234,8 @@ impl Handler {
         let changing = FileChanging { file, opens: vec![id], until_ns, changes_data: true, is_dirty };
         let announced = self.propose(Request::FileChanging(changing)).await?;
         let index = announced.0.index;
-        // From now on the data may be changed, so the other clients' caches count as stale.
+        // Respond as soon as the write is announced. A real server could change the data from this point on,
+        // and the response makes the simulator treat the other clients' caches as stale.
         self.respond(announced, None);
         self.raft.applied_through(index).await;
         let broken = |open: &Open| {

@@ -43,7 +43,7 @@ const LOST_ENTRIES_AWAITED_MS: u64 = 65_000;
 /// How long the simulated service manager waits before it restarts a process that has exited.
 const RESTART_AFTER_MS: u64 = 500;
 
-/// How long a node stays away after a clean shutdown.
+/// The range from which a node's downtime after a clean shutdown is chosen.
 const SHUT_DOWN_FOR_MS: Range<u64> = 1..5000;
 
 /// The advice in the error message of a node whose data directory is damaged.
@@ -60,16 +60,17 @@ const CLIENTS_EXTRA: usize = 3;
 /// seeds take the longest to run.
 const LONG_FAULTS_EVERY: u64 = 50;
 
-/// One in this many seeds uses the default timeout. The other seeds use the short timeout, so that more
-/// faults cause a failover.
+/// One in this many seeds uses the `default` timing profile. The other seeds use the `fast` profile, whose
+/// short timeouts make more faults cause a failover.
 const DEFAULT_PROFILE_EVERY: u64 = 3;
 
 /// How long all nodes must participate before the simulator assumes that they acknowledge entries early,
 /// without waiting for a sync.
 const ACKNOWLEDGED_EARLY_AFTER_MS: u64 = 3000;
 
-/// After one in this many faults, the simulator pauses until early acknowledgement is on again. Without these
-/// pauses, some node would nearly always be down.
+/// After one in this many faults, no new fault is injected until all nodes are back and acknowledge entries
+/// before syncing them. Without these pauses, some node would nearly always be down, and early
+/// acknowledgement would rarely be tested.
 const PAUSE_EVERY: u32 = 4;
 
 /// The choices for a cluster's maximum sync time, in milliseconds. With slow disks, nearly every crash
@@ -92,8 +93,8 @@ const WITHOUT_MEMORY_DIRS_EVERY: u32 = 5;
 /// simulation appends only a few hundred entries.
 const KEPT_ENTRIES: Range<u64> = 1..60;
 
-/// Size limits that the log exceeds during a simulation. The log file does not shrink, so from then on a node
-/// purges nearly all entries, even those that its peers need.
+/// Log size limits so low that a simulation exceeds them. A purge does not shrink the current log file, so
+/// once a node is over the limits it keeps purging nearly all entries, even those that its peers need.
 const SHORT_LOG: LogLimits = LogLimits { len: 8 * 1024, len_for_peers: 32 * 1024, ..LogLimits::DEFAULT };
 
 /// The in-memory file system that holds the data directories, if the host has it.
@@ -115,7 +116,8 @@ pub(super) struct World {
     setup: Setup,
     /// Whether entries are acknowledged before they are synced.
     acknowledges_early: bool,
-    /// What the extra clients open, if there are any.
+    /// The kind of open that the `CLIENTS_EXTRA` additional clients use, or `None` if this run has no such
+    /// clients.
     extra: Option<Opens>,
     clients: Clients,
     /// The scheduled repairs and other follow-ups of faults, by their time in milliseconds.
@@ -124,13 +126,15 @@ pub(super) struct World {
     digests: BTreeMap<u64, u64>,
     /// Whether a quorum may have lost entries that another node still has.
     majority_has_forgotten: bool,
-    /// Whether one disk may be the only one with committed entries, because nodes were shut down.
+    /// Whether the set of voters may have shrunk, as it does when nodes are shut down. A single disk may then
+    /// hold the only copy of committed entries.
     pub(super) may_have_fewer_voters: bool,
     /// How long the cluster may take to recover from the faults so far.
     settled_within_ms: u64,
-    /// What has happened, for the report of a violation.
+    /// A log of the simulation's events, which is printed if a check fails.
     events: Vec<String>,
-    /// A hash of everything that the simulator has seen.
+    /// A running hash of when each node applied which entry. It is used to check that two runs of a seed
+    /// behave identically.
     trace: u64,
     dir: TempDir,
     /// A violation that was detected between two checks. The next step reports it.
@@ -147,9 +151,9 @@ pub(super) struct Node {
     /// The process is paused until this time.
     pub(super) stopped_until_ms: u64,
     pub(super) data_dir: PathBuf,
-    /// A directory in the machine's memory.
+    /// The node's `memory_dir`, which is erased when the simulated machine loses power.
     memory_dir: PathBuf,
-    /// Whether the machine has lost power, and the node does not participate again yet.
+    /// Whether the machine has lost power, and the node has not finished recovering since.
     has_lost_power: bool,
     /// An old copy of the data directory.
     pub(super) copy: Option<PathBuf>,
@@ -200,7 +204,8 @@ impl World {
             (id, Node::new(machine, (1..=nodes).collect(), dir.path()))
         };
         let nodes: BTreeMap<_, _> = (1..=nodes).map(node).collect();
-        // The long faults test early acknowledgement, so they need a `memory_dir` and no persistent handles.
+        // Seeds with long faults are meant to test early acknowledgement. They therefore always get a
+        // `memory_dir`, and no clients with persistent handles, which would turn early acknowledgement off.
         let has_long_faults = seed.is_multiple_of(LONG_FAULTS_EVERY);
         let setup = Setup {
             nodes: nodes.len() as u64,
@@ -248,8 +253,9 @@ impl World {
         let mut is_after_pause = self.acknowledges_early;
         let mut next_ms = self.now_ms + if is_after_pause { ACKNOWLEDGED_EARLY_AFTER_MS } else { 0 };
         while self.now_ms < end_ms {
-            // Time the crash right after a write. At a random moment, a crash would hardly ever hit an
-            // unsynced lease break.
+            // If clients share a file, delay the crash until a write has just invalidated another client's
+            // cache. A crash at a random moment would hardly ever happen while a lease break is still
+            // unsynced.
             let follows_write = is_after_pause && self.extra == Some(Opens::CommonDurable);
             if self.now_ms >= next_ms && (!follows_write || self.clients.has_made_cache_stale) {
                 faults += 1;
@@ -381,8 +387,8 @@ impl World {
 
     /// Plans the restart of each node that has exited, and checks the state of each node that runs.
     fn check_nodes(&mut self) -> Result<(), Violation> {
-        // A node that exits as a non-member is not restarted. If it was wrong about its removal, a later
-        // check of the membership fails.
+        // Drop the nodes that exited because they believe that they were removed from the cluster. If a node
+        // was wrong about that, the later check of the membership fails.
         self.nodes.retain(|id, node| {
             let failure = node.process.as_ref().and_then(Process::failure);
             failure.is_none_or(|failure| failure != StartError::NoMember(*id).to_string())
@@ -521,9 +527,9 @@ impl World {
         if nodes().any(|node| node.forgot_at_ms.is_some()) && nodes().any(|node| node.machine.boot > 1) {
             self.settled_within_ms = SETTLE_TIMEOUT_MS + LOST_ENTRIES_AWAITED_MS;
         }
-        // Without a `memory_dir`, only synced entries are acknowledged, so a power failure normally loses
-        // nothing. A damaged log is the exception: only a running leader remembers which entries that log
-        // should have.
+        // Decide whether a power failure counts as losing entries. With a `memory_dir` it does, because
+        // entries are acknowledged before they are synced. It also counts if some node's log is damaged,
+        // because only a running leader remembers which entries that log should have.
         let memory_counts = self.setup.has_memory_dirs || nodes().any(|node| node.is_damaged);
         let forgetting =
             nodes().filter(|node| (node.has_lost_power && memory_counts) || node.forgot_at_ms.is_some());
@@ -536,12 +542,13 @@ impl World {
         }
     }
 
-    /// Stops the process of a node for a while.
+    /// Pauses a node's process for `for_ms`, as SIGSTOP would.
     pub(super) fn stop(&mut self, id: u64, for_ms: u64) {
         self.nodes.get_mut(&id).expect("it is one of them").stopped_until_ms = self.now_ms + for_ms;
     }
 
-    /// Keeps a copy of the data directory of a node that does not run, unless there is one already.
+    /// Copies the data directory of a stopped node, so that a later fault can restore the outdated copy. Does
+    /// nothing if a copy exists, or if the node has not yet recovered from losing its data.
     pub(super) fn copy(&mut self, id: u64) {
         let copy = self.dir.path().join(format!("{id}-copy-{}", self.now_ms));
         let node = self.nodes.get_mut(&id).expect("it is one of them");

@@ -47,7 +47,8 @@ struct SmbPeer {
     address: SocketAddr,
 }
 
-/// Keeps the reports current. Never returns.
+/// Periodically collects the status reports of all nodes, and tests the connections to the other file
+/// servers. Never returns.
 pub(crate) async fn run(parts: Arc<Parts>) {
     let exchange = async {
         loop {
@@ -100,12 +101,13 @@ impl Parts {
             let results = futures::future::join_all(tried).await;
             have_worked.extend(results.iter().filter(|(_, works)| *works).map(|(peer, _)| peer.address));
             if results.iter().any(|(_, works)| !works) {
-                // Wait for fresh reports. If the peer's `smbd` has simply stopped, the network is not to
-                // blame.
+                // A test connection has failed. Wait for fresh reports before blaming the network, because
+                // they may show that the peer's `smbd` has simply stopped.
                 sleep(2 * INTERVAL).await;
                 self.exchange_reports().await;
             }
-            // Retry soon after a failure, so that clients are never moved because of an outdated result.
+            // If a peer that used to be reachable has failed the test, repeat the test soon, so that clients
+            // are not moved because of an outdated result.
             let has_failed =
                 results.iter().any(|(peer, works)| !works && have_worked.contains(&peer.address));
             let pause = if has_failed { INTERVAL } else { REACH_INTERVAL * peers.len().max(1) as u32 };
@@ -125,8 +127,9 @@ impl Parts {
             let reaches = results.map(|(peer, works)| (peer.node_id, works)).collect();
             self.note_network(began_at, &reaches);
             self.smbd.rehearsals.own.send_modify(|own| own.reaches = reaches);
-            // End the pause early if a peer reports a new failure. The failure counts only once all peers
-            // have confirmed it, so this node should repeat its own test soon.
+            // Sleep until the next test, but wake early if the peers' addresses or the failures that they
+            // report change. A node counts as unreachable only once all its peers agree, so they need our
+            // result soon.
             let due_at = Instant::now() + pause;
             loop {
                 sleep(INTERVAL).await;
@@ -171,7 +174,7 @@ impl Parts {
             .collect()
     }
 
-    /// The nodes that a peer has failed to reach.
+    /// The nodes whose `smbd` at least one of our peers has failed to reach with its test connection.
     fn failures_of_peers(&self) -> BTreeSet<u64> {
         let peers = self.reports.current().of_nodes.into_iter().filter(|(node, _)| *node != self.raft.id());
         peers
@@ -181,8 +184,8 @@ impl Parts {
             .collect()
     }
 
-    /// Passes the relevant results from the nodes' reports to the public addresses, the rehearsals and
-    /// `clusterd`.
+    /// Passes results from the nodes' reports to the local components that act on them: the manager of the
+    /// public addresses, the takeover rehearsals and `clusterd`.
     fn pass_on_verdict(&self, verdict: &Verdict) {
         let here = self.raft.id().0;
         let Some(own) = verdict.nodes.iter().find(|node| node.node_id == here) else { return };
@@ -249,8 +252,8 @@ impl Parts {
         self.verdict_of(reports, &differences)
     }
 
-    /// The verdict without details about user accounts. It is given to callers with a node's certificate,
-    /// because such a caller may be a mere voter.
+    /// Computes the verdict, but omits details about user accounts. Callers that authenticate with a node
+    /// certificate get this version, because they may be voters, which file servers do not trust.
     pub(super) fn verdict_without_accounts(&self) -> Verdict {
         let Current { of_nodes: reports, differences } = self.reports.current();
         self.verdict_of(reports, &Vec::from_iter(differences.iter().map(super::privacy::without_accounts)))
@@ -361,7 +364,8 @@ impl Parts {
     }
 }
 
-/// The number of opens connected through a node. Includes a dead incarnation's opens until they are orphans.
+/// Counts the opens that are connected through a node. Opens of the node's dead incarnations are included
+/// until the failover has turned them into orphans.
 fn connected_through(state: &State, id: NodeId, node: &Node) -> usize {
     let incarnations = node.dead_incarnations.keys().chain([&node.incarnation]).collect::<BTreeSet<_>>();
     let held = incarnations.into_iter().map(|incarnation| Owner { node: id, incarnation: *incarnation });

@@ -22,8 +22,8 @@ use crate::config::Config;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long all records must have been tagged before this node starts to require tags. The delay allows for
-/// an untagged record that is still on its way into the log.
+/// How long the state must be free of records without authentication tags before this node starts to require
+/// tags. The delay allows for an untagged record that has been proposed but not yet committed.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
 
 /// The pause between two scans for untagged opens is this value times the number of opens. This limits the
@@ -42,7 +42,8 @@ pub(crate) fn authenticator(config: &Config) -> Arc<Authenticator> {
     authenticator
 }
 
-/// Reads the key and the marker file. If the key cannot be read, the authenticator keeps its previous key.
+/// Loads the file servers' key into `authenticator`, and makes it require authentication tags if the marker
+/// file for that exists. If the key cannot be read, the authenticator keeps its previous key.
 fn load(config: &Config, authenticator: &Authenticator) -> anyhow::Result<()> {
     let key =
         clusterd::Key::load(&config.key_file()).map(|key| authenticator.set_key(&key.secret_for_tags()));
@@ -63,7 +64,7 @@ pub(crate) fn watch(parts: &Arc<Parts>, stop: &CancellationToken) {
 
 struct KeyProbe {
     parts: Arc<Parts>,
-    /// When the last obstacle to requiring tags went away.
+    /// Since when it has been safe to require authentication tags, or `None` if it is not safe yet.
     ready_since: Option<Instant>,
     last_scan: Option<Scan>,
 }
@@ -130,14 +131,15 @@ impl KeyProbe {
             }
             None => format!("{:#}", self.require().err()?),
         };
-        // Warn even if all nodes claim to be file servers, because a voter could make that claim too.
+        // Warn even if the cluster appears to have no voters, because a malicious voter could claim to be a
+        // file server.
         Some(finding(
             Cost::Attention,
             format!("it still accepts records that a voter could have forged: {obstacle}"),
         ))
     }
 
-    /// Explains why tags cannot be required yet without risking handles.
+    /// Returns the reason why requiring authentication tags now could lose handles, or `None` if it is safe.
     fn obstacle(&self) -> Option<String> {
         let Parts { raft, reports, .. } = &*self.parts;
         if raft.timeouts().version() < ClusterVersion::REMEDIATION {
@@ -183,8 +185,8 @@ fn about_untagged<'a>(mut opens: impl Iterator<Item = &'a OpenDescription>) -> O
     opens.any(lacks_tag).then(|| finding(Cost::Protection, text))
 }
 
-/// Only Samba's opens need a tag. An SMB server that uses gRPC has no key, and Samba never takes over its
-/// opens.
+/// Whether an open should have an authentication tag but has none. Only Samba's opens need a tag: an SMB
+/// server that uses gRPC has no key, and Samba never takes over its opens.
 fn lacks_tag(open: &OpenDescription) -> bool {
     open.tag.is_empty() && samba::OpenImage::has_known_format(&open.image)
 }
@@ -192,14 +194,15 @@ fn lacks_tag(open: &OpenDescription) -> bool {
 /// Whether any record other than an open lacks its tag. The opens are checked separately, because there may
 /// be too many to scan while the state is locked.
 fn has_untagged_records(state: &State) -> bool {
-    // Consider only nodes that may write. A removed node's records stay forever, and a returning node renews
-    // its records before it serves.
+    // Check fence targets only for nodes that may still write to the storage. A removed node's untagged
+    // records stay forever and must not block the upgrade, and a returning node replaces its records before
+    // it serves.
     let may_write = |client: &statedb::StorageClient| {
         client.state == statedb::StorageState::Attached || client.awaits_fence()
     };
     let would_fence_fail = |target: &statedb::FenceTarget| {
-        // A session can have both an old untagged record and a new tagged record. One tagged record is
-        // enough.
+        // A CephFS session can have both an old untagged record and a new tagged one. It can be fenced as
+        // long as one of its records is tagged, so group the records by session id.
         let sessions = Vec::from_iter(&target.sessions);
         let mut by_id = sessions.chunk_by(|one, next| one.id == next.id);
         target.machine.as_ref().is_none_or(|machine| machine.tag.is_empty())

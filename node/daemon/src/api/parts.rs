@@ -135,12 +135,12 @@ impl Parts {
     }
 }
 
-/// The numbers of opens by durability and state.
+/// Counts the opens, and returns one gauge for each combination of durability and state.
 fn count(opens: &CopiedOpens) -> Family<[(&'static str, &'static str); 2], Gauge> {
     const DURABILITIES: [&str; 4] = ["durable-v1", "durable-v2", "resilient", "persistent"];
     const STATES: [&str; 3] = ["connected", "disconnected", "orphan"];
 
-    // Alerts need every series to exist, even with a count of zero.
+    // Start every series at zero, because alert rules need a series to exist even if it has no opens.
     let series = DURABILITIES.into_iter().flat_map(|durability| STATES.map(|state| (durability, state)));
     let mut counts: BTreeMap<_, i64> = series.map(|series| (series, 0)).collect();
     for open in opens.iter() {

@@ -19,8 +19,9 @@ const PURPOSE: &str = "the proof of a file server";
 const ACCOUNTS_DIFFER: &str =
     "the users or passwords of the file servers differ: `holdfast status` on a file server names them";
 
-/// The sender and the receiver of a message. A proof is valid for only one route, and TLS authenticates the
-/// sender, so no other node can replay the proof.
+/// The sender and the receiver of a message. A file server proves that it has the shared key by computing an
+/// authentication tag over these two ids. Since TLS verifies who the sender is, no other node can replay that
+/// proof.
 #[derive(Clone, Copy)]
 struct Route {
     from: NodeId,
@@ -53,8 +54,8 @@ impl Parts {
             let key_proof = Route { from: here, to: peer }.proof(authenticator);
             return NodeReport { key_proof, ..self.report(request.facts_version) };
         }
-        // Give the reduced facts a different version number, so that the peer fetches the full facts as soon
-        // as it has the key.
+        // The peer lacks the file servers' key, so it gets a report without account data. Invert the version
+        // number of that data, so that the peer's cached copy counts as outdated once the peer has the key.
         let mut report = self.report(request.facts_version.map(|known| !known));
         report.facts_version = !report.facts_version;
         drop_accounts(&mut report.facts);
@@ -87,7 +88,8 @@ fn drop_accounts(facts: &mut Vec<Facts>) {
     facts.retain(|kind| !is_about_accounts(&kind.what));
 }
 
-/// Removes the details about accounts from a difference, for a node that does not have the key.
+/// Copies a reported difference between nodes, replacing any details about user accounts with a generic
+/// message. The copy is safe to show to a node that lacks the file servers' key.
 pub(super) fn without_accounts(difference: &Difference) -> Difference {
     let mut difference = difference.clone();
     if is_about_accounts(&difference.kind) {

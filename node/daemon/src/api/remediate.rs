@@ -45,14 +45,15 @@ impl Parts {
         }
     }
 
-    /// Returns the next remedy that this node should propose. Followers call this too, so that their `ages`
-    /// are up to date if they become the leader.
+    /// Returns the next remedy that this node should propose. Raft followers call this too, so that their
+    /// timers in `ages` are up to date if they become the leader.
     fn decide(&self, ages: &mut Ages) -> Option<Remedy> {
         let replica = &self.smbd.replica;
         let verdict = self.verdict();
         let reports = self.reports_for_remediation(&verdict);
         let known = replica.read(|state| Vec::from_iter(state.nodes().map(|(id, _)| id)));
-        // Without a quorum, no node counts as silent, because this node may be the one that is cut off.
+        // Collect the nodes that have stopped responding. If we have no quorum, leave the set empty, because
+        // it may be this node that is cut off from the network.
         let silent =
             known.into_iter().filter(|id| verdict.has_quorum && self.is_silent(*id, &verdict)).collect();
         let working = verdict.nodes.iter().filter(|node| node.votes).map(|node| NodeId(node.node_id));
@@ -82,8 +83,8 @@ impl Parts {
             let age = if id == self.raft.id() { Duration::ZERO } else { self.reports.age(id) };
             let report = Report {
                 checks: report.checks.iter().filter_map(|check| Check::of_report(check, age)).collect(),
-                // A server without a shim does not report its number of clients, so use the number of opens
-                // instead.
+                // An SMB server other than Samba does not report how many clients it has, so use its number
+                // of opens as an estimate.
                 clients: if report.has_samba { report.clients } else { node.opens },
                 has_connections: report.has_connections || !report.has_samba,
                 has_stuck_processes: report.has_stuck_processes,

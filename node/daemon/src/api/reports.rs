@@ -13,14 +13,16 @@ use statedb::NodeId;
 use support::os;
 use verdict::facts::{self, Difference};
 
-/// A report expires at this age. The next report is due within 1 s, and may take 1 s to arrive.
+/// A node's report is ignored once it is this old. Normally it is replaced sooner: the next report is
+/// requested within 1 s, and takes at most 1 s to arrive.
 const AGE_MAX: Duration = Duration::from_secs(3);
 
 /// How many response times are kept for each peer. The median is reported, so a single slow response has no
 /// effect.
 const RESPONSE_TIMES: usize = 9;
 
-/// How long a difference between shares is tolerated while the nodes read `smb.conf` again.
+/// When a share's configuration differs between nodes, we wait up to this long for all nodes to reread
+/// `smb.conf` before we treat the difference as real.
 const READING_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The newest report that this node has received from each node.
@@ -37,21 +39,22 @@ pub(crate) struct Reports {
 struct Known {
     of_nodes: BTreeMap<NodeId, Received>,
     differences: Arc<[Difference]>,
-    /// Since when each share has been configured differently on the nodes.
+    /// For each share whose configuration differs between nodes, the time at which we first noticed that.
     differing_since: BTreeMap<String, Instant>,
 }
 
-/// A report from a node. Its facts are stored separately, so that they can be reused for later reports.
+/// A report that was received from a node. Its facts (the values that nodes compare with each other) are kept
+/// in a separate field, because later reports omit them unless they have changed.
 #[derive(Clone, Debug)]
 pub(super) struct Received {
     pub(super) report: NodeReport,
-    /// See `NodeStatus.clock_ahead_ms`.
+    /// How far the sender's clock is ahead of ours, in milliseconds. It is negative if that clock is behind.
     pub(super) clock_ahead_ms: i64,
     asked_at: Instant,
     facts: Arc<[Facts]>,
 }
 
-/// The result of [`Reports::current`].
+/// The unexpired report of each node, and the differences between the nodes.
 pub(super) struct Current {
     pub(super) of_nodes: BTreeMap<NodeId, Received>,
     pub(super) differences: Arc<[Difference]>,
@@ -97,7 +100,8 @@ impl Reports {
         *self.known.lock() = Known { of_nodes, differences, differing_since };
     }
 
-    /// Whether the shares may differ only because the nodes have read `smb.conf` at different times.
+    /// Whether it is too early to report that a share's configuration differs between nodes. That is the case
+    /// while the difference is recent, and some node has not reread `smb.conf` since it appeared.
     pub(super) fn awaits_readings(&self) -> bool {
         let known = self.known.lock();
         let Some(lasted) = known.differing_since.values().map(Instant::elapsed).max() else { return false };
@@ -119,7 +123,7 @@ impl Reports {
         times.push_back(time);
     }
 
-    /// See `NodeStatus.response_ms`.
+    /// Returns the median of the times that `node` took to answer our recent requests for its report.
     pub(super) fn response_time(&self, node: NodeId) -> Duration {
         let mut times = Vec::from(self.response_times.lock().get(&node).cloned().unwrap_or_default());
         times.sort_unstable();

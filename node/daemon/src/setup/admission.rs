@@ -79,7 +79,8 @@ pub(crate) async fn run(parts: Arc<Parts>, mut calls: mpsc::Receiver<Call>) {
             let refusal = |error: anyhow::Error| {
                 error.downcast().unwrap_or_else(|error| Refusal::Final(format!("{error:#}")))
             };
-            // If the machine has disconnected, it will repeat its request.
+            // Ignore a failure to respond. If the joining machine has disconnected, it can repeat its
+            // request.
             let _ = respond.send(Response(admission.admit(request).await.map_err(refusal)));
         }
     }
@@ -111,8 +112,8 @@ impl Admission {
             return Ok(());
         }
         self.blocking(move |config| {
-            // Read the file again and keep this node's own entry, because an administrator may have changed
-            // its address for the next start.
+            // Reread `node.toml` and preserve this node's own entry. An administrator may have edited the
+            // address in that entry, to take effect when the sidecar next starts.
             let old = NodeFile::load(&config.path)?.context("the file is missing")?;
             let own = old.nodes.iter().find(|node| node.id == old.id).context("it lacks this node")?;
             let new = NodeFile {
@@ -249,8 +250,9 @@ impl Admission {
     }
 }
 
-/// Whether all initial settings, including the cluster version, have reached the replicated state. The
-/// expected nodes must not be added earlier, because the version cannot be raised while a member is absent.
+/// Whether all initial settings, including the cluster version, have reached the replicated state. We wait
+/// for this before adding members for machines that have yet to join, because the version cannot be raised
+/// while any member is absent.
 fn has_initial_settings(state: &State, config: &Config) -> bool {
     let proposes_addresses = config.samba.is_some() && !config.cluster.public_addresses.is_empty();
     state.has_remediation() && (!proposes_addresses || state.address_list().is_some())
@@ -263,7 +265,8 @@ fn refusal_of(status: Status) -> Refusal {
     }
 }
 
-/// Builds the list of nodes for the `node.toml` of `own`. Fails if a sidecar would reject that list.
+/// Builds the node list for a `node.toml` from the current members. `own` is the entry of the node that the
+/// file is for. Fails if the list is invalid, because a sidecar could not start with it.
 fn nodes_with(members: &Members, own: Peer) -> anyhow::Result<Vec<Peer>> {
     let mut nodes = Vec::from_iter(members.entries().filter(|node| node.id != own.id));
     nodes.push(own);

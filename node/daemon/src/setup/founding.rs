@@ -91,8 +91,8 @@ pub struct Founding {
     /// The configuration to write. It is `None` if the administrator has provided the file.
     text: Option<String>,
     node_file: NodeFile,
-    /// Files left by an interrupted attempt. They are moved aside rather than deleted, because they may
-    /// contain keys.
+    /// Files that an interrupted `holdfast init` has left behind. They will be renamed rather than deleted,
+    /// because they may contain keys.
     leftovers: Vec<PathBuf>,
 }
 
@@ -199,8 +199,8 @@ pub fn begin(path: &Path, site: &Site) -> anyhow::Result<()> {
     write(&note(path), site.encode_to_vec(), Readers::Owner)
 }
 
-/// Returns the site that was passed to [`begin`] if the setup was interrupted, that is, if the node's files
-/// are written but [`finish`] has not been called.
+/// Detects an interrupted setup, in which the node's files were written but [`finish`] was never called.
+/// Returns the `Site` that was passed to [`begin`], or `None` if there is no such setup to resume.
 ///
 /// # Errors
 ///

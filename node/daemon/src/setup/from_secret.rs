@@ -62,20 +62,20 @@ impl Secret {
 /// preserved.
 #[derive(Debug)]
 pub struct Settings {
-    /// `[cluster] name`
+    /// The name of the cluster, which is written to `[cluster] name`.
     pub cluster: String,
     /// The topology, which determines whether there is a `[samba.clusterd]` section.
     pub topology: Topology,
-    /// The value for `[storage] kind`. `None` leaves an existing section unchanged, because the shares may
-    /// not be known yet.
+    /// The kind of storage, which is written to `[storage] kind`. It may be `None` merely because the shares
+    /// are not known yet, so `None` leaves an existing `[storage]` section unchanged.
     pub storage: Option<StorageKind>,
-    /// `[node] listen`
+    /// The address on which the sidecar listens, which is written to `[node] listen`.
     pub listen: SocketAddr,
-    /// `[node] http`
+    /// The address for health checks and metrics, which is written to `[node] http`.
     pub http: SocketAddr,
-    /// `[node] log`
+    /// The log filter, which is written to `[node] log`.
     pub log: String,
-    /// `[samba] smbd`
+    /// The path of the `smbd` program, which is written to `[samba] smbd`.
     pub smbd: PathBuf,
 }
 
@@ -87,7 +87,8 @@ pub struct Volume {
 }
 
 impl Volume {
-    /// Locks the directory, and writes the keys. The secret may change until the node is a member.
+    /// Locks the directory, and writes the keys that are derived from `secret`. Once the node has joined a
+    /// cluster, the existing keys are kept, and `secret` must match them.
     ///
     /// # Errors
     ///
@@ -215,7 +216,8 @@ impl Volume {
         Ok(note.map(|note| note.parse().map_or(OwnDrain::Requested, OwnDrain::Committed)))
     }
 
-    /// Stores the value that [`Self::own_drain`] will return.
+    /// Records in a marker file that this node has requested its own drain, so that [`Self::own_drain`] can
+    /// find the drain after a restart. `None` removes the file.
     ///
     /// # Errors
     ///

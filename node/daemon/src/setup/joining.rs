@@ -32,7 +32,8 @@ pub struct Joined {
     pub config: Config,
     /// The properties of the cluster that this node's `smb.conf` has to match.
     pub site: Site,
-    /// Whether the machine has kept an existing configuration that differs from the admitting node's.
+    /// Whether this machine already had a configuration file, which was kept even though it differs from the
+    /// file that the cluster sent.
     pub has_other_configuration: bool,
 }
 
@@ -196,8 +197,8 @@ fn store_key(config: &Config, grant: &Grant) -> anyhow::Result<()> {
         "{} is not the key of this cluster: move it away, and repeat the command",
         path.display()
     );
-    // Write the marker before the key. A member that has the key does not ask again, so in the opposite order
-    // an interruption could leave it without the marker.
+    // Write the `key.required` marker before the key file. A node that has the key never fetches it again, so
+    // in the opposite order, a crash between the two writes would leave the marker missing for good.
     if grant.is_key_required {
         write(&config.key_required_file(), "", Readers::All)?;
     }

@@ -45,7 +45,8 @@ impl fmt::Display for Line {
     }
 }
 
-/// Returns the lines that `conf` lacks. If `ctdb_serves` is set, the clustering options are left as they are.
+/// Returns the lines that Holdfast needs in `smb.conf` but that `conf` lacks. `ctdb_serves` means that Samba
+/// still uses CTDB, in which case no clustering options are returned.
 #[must_use]
 pub fn missing(
     samba: &SambaConfig,

@@ -113,7 +113,8 @@ fn the_moves_for_a_fault_that_follows_the_clients_die_down() {
     });
 }
 
-/// The assertions of this test are in [`Run::tick`], which checks every step.
+/// Injects a random mixture of faults. The assertions are in [`Run::tick`], which checks each remediation
+/// step as it is taken.
 #[test]
 fn no_mixture_of_faults_costs_the_quorum_or_moves_clients_without_cause() {
     for_each_seed(|run| {
@@ -125,7 +126,7 @@ fn no_mixture_of_faults_costs_the_quorum_or_moves_clients_without_cause() {
                 5 | 6 => run.world.machine(server).faults.clear(),
                 7 => run.world.end_smbd(server),
                 8 => run.kill_a_machine(),
-                // Simulate a leader whose sidecar has just started.
+                // Reset the remediation timers, as if the leader's sidecar had just restarted.
                 9 => run.world.ages = Ages::default(),
                 10 if run.world.state.is_service_up(server) && !run.world.state.is_drained(server) => {
                     run.world.machine(server).clients += 1;

@@ -49,7 +49,7 @@ pub(super) struct Machine {
     pub(super) is_standby: bool,
     /// Whether the writes of this machine's `smbd` never complete, even though the probes succeed.
     pub(super) has_slow_writes: bool,
-    /// The pause between two attempts of a probe that is not suspected of a fault.
+    /// The pause between two runs of a probe, as long as that probe has found no fault on any node.
     pub(super) probe_interval: Duration,
     /// Whether the machine is too busy to run any probe.
     pub(super) is_busy: bool,
@@ -76,7 +76,7 @@ pub(super) struct World {
     pub(super) machines: BTreeMap<NodeId, Machine>,
     pub(super) fence: Fence,
     pub(super) following: Option<Following>,
-    /// The leader's timers.
+    /// The timers with which the simulated leader measures how long each condition has lasted.
     pub(super) ages: Ages,
     origin: Instant,
     cluster_time: Duration,
@@ -298,8 +298,8 @@ impl World {
         probes.extend(self.machines[&id].tried_at.keys().cloned());
         for probe in probes {
             let machine = &self.machines[&id];
-            // Run suspect probes more often. A real sidecar also probes at least every two seconds while any
-            // node has a fault.
+            // Run a probe more often while it is failing on any node. This mirrors a real sidecar, which then
+            // probes at least every two seconds.
             let interval = match &*machine.checks.suspects.borrow() {
                 suspects if suspects.new.contains(&probe) => Duration::ZERO,
                 suspects if suspects.all.contains(&probe) => machine.probe_interval.min(4 * TICK),

@@ -1,8 +1,9 @@
-//! Probes for the things that a rehearsal cannot try. For example, a real logon would need a password, and a
-//! newly installed `smbd` is not running yet.
+//! Periodic probes for problems that a rehearsal (the dry run of a takeover) cannot detect. For example, a
+//! rehearsal has no password to log on with, and cannot test an `smbd` that is installed but not yet running.
 //!
-//! The probes also report settings from `smb.conf` as *facts*, which the nodes compare. If a rehearsal
-//! exercises a setting, a difference between nodes is not a fault: it only suggests why a rehearsal failed.
+//! The probes also report settings from `smb.conf` as *facts*, which the nodes compare. For a setting that
+//! rehearsals already test, a difference between nodes is only informational, and helps to explain a failed
+//! rehearsal.
 
 mod domain;
 mod empty_server;
@@ -116,8 +117,8 @@ pub(crate) fn start(samba: &SambaConfig, shares: &Arc<Shares>, context: &Context
     let replica = context.replica.clone();
     survey.start(Topic::SmbConf, INTERVAL, stop, move || {
         let mut found = options(&of_options, has_dfs, daemon, &at_start, replica.authenticator());
-        // A restarted sidecar begins with saved options, and so has not noticed whether `smb.conf` is
-        // missing. Check that here until the file has been read.
+        // Until `smb.conf` has been read in full, check here that it exists. A restarted sidecar begins with
+        // a saved copy of the options, so it would not otherwise notice that the file is missing.
         if !of_options.is_complete() {
             found.findings.extend(startup::why_missing(&smb_conf, &run_dir));
         }
@@ -347,9 +348,9 @@ impl Sids {
         let changed_at =
             || files.each_ref().map(|file| fs::metadata(file).and_then(|metadata| metadata.modified()).ok());
         let now @ [smb_conf, secrets, ..] = changed_at();
-        // The SIDs are not read under CTDB, where all nodes share one database. Nor are they read if a file
-        // is missing: its storage may be on another node, and Samba's tools would create the file with a new
-        // SID.
+        // Skip reading the SIDs in a Samba cluster, where all nodes share them anyway. Also skip it if
+        // `smb.conf` or `secrets.tdb` is missing. The files may be on storage that another node has mounted,
+        // and Samba's tools would create a new `secrets.tdb` with a different SID.
         let is_absent = config.clustering.is_some() || smb_conf.is_none() || secrets.is_none();
         let is_current = |last: &SidReading| {
             last.files_changed_at == now
@@ -373,8 +374,8 @@ impl Sids {
     }
 
     fn facts(&self, config: &samba::config::SambaConfig) -> Result<Vec<Facts>, CommandError> {
-        // Domain members compare the domain SID instead of the machine SID, which they use only as the prefix
-        // of local users' SIDs.
+        // A domain member reports the domain SID for comparison between nodes. Its machine SID may differ,
+        // because that is used only as the prefix of local users' SIDs.
         let mut facts = vec![match config.domain.is_some() {
             true => DOMAIN_SID.facts([("", self.tools.domain_sid()?)]),
             false => MACHINE_SID.facts([("", self.tools.machine_sid()?)]),

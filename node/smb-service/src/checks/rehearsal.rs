@@ -75,12 +75,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A step that takes this long is considered hung, and counts as failed.
 const HANGS_AFTER: Duration = Duration::from_secs(10);
 
-/// No job is started while this many processes hang. The limit is doubled for shares that have clients on
-/// this node.
+/// No new rehearsal job is started while this many `smbd` processes are stuck in earlier jobs. The limit is
+/// doubled for jobs that test a share with clients on this node.
 const HANGING_MAX: usize = 4;
 
-/// After a routine job, wait this many times its CPU time, but at most [`PAUSE_MAX`]. This limits the
-/// rehearsals of shares and of handles to 0.25 % of a core each.
+/// After a non-urgent job, the next one is delayed by the job's CPU time multiplied by this factor, up to
+/// [`PAUSE_MAX`]. This limits share rehearsals and handle rehearsals to 0.25 % of a core each.
 const PAUSE_FACTOR: u32 = 400;
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
@@ -96,7 +96,7 @@ pub struct Site {
     pub has_dfs: bool,
     /// Whether `[storage]` says that the storage is mounted on all nodes at once.
     pub shares_storage: bool,
-    /// The file in which the last known root of each share is saved.
+    /// The file that stores the identity of each share's root directory across restarts.
     pub roots: PathBuf,
 }
 
@@ -116,8 +116,8 @@ pub(crate) async fn run(registrar: Arc<Registrar>, site: Site) {
     loop {
         if !context.replica.read(State::protects) {
             context.replica.until(State::protects).await;
-            // When observe mode ends, the clients that are already connected have to pass the gate, which may
-            // hold them for a while. Let their requests finish before the first rehearsal.
+            // Observe mode has just ended. The clients that are already connected must now be admitted to
+            // their shares, which can take a while. Let their requests finish before the first rehearsal.
             sleep(INTERVAL / 2).await;
             while context.requests.age() > POLL_INTERVAL {
                 sleep(POLL_INTERVAL).await;
@@ -167,8 +167,9 @@ struct Rehearser<'a> {
     /// When the next routine job of each kind may begin.
     shares_due_at: Instant,
     handles_due_at: Instant,
-    /// Whether the last round ran out of time on share jobs, as happens if a VFS module takes seconds to
-    /// leave a share. The next round then skips routine share jobs, so that the handles get their turn.
+    /// Whether the last round was cut short after it had begun to rehearse shares, as happens if a VFS module
+    /// takes seconds to disconnect. If so, the next round skips non-urgent share jobs to leave time for
+    /// rehearsing handles.
     was_cut_short: bool,
     /// When each node was first found to be unreachable.
     silent: BTreeMap<statedb::NodeId, Instant>,
@@ -177,7 +178,7 @@ struct Rehearser<'a> {
     has_databases: bool,
 }
 
-/// A job's place in a round. Jobs are sorted by these fields, from the first to the last.
+/// The sort key that determines the order of the jobs in a rehearsal round. Earlier fields take precedence.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Position {
     is_handle: bool,
@@ -186,7 +187,7 @@ struct Position {
     tried_at: Instant,
 }
 
-/// The processes whose jobs have not returned.
+/// Tracks the `smbd` processes that are stuck in a rehearsal job.
 #[derive(Default)]
 struct Hanging {
     processes: BTreeMap<Key, Process>,
@@ -203,9 +204,9 @@ impl Hanging {
         self.processes.contains_key(key) || self.processes.len() >= max
     }
 
-    /// Removes and returns the jobs that can be retried, because their process has answered or the mounts
-    /// have changed. A retry after a change of mounts may leave yet another process hanging, so it uses
-    /// exponential backoff.
+    /// Removes and returns the hung jobs that can be retried, because their process has finally answered or
+    /// the mounts have changed. Retries after a mount change use exponential backoff, because each of them
+    /// may leave another process stuck.
     fn take_retries(&mut self, mounts: &Mounts) -> Vec<Key> {
         let backoff = HANGS_AFTER.saturating_mul(2_u32.saturating_pow(self.retries));
         let has_new_mounts = !self.processes.is_empty()
@@ -270,8 +271,9 @@ impl Rehearser<'_> {
                 Err(why) => {
                     self.reach.has_failed();
                     let hangs = matches!(why, Unreached::Silent);
-                    // Unless `smbd` hangs, report only the second failure in a row. The second attempt uses a
-                    // different source address, which `smbd` may accept.
+                    // Report a hang immediately, but any other failure only if it happens twice in a row. The
+                    // second attempt connects from a different source address, which `hosts allow` may
+                    // permit.
                     let is_confirmed = has_failed || hangs;
                     has_failed = true;
                     if is_confirmed && Instant::now() >= counts_at {
@@ -295,12 +297,14 @@ impl Rehearser<'_> {
             // These failures concern only the sidecar's own connection. Real clients may well be served.
             Unreached::Denied(_) | Unreached::Untried(_) => (Works, Unspecified),
             Unreached::Silent if is_excused => (Works, Unspecified),
-            // These are the symptoms of running out of processes, file descriptors, memory or CPU time.
+            // An `smbd` that does not answer, or that closes the connection, has probably run out of
+            // processes, file descriptors, memory or CPU time.
             Unreached::Silent | Unreached::Closed(_) => (Works, Overloaded),
             // Another node can connect, so a firewall may be blocking only local connections.
             Unreached::Blocked(..) if rehearsals.of_cluster.borrow().is_reached => (Works, Unspecified),
-            // The main process is stopped and no client is left, so this node serves nobody. This happens
-            // when all of `smbd` is stopped, and the self-fence kills the clients' processes.
+            // The main `smbd` process is suspended and no client is left, so this node serves nobody. This
+            // happens if all `smbd` processes get SIGSTOP, after which the self-fence timer kills those that
+            // have clients.
             Unreached::Stopped if !self.plan.has_clients() => (Works, Fails),
             Unreached::Stopped | Unreached::Blocked(..) | Unreached::Other(_) => (Works, RefusesNewcomers),
         };
@@ -368,8 +372,8 @@ impl Rehearser<'_> {
         }
     }
 
-    /// Whether another node has died recently. Its locks may then make a step hang through no fault of this
-    /// node.
+    /// Whether a hanging rehearsal should be tolerated because another node has died recently. The dead
+    /// node's locks can block the storage for a while, through no fault of this node.
     fn may_wait(&mut self) -> bool {
         let replica = &self.context.replica;
         let others = replica.read(|state| Vec::from_iter(state.nodes().map(|(node, _)| node)));
@@ -445,12 +449,12 @@ impl Rehearser<'_> {
         takes_jobs
     }
 
-    /// Checks what a reclaim needs apart from `smbd`, such as a route to the client, and describes the first
-    /// problem.
+    /// Checks the prerequisites for a reclaim that `smbd` does not test itself, such as a network route to
+    /// the client. Returns a description of the first problem.
     fn other_failure(&mut self) -> Option<String> {
-        // Check the route to the client of an arbitrary open, as well as to the clients of rehearsed handles.
-        // The serving node has no handles to rehearse, but still has to learn which link leads to the
-        // clients.
+        // Check the routes to the clients of the rehearsed handles, and to the client of one arbitrary open.
+        // The extra client matters on a node that holds all handles itself and so rehearses none: the route
+        // lookup is how that node learns which network link leads to its clients.
         let first = |state: &State| state.opens().next().map(|open| open.description.client_address.clone());
         let any = self.context.replica.read(first);
         let sampled =
@@ -520,7 +524,8 @@ impl Rehearser<'_> {
             if !is_urgent && *due_at > next_round_at {
                 continue;
             }
-            // Wait only briefly between jobs, because the process may be slow to leave the previous share.
+            // Wait for the process to ask for a job. After the first job, use a short timeout, so that the
+            // round ends instead of stalling if the process is slow to disconnect from the previous share.
             let request = timeout(if is_first { HANGS_AFTER } else { POLL_INTERVAL }, process.next()).await;
             let has_time = is_first || round_at.elapsed() < INTERVAL;
             let Some((None, reply)) = request.ok().flatten().filter(|_| has_time) else {

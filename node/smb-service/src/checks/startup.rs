@@ -31,7 +31,8 @@ const MISSING_INTERVAL: Duration = Duration::from_millis(500);
 /// runs `testparm`.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How long a running `smbd` keeps its lease while a restarted sidecar cannot serve it.
+/// If a restarted sidecar keeps failing to initialise for this long, it ends the service lease of the running
+/// `smbd`, so that another node can take over.
 const LEASE_KEPT_FOR: Duration = Duration::from_secs(3);
 
 /// Retries `prepare` until it succeeds, and reports the current failure in the node's status.

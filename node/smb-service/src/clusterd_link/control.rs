@@ -135,7 +135,8 @@ impl Clusterd {
         }
     }
 
-    /// Records a status report from `clusterd`. Returns the overview if `clusterd` needs a new one.
+    /// Records a status report from `clusterd`. Returns an overview of the cluster's nodes to send back, if
+    /// `clusterd` needs one and it has changed since it was last sent.
     fn note_status(&self, status: pb::Status, sent: &mut Option<Sent>) -> Option<pb::Overview> {
         let sent = sent.get_or_insert_with(|| Sent { status: status.clone(), ..Sent::default() });
         sent.status.key_id.clone_from(&status.key_id);
@@ -166,8 +167,8 @@ impl Clusterd {
         }
         sent.revision = Some(cluster.revision);
         sent.addresses.clone_from(&addresses);
-        // Update the shared page before sending the new membership view. The view lets `smbd` take over a
-        // dead node's records, so `smbd` must already know that orphans may be missing from them.
+        // Before sending the new membership, use the shared page to warn `smbd` that a dead node's opens may
+        // be missing from Samba's records. Once `clusterd` has the update, `smbd` can access those records.
         self.show_deaths(state);
         let public_addresses = public.iter().map(|entry| entry.address.to_string()).collect();
         sent.public_addresses = public;

@@ -16,7 +16,8 @@ struct Expulsion {
     reason: &'static str,
 }
 
-/// How much longer than `node_down_after` a member may be silent, or behind with its changes.
+/// The extra time, beyond `node_down_after`, before a `clusterd` is expelled for not responding (`silent`) or
+/// for lagging in applying changes (`behind`).
 struct Grace {
     silent: Duration,
     behind: Duration,
@@ -85,8 +86,8 @@ impl Clusterd {
     fn grace_for(&self, state: &State, status: &pb::Status, node: NodeId) -> Option<Grace> {
         let here = self.replica.id();
         if state.databases().cluster().member(here).is_none() {
-            // This node is not a member yet, so it may expel a member only if that member's node is dead.
-            // Otherwise the member's own sidecar decides.
+            // Our own `clusterd` has not joined yet, so we may expel a member only if its whole node is dead.
+            // If that node is alive, we leave the decision to its sidecar.
             let is_dead = !state.is_service_up(node) && !self.replica.is_reachable(node);
             return is_dead.then_some(Grace { silent: SILENT_GRACE, behind: BEHIND_GRACE });
         }

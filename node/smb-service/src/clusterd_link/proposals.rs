@@ -59,8 +59,9 @@ async fn apply(replica: &Replica, change: DatabaseChange) -> Result<(), String> 
 /// Commits a transaction that is too large for one log entry. Also returns `Ok` if the transaction can no
 /// longer be committed, so the caller has to look up the result in the replicated state.
 async fn commit_in_parts(replica: &Replica, member: Instance, own: &Transaction) -> Result<(), String> {
-    /// The maximum number of attempts to stage the first part. An attempt can lose the race against another
-    /// transaction, so it is retried. A permanent refusal looks the same, so the retries are limited.
+    /// How many times we try to submit the first part of the transaction. An attempt can lose a race with
+    /// another transaction, so it is worth retrying. We cannot tell that from a permanent refusal, so the
+    /// retries need a limit.
     const BEGINNINGS_MAX: usize = 8;
     let stage = |rows: &[SealedRow], missing: usize, sequence| {
         let part = Transaction { database: own.database.clone(), sequence, id: own.id, rows: rows.to_vec() };
@@ -82,7 +83,8 @@ async fn commit_in_parts(replica: &Replica, member: Instance, own: &Transaction)
         };
         let part = first_part(&own.rows[own.rows.len() - missing..]);
         if let Err(error) = stage(part, missing, own.sequence).await {
-            // Free the staging area by sending a part with an invalid sequence number.
+            // This part was refused, so abort the transaction. Sending an empty part with the invalid
+            // sequence number 0 makes the state machine discard the parts that it has collected so far.
             return stage(&[], missing, 0).await.and(Err(error));
         }
     }
@@ -90,11 +92,12 @@ async fn commit_in_parts(replica: &Replica, member: Instance, own: &Transaction)
 
 /// The next step in committing a transaction in parts.
 enum Step {
-    /// The staging area is free for the first part.
+    /// No transaction is partly submitted, so the first part of ours can be sent.
     Begin,
     /// The transaction is partly staged, and this many rows are still missing.
     Continue { missing: usize },
-    /// Another transaction occupies the staging area. Each further log entry clears some of its rows.
+    /// The replicated state still holds parts of another transaction, which must be discarded first. Each log
+    /// entry that we propose discards some of its rows.
     ClearOther,
     /// The transaction is committed, or can no longer be committed.
     Stop,
@@ -107,7 +110,8 @@ fn next_step(state: &State, node: NodeId, member: Instance, own: &Transaction) -
     }
     let newest = state.databases().newest().get(&own.database);
     match &cluster.staged {
-        // Continue even after a conflict, because the next part then frees the staging area.
+        // Our transaction is partly staged. Send the next part even if a conflicting transaction has been
+        // committed meanwhile, because that makes the state machine discard our staged rows.
         Some(staged) if staged.id == own.id => match staged.writer.map_or(0, |_| staged.missing) {
             0 => Step::Stop,
             missing => Step::Continue { missing: own.rows.len().min(missing as usize) },

@@ -9,16 +9,18 @@ use statedb::{DurableFileId, ShareName};
 use support::checks::{Demand, Probe};
 use tokio::sync::{mpsc, oneshot, watch};
 
-/// The result that a process sent in a [`shim_protocol::Request::Rehearse`], and the channel for the reply.
-/// If the channel is dropped, the process gets `Proceed`.
+/// A [`shim_protocol::Request::Rehearse`] from an `smbd` process. It consists of a job's result (`None` if
+/// the process is asking for a job) and the channel for the reply. Dropping the channel replies with
+/// `Proceed`.
 pub(crate) type RehearsalRequest = (Option<Rehearsed>, oneshot::Sender<Reply>);
 
 /// Routes `Rehearse` requests to the rehearsal task. They come from the `smbd` processes that serve the
 /// sidecar's own SMB connections.
 #[derive(Debug, Default)]
 pub struct Rehearsals {
-    /// The expected processes, keyed by the source address of their connection. The port alone is not enough,
-    /// because any local user can connect from the same port on another loopback address.
+    /// The `smbd` processes that may send rehearsal requests, keyed by the source IP address and port of our
+    /// connection to them. The port alone is not enough, because any local user can connect from the same
+    /// port on another loopback address.
     processes: watch::Sender<BTreeMap<SocketAddr, ExpectedProcess>>,
     pub own: watch::Sender<OwnResults>,
     pub of_cluster: watch::Sender<ClusterResults>,
@@ -50,7 +52,7 @@ pub struct OwnResults {
 pub struct Untried {
     /// Names one of the shares or users that are waiting for a rehearsal.
     pub what: String,
-    /// The time since which at least one share or user has always been waiting.
+    /// When the backlog of unrehearsed shares and users last became non-empty.
     pub since: Instant,
 }
 

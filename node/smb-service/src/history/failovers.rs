@@ -40,7 +40,7 @@ struct Kept {
     lost: Counter,
     /// What this node has done for the orphans of each failover, by the failover's id.
     here: BTreeMap<u64, Here>,
-    /// Observations that are not in the log yet.
+    /// The failover steps that this node has taken, but has not yet proposed to the Raft log.
     unreported: Vec<Step>,
 }
 
@@ -94,7 +94,8 @@ impl FailoverReports {
         }
     }
 
-    /// Records that this node has placed orphans. `failovers` has the id of each orphan's failover.
+    /// Counts opens from a failover that this node has restored in Samba's databases. `failovers` yields one
+    /// item per open: the id of the failover to which the open belongs.
     pub fn placed(&self, failovers: impl IntoIterator<Item = u64>) {
         let here = &mut self.kept.lock().here;
         failovers.into_iter().for_each(|failover| here.entry(failover).or_default().placed += 1);
@@ -103,7 +104,8 @@ impl FailoverReports {
         }
     }
 
-    /// Reports the placed orphans to the other nodes. Call it when no orphan is left to place.
+    /// Queues a report of how many opens this node has restored for each failover. Call this once no more
+    /// opens are waiting to be written to Samba's databases.
     pub fn all_placed(&self) {
         let mut kept = self.kept.lock();
         let Kept { here, unreported, .. } = &mut *kept;

@@ -65,7 +65,7 @@ impl Reclaims {
         self.reclaimed.lock().get(&node).copied().unwrap_or(0)
     }
 
-    /// Counts the outcome of a transition.
+    /// Updates the counters if `transition` says that an open was reclaimed, has expired or was purged.
     pub(super) fn add(&self, transition: &Transition) {
         match transition.kind {
             TransitionKind::Reclaimed { by, left: Millis(left) } => {
@@ -75,7 +75,8 @@ impl Reclaims {
             TransitionKind::Closed { reason: Some(reason), loss: Loss::Client } => match reason {
                 CloseReason::Expired => _ = self.expired.inc(),
                 CloseReason::Purged => _ = self.purged.inc(),
-                // Opens that were closed by a refusal are counted in the failover metrics.
+                // Opens that were closed for other reasons are counted as refused in the failover metrics,
+                // not here.
                 _ => {}
             },
             TransitionKind::Closed { .. }

@@ -27,8 +27,8 @@ const READ_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause after each run of `testparm`, as a multiple of its run time. A run usually takes 30 ms.
 const PAUSE_FACTOR: u32 = 10;
 
-/// The value of [`Shares::write_back_timeout`] if a share uses libcephfs. Clients have 60 s to reclaim their
-/// handles, and most of that time must remain afterwards.
+/// How long an exiting `smbd` process may take to flush its buffers if a share uses libcephfs. The limit is
+/// well below 60 s, because clients must also reclaim their handles within that time.
 const WRITE_BACK_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long a share counts as requested after a tree connect, even if the tree connect failed.
@@ -60,15 +60,15 @@ struct Known {
     error: Option<Arc<ConfigError>>,
     /// Whether `smb.conf` was missing at the last attempt to read it.
     is_missing: bool,
-    /// When the last complete reading began, or `None` if no such reading has finished. A complete reading
-    /// includes the shares in the registry.
+    /// The start time of the last successful `testparm` run that included the shares in Samba's registry. It
+    /// is `None` until such a run has finished.
     read_at: Option<Instant>,
     /// The shares that clients have used.
     used: BTreeSet<ShareName>,
     /// When a client last tried to enter each share.
     requested_at: BTreeMap<ShareName, Instant>,
-    /// The `smb.conf` sections that have had problems. Each maps to the name of a share through which clients
-    /// have used the section.
+    /// The `smb.conf` sections in which problems were found. Each maps to a share name under which a client
+    /// has used the section. The two names can differ, as they do for `[homes]`.
     troubled: BTreeMap<ShareName, ShareName>,
 }
 
@@ -158,8 +158,8 @@ impl Shares {
     }
 
     /// Whether the administrator has excluded a share from protection, by listing either the share or its
-    /// section. `is_home` must come from `smbd`, because what looks like a home directory to the sidecar may
-    /// have a new section that the sidecar has not read yet.
+    /// `smb.conf` section. `is_home` says whether the share comes from `[homes]`. Only `smbd` knows that
+    /// reliably, because the share may have a new section that the sidecar has not read yet.
     pub(crate) fn is_unprotected(&self, share: &ShareName, is_home: bool) -> bool {
         let is_named = |section: &ShareSection| {
             section.name.as_str() != HOMES && self.is_named_unprotected(&section.name)
@@ -186,8 +186,8 @@ impl Shares {
         self.known.lock().read_at.is_some()
     }
 
-    /// Returns the time up to which [`Self::config`] includes all edits, or `None` before the first complete
-    /// reading.
+    /// Returns when the last complete read of the configuration began, or `None` if none has finished yet.
+    /// [`Self::config`] reflects all edits that were made before that time.
     pub(crate) fn read_at(&self) -> Option<std::time::Instant> {
         self.known.lock().read_at.map(Instant::into_std)
     }
@@ -248,8 +248,8 @@ impl Shares {
     /// contains the shares that `smbd` has reported as `relaxed`. They can differ from the configured shares,
     /// because `smbd` may be using an older `smb.conf` or a per-client `include`.
     pub(crate) fn relaxed(&self, in_use: &BTreeSet<ShareName>) -> Vec<String> {
-        /// Limits the length of the list, because there may be one share per user. The verdict needs only one
-        /// name.
+        /// The maximum number of shares that are taken from `in_use`, which may contain one share per user. A
+        /// single name is enough for the status to show that `relaxed` shares exist.
         const IN_USE_MAX: usize = 16;
         let config = self.config();
         let is_wanted =
@@ -269,8 +269,9 @@ impl Shares {
             let _ = timeout(READ_INTERVAL, self.read_soon.notified()).await;
             let began_at = Instant::now();
             self.refresh().await;
-            // Limit the pause after a failure. A failed run was slow because it was waiting (for `clusterd`,
-            // for example), not because it used much processor time.
+            // Sleep in proportion to how long `testparm` ran, in order to limit its CPU use. Cap the pause
+            // after a failure, because a failed run spends its time waiting (for `clusterd`, for example)
+            // rather than computing.
             let pause_max = if self.known.lock().error.is_some() { READ_INTERVAL } else { Duration::MAX };
             sleep((began_at.elapsed() * PAUSE_FACTOR).min(pause_max)).await;
         }

@@ -36,11 +36,12 @@ pub(crate) trait Topology: Debug + Send + Sync {
     /// Who decides whether two opens conflict. The node reports this when it registers with the cluster.
     fn arbiter(&self) -> Arbiter;
 
-    /// Reads the clustering options again if the last reading is too old to admit or refuse a new `smbd`.
+    /// Rereads the clustering options from `smb.conf` if this topology needs fresh values to decide whether
+    /// to accept a newly started `smbd`.
     fn refresh_options<'a>(&'a self, shares: &'a Arc<Shares>) -> BoxFuture<'a, ()>;
 
-    /// Whether the last reading of `smb.conf` describes a topology other than `self`. If `testparm` has
-    /// failed, the previous reading counts, because such a failure must not stop the service.
+    /// Whether `smb.conf` now describes a different topology. If the last run of `testparm` failed, the
+    /// previously read options are used, so that such a failure does not stop the service.
     fn is_contradicted_by(&self, shares: &Shares) -> bool;
 
     /// Whether a file is a database that only an `smbd` with a different topology would open.
@@ -52,8 +53,8 @@ pub(crate) trait Topology: Debug + Send + Sync {
     /// Whether a process id from one of Samba's records certainly names a live process on this machine.
     fn is_live_local_process(&self, host: &dyn Host, process: u32) -> bool;
 
-    /// Whether a record that `smbd` stores on the node `here` can affect `open`, which that node does not
-    /// hold.
+    /// Whether `smbd` on this node (`here`) can affect `open` by writing a database record, even though the
+    /// open does not belong to this node.
     fn can_affect(&self, state: &State, open: &Open, here: Owner) -> bool;
 
     /// Whether replicating a change may be deferred, so that it shares a commit with a later change.
@@ -65,17 +66,20 @@ pub(crate) trait Topology: Debug + Send + Sync {
     /// What the cluster must check before it accepts this node's update of one of its own opens.
     fn update_condition(&self) -> UpdateCondition;
 
-    /// Says what it means if another process stores a file's share modes without the entry of an open.
+    /// How to interpret a write of a file's share-mode record, by a process other than an open's owner, in
+    /// which that open's entry is missing.
     fn explain_missing_entry(&self) -> MissingEntry;
 
-    /// The reply to a reclaiming process that has timed out waiting for the open's previous holder to release
-    /// it.
+    /// The reply to send to an `smbd` process that wants to reclaim an open, if the open's previous holder
+    /// has not released it in time.
     fn reply_to_timed_out_lookup(&self) -> Reply;
 
-    /// Decides whether the node `here` places the orphans of a share.
+    /// Decides whether this node (`here`) is responsible for writing a share's orphaned opens into Samba's
+    /// databases.
     fn placer(&self, state: &State, share: &ShareName, here: Owner) -> Placer;
 
-    /// Waits until this node knows enough of the log to edit Samba's records. The caller needs a timeout.
+    /// Waits until this node has applied enough of the Raft log to edit Samba's records safely. The wait is
+    /// unbounded, so the caller must apply a timeout.
     fn prepare_edit<'a>(&self, replica: &'a Replica) -> BoxFuture<'a, ()>;
 
     /// Decides what happens to records that remain after an open has moved, or after the sidecar has
@@ -85,7 +89,7 @@ pub(crate) trait Topology: Debug + Send + Sync {
     /// The incarnations and `clusterd` instances whose death can destroy records that this node needs.
     fn record_holders(&self, state: &State) -> BTreeSet<Instance>;
 
-    /// Decides what happens to a pending deletion whose storage is not mounted on this node.
+    /// Decides what to do if a file is due to be deleted, but its storage is not mounted on this node.
     fn if_unmounted(&self) -> IfUnmounted;
 
     /// How a drain ends the processes that serve clients.
@@ -127,7 +131,8 @@ pub(crate) enum UpdateCondition {
 /// Why an open's entry is missing from the share modes of its file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MissingEntry {
-    /// The process that stores the share modes has purged the open for another client.
+    /// The process that wrote the record has closed the disconnected open, because another client wants the
+    /// file.
     Purged,
     /// Any node may have removed or lost the entry. `opens::ctdb::remote_opens` examines this case.
     Inconclusive,
@@ -152,7 +157,7 @@ pub(crate) enum IfUnmounted {
     GiveUp,
 }
 
-/// Which node places an orphan.
+/// Which node *places* an orphaned open, that is, writes its records into Samba's databases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Placer {
     /// Only this node places the orphan.

@@ -48,7 +48,8 @@ pub(crate) async fn run(registrar: Arc<Registrar>) {
     let mut is_wanted = false;
     loop {
         let pause = if is_wanted { WANTED_POLL_INTERVAL } else { POLL_INTERVAL };
-        // Once a share is wanted, polling is already fast, so further requests do not cut the pause short.
+        // Wake up early when another node first asks for one of our shares. After that we already poll at the
+        // short interval, so further requests need not wake us.
         let newly_wanted =
             async { if is_wanted { std::future::pending().await } else { wanted_from.changed().await } };
         let _ = timeout(pause, newly_wanted).await;
@@ -93,9 +94,9 @@ impl Addresses {
     ) -> io::Result<BTreeMap<IpAddr, Vec<u32>>> {
         let connections = || TcpTable::of(std::process::id());
         if self.searched_at.is_none_or(|searched_at| is_wanted && searched_at.elapsed() >= POLL_INTERVAL) {
-            // An address may have left while no sidecar was running, or have come and gone between two polls.
-            // The open connections reveal such addresses. If an address can still be bound, a local route
-            // covers it, so it has not left.
+            // Polling misses an address that was removed while no sidecar was running, or that came and went
+            // between two polls. Find such addresses by looking for TCP connections whose local address can
+            // no longer be bound. Adding them to `present` makes `due` below treat them as just removed.
             self.searched_at = Some(Instant::now());
             let used: BTreeSet<_> =
                 connections()?.accepted_by(|_| true).map(|connection| connection.local.ip()).collect();

@@ -40,7 +40,8 @@ use crate::opens::tree_connects::gate::drain_of;
 /// as on the replicated state.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How long a process may take to sync and report its opens. Killing it earlier would lose these opens.
+/// How long a drain lets an exiting `smbd` process sync its files and replicate its opens. Killing the
+/// process before it has finished would lose these opens.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The timeout for reading Samba's records. A hung process may be holding the lock on a record.
@@ -50,8 +51,9 @@ const RECORDS_TIMEOUT: Duration = Duration::from_secs(5);
 /// within this time.
 const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How long the drain waits for another node to become the leader, in addition to the leader lease. An
-/// election after the clients have been disconnected would delay their reclaims.
+/// If the drained node is the Raft leader, it waits for another node to take over before it disconnects its
+/// clients, because a later election would delay their reclaims. It waits at most this long, plus the
+/// duration of the leader lease.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long killed processes may take to exit. The drain has to wait for them, because a process that is
@@ -62,7 +64,8 @@ const KILLED_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// anyway if no open is reclaimed for this long, and another node then has to place the remaining opens.
 const RECLAIM_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The task that empties this node. A drain is identified by its [`drained_at`](statedb::Node::drained_at).
+/// The task that moves clients and shares off this node during a drain. A drain is identified by its
+/// [`drained_at`](statedb::Node::drained_at).
 pub(crate) struct Drainer {
     registrar: Arc<Registrar>,
     replica: Replica,
@@ -79,7 +82,7 @@ pub(crate) struct Drainer {
     retry_at: Instant,
 }
 
-/// Which steps at the end of a drain have succeeded.
+/// Records which steps of ending a drain have succeeded: running the `undrained` hooks, and enabling CTDB.
 #[derive(Clone, Copy, Debug, Default)]
 struct Undrained {
     hooks: bool,
@@ -123,7 +126,8 @@ impl Drainer {
         let hooks = Arc::clone(&registrar.context.hooks);
         Self {
             replica: registrar.context.replica.clone(),
-            // An earlier run of this sidecar may have begun a drain that has ended since.
+            // Restore the last drain that the hooks were told about. It may have ended while this sidecar was
+            // down, in which case the `undrained` hooks still have to run.
             known_to_hooks: hooks.known_drain(),
             registrar,
             hooks,
@@ -169,12 +173,14 @@ impl Drainer {
             return self.run_undrained_hooks(drain.is_some()).await;
         }
         let Some(drain) = drain else { return };
-        // Wait until a running smbd has registered, or until an smbd that has exited is declared down.
+        // If the cluster considers this node's SMB service up but no smbd is registered here, do nothing yet.
+        // Either smbd will register, or the service will be declared down.
         if incarnation.is_none() && self.replica.read(|state| state.is_service_up(self.replica.id())) {
             return;
         }
         let running = incarnation.map(Incarnation::owner);
-        // A new smbd restarts the drain: after a reboot, the machine may have its storage and addresses back.
+        // Start from the beginning if this is a new drain, or if smbd has restarted. In the latter case the
+        // machine may have rebooted, and acquired its storage and addresses again.
         if self.progress.drain != Some(drain) || (running.is_some() && self.progress.incarnation != running) {
             self.progress = Progress {
                 drain: Some(drain),
@@ -190,7 +196,8 @@ impl Drainer {
         if Instant::now() < self.retry_at {
             return;
         }
-        // Only one phase runs in each step, because the drain may end while the hooks run.
+        // Run only one phase of the drain per call. The drain may be cancelled while the hooks run, and the
+        // caller has to notice that before any client is disconnected.
         match self.progress.is_prepared {
             false => self.run_draining_hooks(drain, incarnation.is_some()).await,
             true => self.empty(drain, incarnation).await,
@@ -256,7 +263,8 @@ impl Drainer {
         if !has_clients && !self.progress.is_released {
             if let Some(incarnation) = incarnation {
                 incarnation.gate.lose_storage().await;
-                // The drain may have ended while the gate waited for a hook.
+                // `lose_storage` may have waited for a running hook, so check that the drain is still in
+                // effect.
                 if self.drain() != Some(drain) {
                     return;
                 }
@@ -292,11 +300,12 @@ impl Drainer {
         }
     }
 
-    /// Whether the returning clients are done with this node's records, or have stopped making progress.
+    /// Returns whether the reclaims that may need this drained node's records are over. That is the case if
+    /// no open is waiting to be reclaimed, or if none has been reclaimed for `RECLAIM_TIMEOUT`.
     ///
-    /// Counting this node's opens is not enough. An open changes its owner when it is claimed, but its share
-    /// modes and locks move only just before the grant. The failover history counts the open as waiting until
-    /// the grant.
+    /// Counting this node's own opens is not enough. An open changes its owner at the start of its reclaim,
+    /// but its share modes and locks move only near the end. We therefore add the opens that the failover
+    /// history lists as waiting, which it does until their reclaims are granted.
     fn are_reclaims_over(&mut self, owner: Option<Owner>) -> bool {
         let own = owner.map_or(0, |owner| self.replica.read(|state| state.open_counts(owner).len() as u64));
         let waiting = own + self.replica.history().failovers().map(|failover| failover.waiting).sum::<u64>();
@@ -327,7 +336,7 @@ impl Drainer {
                 sleep(POLL_INTERVAL).await;
             }
         };
-        // After the timeout, the drain continues with this node as the leader.
+        // Give another node time to become the Raft leader. If none does, continue the drain anyway.
         let _ =
             timeout(HAND_OVER_TIMEOUT + self.replica.timeouts().now().leader_lease(), led_elsewhere).await;
         if self.drain() != self.progress.drain {
@@ -350,8 +359,8 @@ impl Drainer {
         Ok(())
     }
 
-    /// Aborts the drain, unless this node was already empty when the drain began. In that case, the hook is
-    /// retried.
+    /// Handles the failure of a hook by aborting the drain. If this node had no clients or shares when the
+    /// drain began, the hook is retried instead.
     async fn hook_has_failed(&mut self) {
         self.retry_at = Instant::now() + HOOK_RETRY_INTERVAL;
         if self.progress.was_empty {

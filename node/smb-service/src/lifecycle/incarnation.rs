@@ -35,7 +35,7 @@ use crate::process::unconnected_processes::UnconnectedProcesses;
 /// within microseconds, and the last one exits within milliseconds.
 const SERVICE_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long the end of an incarnation waits for changes that are blocked in the storage.
+/// When an incarnation ends, how long to wait for killed processes whose writes are blocked in the storage.
 const LAST_CHANGE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// One registered start of the SMB service.
@@ -111,7 +111,8 @@ impl Incarnation {
             }
             Request::LeaveShare { tree_id } => self.gate.leave(&connect(tree_id)).await?,
             Request::Look { database: Database::OpenGlobal, ref key } => {
-                // Do not hold Samba's scavenger, which reads an open's record only to delete it.
+                // Delay the lookup until the open is ready to be reclaimed. Samba's scavenger does not have
+                // to wait, because it reads an open's record only to delete it.
                 if let Some(open) = open_of_key(key).filter(|_| !connection.is_scavenger()) {
                     return Ok(self.look_up(open, connection).await);
                 }
@@ -160,7 +161,8 @@ impl Incarnation {
             Request::AwaitWrites { file } => self.await_writes(file_of(file), connection).await?,
             Request::NotGranted { tree_id } => self.gate.note_not_granted(&connect(tree_id)),
             Request::Break { .. } => return Err(Refused::Message),
-            // The record's key does not belong to an open, so there is nothing to replicate.
+            // These requests get here only if their record concerns no open, so there is nothing to
+            // replicate.
             Request::Store { .. }
             | Request::Delete { .. }
             | Request::Locks { .. }
@@ -170,8 +172,10 @@ impl Incarnation {
         Ok(Reply::Proceed)
     }
 
-    /// Holds a process until the file's orphans are placed. All errors except a lost connection are ignored,
-    /// because `smbd` panics if a refusal keeps it from unlocking the share modes.
+    /// Makes a process that is about to use a file's share modes wait until the file's orphans are placed.
+    ///
+    /// All errors except a lost connection are ignored. An error would refuse the request, and `smbd` panics
+    /// if it cannot unlock the share modes.
     async fn before_share_modes(&self, key: &[u8], connection: &mut SmbdConnection) -> Result<(), Refused> {
         let Some(file) = file_of_key(key) else { return Ok(()) };
         match self.coordination.before_share_modes(file, connection).await {
@@ -180,11 +184,12 @@ impl Incarnation {
         }
     }
 
-    /// Kills the remaining processes, and extends their announcements to cover their last changes.
+    /// Kills the remaining `smbd` processes, and tells the cluster that the file changes that they announced
+    /// may have taken longer than expected.
     ///
     /// On a cluster file system, a write can be blocked until long after its announcement has expired, and a
-    /// killed process exits only when the write is done. Without the extension, the reclaim would mistake
-    /// that write for another program's change.
+    /// killed process exits only when the write is done. Unless the announcement is extended, a reclaim would
+    /// mistake that write for another program's change.
     pub(crate) async fn cover_last_changes(&self) {
         if self.context.fences_storage {
             self.processes.kill_all();
@@ -210,7 +215,8 @@ impl Incarnation {
         if self.ended().is_cancelled() || self.opens.smbd.host.is_ending(self.processes.main_process) {
             return;
         }
-        // The process's opens and shares must not move while its last write can still reach the storage.
+        // If the process crashed while it was using a share, wait until its last writes can no longer reach
+        // the storage. Only then is it safe to release its opens and shares.
         if self.context.fences_storage && !self.gate.entered(pid).is_empty() {
             let crashes = &self.context.crashes;
             renew_announcements(&self.opens, Some(pid)).await;

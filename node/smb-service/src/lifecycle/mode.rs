@@ -45,8 +45,8 @@ const LINK_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// least once a second.
 const SEEN_WITHIN: Duration = Duration::from_millis(1200);
 
-/// How long a sidecar that has just started may take to prepare its SMB service. A standby node that cannot
-/// prepare its service waits for the full time.
+/// When leaving observe mode, how long a newly started sidecar waits for its SMB service to be set up. On a
+/// standby node that cannot set up the service, the wait always lasts this long.
 const PREPARED_WITHIN: Duration = Duration::from_secs(10);
 
 /// Which component handles the processes of `smbd`. Their connections are closed when the route changes.
@@ -104,7 +104,8 @@ impl Switch {
         if observes_at_first && replica.read(read).is_none() {
             self.set_link(true).await;
         }
-        // Catch up first: the state restored from disk may predate an `Armed` that this node has reported.
+        // Catch up with the log before acting on the mode. The state restored from disk could still show
+        // observe mode, although this node has since reported that its self-fence is armed.
         replica.caught_up().await;
         let mut registrars = self.registrar.subscribe();
         loop {
@@ -160,8 +161,8 @@ impl Switch {
             (settings.armed_at == armed_at && settings.armed_nodes >> slot & 1 == 0).then_some(settings)
         };
         if self.files.is_some() && registrar.is_none() && unarmed().is_some() {
-            // smbd must register before this node is armed, so wait for the SMB service. The caller cancels
-            // this wait as soon as the service is prepared.
+            // A running smbd must register before this node reports its self-fence as armed, so give the SMB
+            // service time to start. `run` cancels this sleep as soon as the service is ready.
             sleep(PREPARED_WITHIN).await;
         }
         let shown = self.page().and_then(|page| page.mode());
@@ -185,8 +186,9 @@ impl Switch {
         }
         sleep(SEEN_WITHIN).await;
         while let Some(Settings { changed_at, armed_nodes, .. }) = unarmed() {
-            // Include nodes that were removed after they had armed. Otherwise their reports would be counted
-            // in place of nodes that have not armed yet.
+            // Count the nodes that have to report `Armed`: the current members, plus any node that has
+            // reported and was then removed. Otherwise a removed node's report would be counted in place of a
+            // member that has not reported yet.
             let slots =
                 replica.members().active().fold(armed_nodes, |slots, (_, node)| slots | 1 << node.slot);
             let change = SettingsChange::Armed { rank: slot.into(), nodes: slots.count_ones() };
@@ -208,8 +210,8 @@ impl Switch {
             && running::pid_in(&registrar.smbd.shares.config().pid_directory).is_some_and(has_shim)
     }
 
-    /// Ends the trial lease. Declares this node's incarnation down if it registered before the entry
-    /// `armed_at`.
+    /// Ends the trial lease, which stands in for the service lease in observe mode. Also declares this node's
+    /// incarnation down if it registered before the log index `armed_at`, at which that mode ended.
     async fn end_observer(&self, armed_at: u64) {
         let replica = &self.context.replica;
         let trial = self.context.lease.trial();
@@ -219,7 +221,8 @@ impl Switch {
                 .filter(|node| node.state == NodeState::Up && node.registered_at < armed_at);
             node.map(|node| Owner { node: replica.id(), incarnation: node.incarnation })
         });
-        // Without a registrar, keep the trial lease: its entry in the page is the only record of smbd's pid.
+        // Keep the trial lease until the SMB service is set up. Until then, the lease in the shared page is
+        // the only way to find smbd's pid.
         if self.registrar.borrow().is_none() {
             return;
         }

@@ -16,7 +16,7 @@ use crate::process::connection::{ConnectionError, Hello, SmbdConnection};
 /// The pause after a registration was refused.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The observer of this node.
+/// Takes the place of the registrar in observe mode: it accepts `smbd` processes without protecting them.
 #[derive(Debug)]
 pub(crate) struct Observer {
     context: Context,
@@ -75,7 +75,8 @@ impl Observer {
             trial.begin(owner);
             let bind = async {
                 let _ = trial.until().wait_for(Option::is_some).await.map(drop);
-                // Write the lease to the page, so that a restarted sidecar can measure the pause.
+                // Write the trial lease to the shared page. If the sidecar restarts, it can then measure how
+                // long the lease went without renewal.
                 trial.bind(owner, smbd.instance, smbd.main_process);
                 std::future::pending().await
             };

@@ -58,11 +58,12 @@ const NEXT_CHILD_EXIT_TIMEOUT: Duration = Duration::from_millis(500);
 /// retry about twice a second, each time they read the shared page.
 const REREGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How often a registration in progress tells `smbd` to go on holding its clients.
+/// While `smbd` is being registered, how often it is told to keep new clients waiting instead of resetting
+/// their connections.
 const HOLD_RENEW_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The minimum time for which each renewal makes `smbd` hold its clients. It is longer than an election
-/// takes.
+/// The minimum time for which `smbd` keeps new clients waiting each time it is told to. This is longer than a
+/// Raft election takes.
 const HOLD_MIN: Duration = Duration::from_secs(1);
 
 /// Whether an `smbd` is registered with this run of the sidecar.
@@ -185,12 +186,13 @@ impl Registrar {
         }
     }
 
-    /// Ends the lease that this sidecar resumed at its restart, if the running `smbd` does not register again
-    /// in time.
+    /// A restarted sidecar keeps renewing the service lease of the running `smbd`. This task ends that lease
+    /// if `smbd` does not register again within `REREGISTER_TIMEOUT`.
     pub(crate) async fn end_unclaimed_lease(self: Arc<Self>) {
         let Some(kept) = *self.context.lease.owner().borrow() else { return };
         tokio::time::sleep(REREGISTER_TIMEOUT).await;
-        // Waits for a registration in progress, which takes longer if smbd has many opens.
+        // Take the lock to let any registration in progress finish. Registering can be slow if smbd has many
+        // opens.
         let _registration = self.registration.lock().await;
         if matches!(*self.phase.borrow(), Phase::Unregistered) {
             warn!(incarnation = %kept.incarnation, "smbd is running but has not registered again; ending its lease");
@@ -235,10 +237,11 @@ impl Registrar {
             ));
         }
         let not_descended = || match self.smbd.host.is_ending(pid) {
-            // This was a short-lived helper process, which has already exited.
+            // The ancestry check failed only because the process is exiting, as short-lived helpers do. This
+            // is not an error.
             true => Ok(None),
-            // Refuse the process. Otherwise it could make the sidecar kill any process by naming it as the
-            // main process.
+            // Refuse a process that does not descend from the main process named in its hello. Otherwise it
+            // could name any process on the machine, and have the sidecar kill it.
             false => Err(format!(
                 "process {pid} claims that {} is the main process of smbd, but does not descend from it",
                 hello.main_process
@@ -408,7 +411,7 @@ impl Registrar {
     /// Ensures that no process of the previous `smbd` can still serve clients. `is_other_up` says whether the
     /// cluster still considers another instance on this node to be up.
     async fn end_predecessor(&self, before: Phase, is_other_up: bool) {
-        // No lease that an old process holds can last longer than this.
+        // This is an upper bound on the time for which the previous smbd's service lease can remain valid.
         let lease_timeout = self.context.replica.timeouts().now().node_down_after();
         match before {
             Phase::Registered(before) => {
@@ -554,8 +557,8 @@ impl Registrar {
         }
     }
 
-    /// Reads from Samba's records which process has which open. This matters only after a restart of the
-    /// sidecar, because a new `smbd` has no opens.
+    /// Reads from Samba's records which process holds each open, and starts watching these processes. This
+    /// matters only after a restart of the sidecar, because a new `smbd` has no opens.
     async fn learn_processes(self: Arc<Self>, incarnation: Arc<Incarnation>) {
         let mut found = self.found.clone();
         let of_this = |found: &Option<FoundOpens>| {
@@ -566,8 +569,8 @@ impl Registrar {
             () = incarnation.ended().cancelled() => return,
         };
         let (found, mut missing) = found.map(|found| (found.opens, found.missing)).unwrap_or_default();
-        // If this smbd has exited, its successor may have emptied the databases, so a missing record proves
-        // nothing.
+        // Opens whose records are missing are closed below. Skip that if this smbd has exited, because the
+        // records may be missing only because a new smbd has emptied the databases.
         if self.smbd.host.is_ending(incarnation.processes.main_process) {
             missing.clear();
         }
@@ -585,12 +588,13 @@ impl Registrar {
             incarnation.unconnected.expect(process);
             match self.watch_process(&incarnation, process) {
                 Ok(()) => {}
-                // The process exited while no sidecar was running.
+                // The process exited while no sidecar was running, so clean up after it now.
                 Err(_) => incarnation.process_has_ended(process).await,
             }
         }
         incarnation.is_known.send_replace(true);
-        // On a drained node, the drain releases the shares after its hooks have run.
+        // Release the shares whose last client left while no sidecar was running. On a drained node, leave
+        // that to the drain, which has to run its hooks first.
         if !incarnation.gate.is_drained() && incarnation.gate.release_unused().await.is_err() {
             debug!("the incarnation ended before it released its unused shares");
         }
@@ -624,8 +628,8 @@ impl Registrar {
             () = incarnation.ended().cancelled() => {
                 self.mark_ended(&incarnation);
                 incarnation.processes.kill_all();
-                // Once the killed processes have exited, the node can be declared down, which spares the
-                // clients the failure detection timeout.
+                // Declare this node down as soon as the killed processes have exited, so that clients do not
+                // have to wait for the leader to detect the failure.
                 let within = self.context.replica.timeouts().now().node_down_after();
                 if self.context.replica.read(|state| state.is_up(owner))
                     && *incarnation.is_known.borrow()

@@ -47,8 +47,8 @@ pub(crate) async fn run(registrar: Arc<Registrar>, stop: CancellationToken) {
             () = hooks.storage_taken_over() => continue,
             () = stop.cancelled() => return,
         };
-        // A switch to observe mode ends the incarnation, but its smbd keeps running and still needs the
-        // storage.
+        // Do not release the storage in observe mode. The switch to that mode ends the incarnation, but smbd
+        // keeps running and still needs the storage.
         let replica = &registrar.context.replica;
         if !replica.read(State::protects) {
             if stop.run_until_cancelled(replica.until(State::protects)).await.is_none() {

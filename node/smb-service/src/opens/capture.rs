@@ -69,8 +69,8 @@ const NO_TREE_CONNECT: u32 = 0;
 /// How many opens of a crashed process are disconnected at the same time.
 const DISCONNECT_CONCURRENCY: usize = 64;
 
-/// How long to wait for another node to report that it has closed the opens of a file that it deleted. This
-/// allows for one commit, or for failure detection if that node dies.
+/// How long a grant is retried if it conflicts with another node's open of a deleted file that had the same
+/// inode. This gives the other node time to commit its close, or to be declared down.
 const DELETED_FILE_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The pause before a grant that conflicts with a deleted file is retried. It limits the rate of cluster
@@ -106,7 +106,7 @@ pub(crate) struct Capture {
 }
 
 impl Capture {
-    /// Creates the capture for the incarnation that has `opens`.
+    /// Creates the `Capture` for one incarnation of the SMB service.
     pub(crate) fn new(
         opens: Arc<LocalOpens>,
         gate: Arc<Gate>,
@@ -168,7 +168,7 @@ impl Capture {
     /// Disconnects an open of a process that has exited, and has the reconciler rewrite its records. The last
     /// request of the process may already have disconnected the open in the cluster, but not in its record.
     async fn disconnect_for_dead_process(&self, id: DurableFileId, process: u32) -> Result<(), RequestError> {
-        // Skips an open that is closed, or that another process has reclaimed meanwhile.
+        // Skip the open if it has been closed, or if another process has reclaimed it in the meantime.
         let is_left = |local: &&LocalOpen| local.process.is_none_or(|served_by| served_by == process);
         let file = self.opens.index().get(id).filter(is_left).map(|local| local.description.file);
         let Some(file) = file else { return Ok(()) };
@@ -184,8 +184,8 @@ impl Capture {
         if !matches!(outcome, Outcome::Disconnected { .. }) {
             self.crashed_processes.remove(id);
         }
-        // Publish the index before `mark_disconnected` forgets the process. Any task that no longer finds the
-        // process must see the new index.
+        // Update `dead_process_index` before `mark_disconnected` detaches the open from its process. A
+        // waiting reclaim continues as soon as the open has no process, and must then see the new log index.
         self.dead_process_index.fetch_max(log_id.index, Ordering::AcqRel);
         self.mark_disconnected(id, &outcome);
         Ok(())
@@ -289,7 +289,8 @@ impl Capture {
             _ => self.opens.lock_file(cookie.file).await,
         };
         let (standing, local) = self.standing(intent, &record, connection).await?;
-        // If the open has merely lost its protection since it was claimed, the reclaim may still succeed.
+        // Normally a reclaim fails if the cluster has closed the open since the claim. Let it succeed if the
+        // cluster closed the open only because a change could not be replicated.
         let is_degraded = intent == Intent::Grant && self.opens.degraded.in_use_from(id, 1) == [id];
         match (decide(intent, standing, share.is_some() && !is_degraded, is_connected), local, share) {
             (Action::Protect, _, Some(share)) => {
@@ -329,8 +330,9 @@ impl Capture {
     ) -> Result<(Standing, Option<LocalOpen>), Refused> {
         let id = record.open_persistent_id;
         let process = connection.pid();
-        // Forget the open if another node has closed it since the claim. The local replica is recent enough
-        // to tell, because it would have learnt of the close when the process stored its share modes.
+        // If another node has closed the open during this reclaim, drop it from the local index. The local
+        // replica is recent enough for this check: it would have learnt of the close earlier in the reclaim,
+        // when the process stored the file's share modes.
         if intent == Intent::Grant && self.opens.replica.read(|state| state.open(id).is_none()) {
             self.opens.index().remove(id);
         }
@@ -339,8 +341,8 @@ impl Capture {
             Ok(local @ LocalOpen { process: None, .. }) => return Ok((Standing::Kept, Some(local))),
             Ok(local) => Some(local),
             Err(None) => None,
-            // The previous run of this sidecar proposed the open, but the commit came after this run had
-            // started.
+            // The open belongs to this node but is not in the local index. It was proposed before this
+            // sidecar restarted, and committed only after the index had been rebuilt.
             Err(Some(open)) if open.connected_through() == Some(self.opens.proposer.owner()) => {
                 Some(LocalOpen::committed(open.description, Some(UNKNOWN_PROCESS)))
             }
@@ -350,18 +352,20 @@ impl Capture {
         };
         let holder = match local.as_ref().and_then(|local| local.process) {
             Some(holder) if ![process, UNKNOWN_PROCESS].contains(&holder) => Some(holder),
-            // For a deferred open, or after a restart of this sidecar, only the stored record says which
-            // process holds the open. The record also distinguishes a repeated request from a second claim.
+            // For a claim, read the holder from Samba's stored record. The local index does not know the
+            // holder if the open is not replicated yet, or if this sidecar has restarted. The record also
+            // distinguishes a retried request from a second claim by the same process.
             _ if intent == Intent::Claim => {
                 let stored = self.opens.stored_open(id, connection).await?;
-                // A missing record means that the open is closed. Report a holder, so that the open cannot be
-                // claimed.
+                // A missing record means that the open is closed. Pretend that a process holds it, so that
+                // the claim is refused.
                 stored.map_or(Some(process), |record| process_of(record.holder()))
             }
             _ => None,
         };
-        // The client should retry if the holder is about to give up the open. This does not apply to a
-        // deferred open whose process is dead, because that open is lost.
+        // If the process that holds the open has lost its client, it is about to give up the open, so the
+        // reclaim should be retried. A retry is pointless if that process died before the open was
+        // replicated, because the open is then lost.
         if let Some(other) =
             holder.filter(|pid| *pid != process && (local.is_some() || self.lives_here(*pid)))
             && self.opens.smbd.host.has_lost_client(other).await
@@ -389,8 +393,8 @@ impl Capture {
         create: Create<'_>,
         connection: &mut SmbdConnection,
     ) -> Result<Reply, Refused> {
-        // Fetch the records before locking the file, to avoid a deadlock. Another process may have locked one
-        // of the records, and be waiting for this file's lock.
+        // Fetch Samba's records before taking the sidecar's lock for the file, to avoid a deadlock. Another
+        // smbd process may have locked one of the records while its own request waits for the file's lock.
         let mut image = self.image_of_new(value, connection).await?;
         // Include the groups and the `relaxed` flag only after all nodes are upgraded, because older releases
         // understand neither.
@@ -427,17 +431,19 @@ impl Capture {
         let room = self.opens.replica.read(|state| state.check_room_for(&description));
         room.map_err(|rejection| Refused::Rejected(Outcome::Rejected(rejection)))?;
         let _in_order = self.opens.lock_file(description.file).await;
-        // Track the open before the grant: smbd may change the open as soon as its store proceeds.
+        // Add the open to the key filter, which tells the shim which records to report. Do so before the
+        // commit, because smbd may change the open as soon as its store proceeds.
         self.opens.key_filter.track(&description);
         let outcome = self.grant(&description).await?;
         if outcome != Outcome::Granted {
             self.opens.key_filter.forget(description.durable_file_id);
             return Err(Refused::Rejected(outcome));
         }
-        // Track the open again: the reconciler may have dropped it from the filter before it was granted.
+        // Add the open to the key filter again. The reconciler removes opens that the cluster does not know,
+        // and may have done so before the commit.
         self.opens.key_filter.track(&description);
-        // Remove the open from the unprotected opens. A restarted sidecar may have listed it there, if it
-        // found the record before the deferred request arrived.
+        // Stop counting the open as unprotected. A restarted sidecar counts it that way if it finds the
+        // open's record before the shim has asked to replicate the open.
         self.opens.degraded.ended(&[description.durable_file_id]);
         self.opens.index().insert(LocalOpen::committed(description, Some(process)));
         Ok(())
@@ -489,8 +495,8 @@ impl Capture {
                     let opened_as = image.cookie().base_name.clone();
                     image.restore_name(&opened_as, |share, path| self.opens.smbd.host.name_hash(share, path));
                     let locks = match connection.sent_ahead() {
-                        // The process sends no records at all if any of them is too large, so fetch the locks
-                        // now.
+                        // The process normally sends the file's records along with its request, but sends
+                        // none if any is too large. In that case, fetch the locks now.
                         [] => connection.fetch_one(Database::Brlock, &file_key(image.file())).await?,
                         sent => sent
                             .iter()
@@ -511,11 +517,13 @@ impl Capture {
                 }
             }
         }
-        // This happens only if the process returns records other than those requested.
+        // The image is still incomplete after the last round. This happens only if the process returns
+        // records other than those requested.
         Err(ConnectionError::Abandoned.into())
     }
 
-    /// Reports a clean loss of the connection: `smbd` keeps the open for its client.
+    /// Reports to the cluster that an open's client has lost its connection, and that `smbd` is keeping the
+    /// open for a reclaim.
     async fn disconnected(&self, local: LocalOpen, value: &[u8], process: u32) -> Result<(), Refused> {
         let id = local.description.durable_file_id;
         let was_connected = local.process.is_some();
@@ -525,7 +533,8 @@ impl Capture {
                 false => None,
             }
         };
-        // Runs the report and the disconnect concurrently: the client may be waiting to reclaim its opens.
+        // Commit the new record and the disconnect concurrently, because the client may already be waiting to
+        // reclaim the open.
         let report = self.opens.report(local, |image| image.update_open_global(value));
         let (reported, disconnected) = tokio::join!(report, disconnect);
         let local = match reported {
@@ -552,7 +561,8 @@ impl Capture {
         let mut opens = self.opens.index();
         match outcome {
             Outcome::Disconnected { .. } => opens.set_disconnected(id),
-            // The open was closed because it does not outlive its connection, or another node owns it.
+            // This node no longer holds the open, so forget it. Either the cluster has closed it because it
+            // cannot survive a disconnect, or another node owns it.
             _ => drop(opens.remove(id)),
         }
     }
@@ -586,15 +596,15 @@ impl Capture {
             return Ok(self.opens.close(id).await?);
         }
         let opens = Arc::clone(&self.opens);
-        // A delete-on-close open is not marked as closing, so later changes still wait for its commit.
-        // Otherwise the client could create a new file with the same name, and another node would delete that
-        // file if this node died before the commit.
+        // Marking the open as closing lets the process make further changes before the close is committed.
+        // That is unsafe for a delete-on-close open: the client could create a new file with the same name,
+        // and another node would delete that file if this node died before the commit.
         let keeps_file = opens.index().get(id).is_some_and(|local| !local.description.deletes_its_file());
         if keeps_file {
             opens.index().set_closing(id);
         }
-        // Delay the commit only if the file is unlikely to be opened again at once, because its next open has
-        // to wait for this commit.
+        // The close can be delayed briefly to share a commit with the next request. Do not delay it if the
+        // client keeps opening and closing the same file, because the next open would have to wait.
         let is_repeated = connection.last_closed.replace(file) == Some(file);
         let may_wait = keeps_file && !is_repeated && opens.smbd.topology.may_defer(MinorChange::Closed);
         tasks::spawn("capture-close", async move {

@@ -39,7 +39,8 @@ pub(crate) trait Coordination: Debug + Send + Sync {
     /// Creates the policy for the gate of a new incarnation.
     fn gate_policy(&self) -> Box<dyn GatePolicy>;
 
-    /// Answers a peer that asks whether the records of an open are final, as of the log index `applied`.
+    /// Returns whether this node can confirm that an open's records are ready to be read for a reclaim. A
+    /// peer asks this, and passes its last applied log index as `applied`.
     fn is_settled(&self, open: DurableFileId, applied: u64) -> BoxFuture<'_, bool>;
 
     /// Waits until the records of an open are final, so that Samba can read them for a reclaim.
@@ -75,7 +76,8 @@ pub(crate) trait Coordination: Debug + Send + Sync {
     /// Holds a client's first open until the deletions that dead nodes left pending are complete.
     fn wait_for_deletions(&self) -> BoxFuture<'_, ()>;
 
-    /// Moves away the public addresses that Samba's cluster manages, for a drain. Returns false on failure.
+    /// For a drain, tells CTDB to move its public addresses away from this node. Does nothing if this node
+    /// runs no ctdbd. Returns false on failure.
     fn disable<'a>(&'a self, hooks: &'a Hooks) -> BoxFuture<'a, bool>;
 
     /// Reverses [`Self::disable`] after a drain. Returns false on failure.

@@ -46,13 +46,14 @@ use crate::key_filter::KeyFilter;
 use crate::process::connection::SmbdConnection;
 use crate::process::refused::Refused;
 
-/// How long the local ctdbd may take to respond, including a request that it forwards.
+/// How long the local ctdbd may take to respond, even if it has to forward the request to another node.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How often ctdbd is polled. After a recovery, a stale lock may prevent batch oplocks for up to this long.
+/// How often ctdbd is polled. A CTDB recovery can go unnoticed for this long, during which any stale
+/// byte-range locks that it brought back keep `smbd` from granting batch oplocks.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// This node's part in a Samba cluster.
+/// The `Coordination` implementation for a node in a Samba cluster.
 #[derive(Debug)]
 pub(crate) struct Ctdb {
     socket: Arc<Path>,

@@ -29,7 +29,7 @@ const CONCURRENT_FOR: Duration = Duration::from_millis(50);
 /// A machine is overloaded if it has more runnable threads than this for each processor.
 const RUNNABLE_MAX: usize = 2;
 
-/// Forms groups of requests.
+/// Delays concurrent requests briefly on an overloaded machine, so that they can share one Raft commit.
 #[derive(Debug)]
 pub(crate) struct GroupCommit {
     is_overloaded: fn() -> bool,
@@ -63,8 +63,8 @@ impl GroupCommit {
         match self.group.try_write() {
             Ok(_first) if is_concurrent && (self.is_overloaded)() => sleep(DELAY).await,
             Ok(_) => {}
-            // A group has just been released. Wait for the write lock, so that this request cannot overtake
-            // the group.
+            // The previous group's delay has just ended, and its requests still hold read locks. Wait for the
+            // write lock, so that this request cannot overtake them.
             Err(_) if self.group.try_read().is_ok() => drop(self.group.write().await),
             Err(_) => drop(self.group.read().await),
         }
@@ -98,10 +98,10 @@ fn is_overloaded() -> bool {
     RUN_QUEUE.as_ref().is_some_and(|queue| queue.runnable() > Some(RUNNABLE_MAX * queue.processors))
 }
 
-/// The threads of the whole machine that run or wait for a processor.
+/// Reports how many threads on this machine are running or waiting for a processor.
 struct RunQueue {
     loadavg: File,
-    /// The processors of the whole machine, even if this process may only use some of them.
+    /// The number of processors in the machine, including any that this process is not allowed to use.
     processors: usize,
 }
 

@@ -63,7 +63,7 @@ pub(crate) const UNKNOWN_PROCESS: u32 = 0;
 /// A changed open: the digest of its committed image, and its new description.
 pub(crate) type Changed = (ImageDigest, OpenDescription);
 
-/// The opens of one incarnation.
+/// Tracks the opens of one run of this node's `smbd`, and replicates their changes.
 #[derive(Debug)]
 pub(crate) struct LocalOpens {
     pub(crate) proposer: Arc<Proposer>,
@@ -154,8 +154,9 @@ impl LocalOpens {
         }
     }
 
-    /// Fills in the unknown processes of opens from their `records`, and returns these processes. Also
-    /// updates the images, because the cluster's image may be older than the last reclaim.
+    /// After a restart of the sidecar, learns from Samba's `records` which process serves each open, and
+    /// returns the ids of these processes. Also updates each open's image from its record, because the
+    /// replicated image may predate the last reclaim.
     pub(crate) fn learn_processes(&self, records: Vec<OpenGlobal>) -> BTreeSet<u32> {
         let mut processes = BTreeSet::new();
         let Ok(layout) = self.smbd.layout() else { return processes };
@@ -266,7 +267,8 @@ impl LocalOpens {
     /// Reports the new value of a connected open's own record.
     pub(crate) async fn report_record(&self, local: LocalOpen, value: &[u8]) -> Result<(), Refused> {
         match self.report(local, |image| image.update_open_global(value)).await {
-            // Another node has unprotected the open. The client keeps its handle, so the store proceeds.
+            // Another node has removed the open from the cluster because it could not replicate a change. The
+            // client keeps its handle, so stop tracking the open and let the store proceed.
             Err(Refused::Rejected(Outcome::Rejected(Rejection::OpenNotFound(id)))) => {
                 drop(self.index().remove(id))
             }
@@ -348,8 +350,9 @@ impl LocalOpens {
         Err(Refused::Rejected(outcome))
     }
 
-    /// Closes opens in the cluster because their changes cannot be replicated. Their clients go on using
-    /// them. For an open that could be reclaimed, this returns only after a quorum has synced the close.
+    /// Removes opens from the replicated state because their changes cannot be replicated. Their clients keep
+    /// using them, but can no longer reclaim them after a failover. If an open was reclaimable, this returns
+    /// only after a quorum has synced its removal to disk.
     pub(crate) async fn unprotect(
         &self,
         opens: Vec<(DurableFileId, CloseReason, String)>,
@@ -398,7 +401,8 @@ impl LocalOpens {
 
     pub(crate) async fn close(&self, id: DurableFileId) -> Result<(), RequestError> {
         let (_, outcome) = self.propose(Request::Close(id)).await?;
-        // A rejection is harmless. If another node now owns the open, smbd only deletes an outdated record.
+        // The outcome is only logged, because a rejected close is harmless. If another node now owns the
+        // open, smbd is merely deleting an outdated record.
         debug!(durable_file_id = %id, %outcome, "closed an open");
         self.index().remove(id);
         Ok(())
@@ -450,8 +454,9 @@ impl LocalOpens {
         Ok(LockingRecord::decode(self.smbd.layout()?, &value)?)
     }
 
-    /// Locks a file, so that its changes reach the log in order. If one of the file's opens was claimed
-    /// ahead, the unused claim is first given back.
+    /// Takes the sidecar's lock for a file, so that changes to the file's opens reach the log in order. If
+    /// one of these opens was claimed in advance and its client has not asked for it yet, the open is first
+    /// disconnected again (see `claims_ahead`).
     pub(crate) async fn lock_file(&self, file: FileKey) -> OwnedMutexGuard<()> {
         let in_order = self.wait_for_file(file).await;
         self.return_claim(file, in_order).await
@@ -550,8 +555,9 @@ pub(crate) fn described(image: &OpenImage, before: &OpenDescription) -> OpenDesc
     OpenDescription {
         create_options: before.create_options,
         client_address: Arc::clone(&before.client_address),
-        // Keep the flag only if it was already set for this open. The image shows the mark from the share
-        // modes, which another open may have set. See `capture::handle_state`.
+        // `delete_on_close` means that this particular open has marked the file for deletion. The image only
+        // shows that some open has done so, so it can clear the flag but must not set it. See
+        // `capture::handle_state`.
         delete_on_close: before.delete_on_close && now.delete_on_close,
         ..now
     }

@@ -21,15 +21,16 @@ use super::local_opens::{LocalOpens, process_of};
 use super::orphans::databases::with_databases;
 use crate::process::admission::descends_from;
 
-/// The pause between two updates of the list. A change appears in the list within two intervals.
+/// The pause between two updates of the replicated list of persistent handles. A change that `smbd` reports
+/// appears in the list within two intervals.
 const INTERVAL: Duration = Duration::from_millis(500);
 
 /// How many listed handles are polled in each interval. Polling is needed because `smbd` does not report the
 /// CLOSE of a persistent handle.
 const POLLED_MAX: usize = 256;
 
-/// How long to keep trying to list a handle that was reclaimed here, while it is still listed for its
-/// previous node. This allows time to fence that node.
+/// A persistent handle that was reclaimed here cannot be listed for this node until its previous node has
+/// given it up. This is how long we keep trying, which allows time to fence the previous node.
 const GIVEN_UP_WITHIN: Duration = Duration::from_secs(60);
 
 /// The persistent handles of one incarnation.
@@ -59,8 +60,8 @@ enum Found {
     Closed,
 }
 
-/// Starts a task that keeps the list up to date until the incarnation ends. `listed` contains the handles
-/// that are already listed for this node.
+/// Starts a task that keeps the replicated list of persistent handles up to date until the incarnation ends.
+/// `listed` contains the handles that are already listed for this node.
 pub(crate) fn start(
     opens: Arc<LocalOpens>,
     main_process: u32,
@@ -91,11 +92,12 @@ impl PersistentHandles {
         let mut unpolled = Vec::new();
         let mut waiting = BTreeMap::new();
         loop {
-            // The changes are noted before `smbd` stores them, so their records are read an interval later.
+            // `smbd` reports a change before it stores the record. Take the reported changes first and then
+            // sleep, so that the records have been stored by the time we read them.
             let Changes { mut granted, stored } = std::mem::take(&mut *self.0.lock());
             sleep(INTERVAL).await;
-            // List nothing until all nodes are upgraded, because an older release would try to place these
-            // opens.
+            // Do not replicate persistent handles until all nodes are upgraded. An older release would
+            // mistake them for durable opens, and try to write their records after a failover.
             if opens.replica.timeouts().version() < ClusterVersion::REMEDIATION {
                 continue;
             }
@@ -165,7 +167,8 @@ async fn look_up(
     with_databases(&opens.smbd, &opens.replica, &opens.key_filter, read).await.unwrap_or_default()
 }
 
-/// Returns the requests that update the list to match Samba's record, in the order in which to commit them.
+/// Returns the requests that make the replicated state of a persistent handle match what was `found` in
+/// Samba's record. They must be committed in order.
 fn requests(
     state: &State,
     here: Owner,

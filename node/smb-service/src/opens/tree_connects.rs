@@ -26,9 +26,9 @@ pub(crate) struct TreeConnects {
     shares: BTreeMap<TreeConnect, ShareName>,
     /// The number of tree connects to each share. Shares without tree connects have no entry.
     numbers: BTreeMap<ShareName, usize>,
-    /// The first `relaxed` tree connect of each process to each share. An entry stays until the process has
-    /// left the share. Later tree connects are not written to the journal, so that a client cannot fill the
-    /// run directory.
+    /// For each process and share, the first tree connect that used `relaxed` durability. The entry stays
+    /// until the process has left the share. Only this first tree connect gets a file in the journal, so that
+    /// a client cannot fill the run directory.
     relaxed: BTreeMap<(u32, ShareName), TreeConnect>,
 }
 
@@ -98,7 +98,8 @@ impl TreeConnects {
     /// Adds or changes a tree connect.
     pub(crate) fn insert(&mut self, connect: TreeConnect, share: &ShareName) {
         self.remove(&connect);
-        // All tree connects to a share use one copy of its name.
+        // Reuse the stored share name if there is one, so that all tree connects to a share use the same
+        // allocation.
         let share = self.numbers.get_key_value(share).map_or(share, |(known, _)| known).clone();
         *self.numbers.entry(share.clone()).or_default() += 1;
         self.shares.insert(connect, share);
@@ -122,8 +123,9 @@ impl TreeConnects {
         self.shares.get(connect)
     }
 
-    /// Records that a tree connect is `relaxed`. If this cannot be recorded, the tree connect has to stay
-    /// `strict`, because the verdict assumes that every unrecorded tree connect is `strict`.
+    /// Records that a tree connect uses `relaxed` durability. If this cannot be recorded, the tree connect
+    /// has to stay `strict`, because `holdfast status` assumes that every unrecorded tree connect is
+    /// `strict`.
     pub(crate) fn note_relaxed(&mut self, connect: TreeConnect, smbd: &SmbdSetup) -> AllowedDurability {
         let Some(share) = self.share_of(&connect) else { return AllowedDurability::Strict };
         let key = (connect.process, share.clone());
@@ -196,8 +198,9 @@ impl TreeConnects {
     }
 }
 
-/// A set of tree connects that a restarted sidecar cannot read from Samba's records. It is a directory in the
-/// run directory. Each tree connect has a file `PROCESS.TREE_ID`, which contains the name of its share.
+/// Saves information about tree connects that a restarted sidecar could not read from Samba's records. A
+/// journal is a subdirectory of the run directory. Each tree connect has a file named `PROCESS.TREE_ID`,
+/// which contains the name of its share.
 #[derive(Debug)]
 pub(crate) struct Journal(PathBuf);
 
@@ -215,7 +218,7 @@ impl Journal {
         Self(smbd.run_dir.join(shim_protocol::PRIVATE_DIR).join("relaxed"))
     }
 
-    /// Removes the files of an earlier `smbd`.
+    /// Empties the journal, to discard the tree connects of an earlier `smbd`.
     pub(crate) fn clear(&self) {
         let _ = fs::remove_dir_all(&self.0);
     }

@@ -13,7 +13,8 @@ use shim_protocol::proc_stat::ProcStat;
 
 use crate::installation::topology::Topology;
 
-/// The largest number of forks between `smbd` and one of its processes. `smbd` forks once for a client.
+/// The maximum number of processes examined when following a chain of parents up to the main `smbd` process.
+/// The process that serves a client is a direct child of the main process.
 const GENERATIONS_MAX: usize = 8;
 
 /// Whether processes of a user can belong to `smbd`: the user is root, or the sidecar's own user.

@@ -83,9 +83,9 @@ pub(crate) struct Hello {
 }
 
 impl Hello {
-    /// Derives a new instance id by mixing in `armed_at`, the log index at which observe mode last ended. The
-    /// cluster would refuse the id under which this `smbd` was registered before. The first 8 bytes are
-    /// unchanged, because the shared page uses them.
+    /// Derives a new instance id by mixing in `armed_at`, the log index at which observe mode last ended. An
+    /// `smbd` that kept running through observe mode has to register again, and the cluster would refuse its
+    /// old id. The first 8 bytes are unchanged, because the shared page identifies the instance by them.
     pub(crate) fn since(mut self, armed_at: u64) -> Self {
         self.instance[8..].iter_mut().zip(armed_at.to_le_bytes()).for_each(|(byte, other)| *byte ^= other);
         self
@@ -100,7 +100,7 @@ fn text_of_address(bytes: &[u8]) -> String {
     v4.or(v6).unwrap_or_default()
 }
 
-/// A connection, from the sidecar's side.
+/// The sidecar's end of the connection to one `smbd` process.
 #[derive(Debug)]
 pub(crate) struct SmbdConnection {
     socket: Socket,
@@ -108,7 +108,7 @@ pub(crate) struct SmbdConnection {
     pid: u32,
     /// The version of the protocol in the process's hello.
     protocol: u16,
-    /// The request that is being decided.
+    /// The id of the request that is currently being handled.
     request_id: u32,
     /// How many requests the process has sent.
     requests: u64,
@@ -127,7 +127,8 @@ pub(crate) struct SmbdConnection {
 #[derive(Debug)]
 pub(crate) struct Claim {
     pub open: DurableFileId,
-    /// The instances that might have held the open's records when it was claimed.
+    /// The `smbd` instances whose nodes could have stored the open's records at the time of the claim. If one
+    /// of them goes down during the reclaim, the records may be lost.
     pub record_holders: BTreeSet<Instance>,
     /// How much of the open's timeout was left at the claim.
     pub left: Millis,
@@ -223,8 +224,8 @@ impl SmbdConnection {
                 }
                 // Ignore a late `Abandon`: the request that it cancels is no longer being handled.
                 Request::Abandon { .. } => continue,
-                // This report needs no reply. It is not counted, so the next request is still treated as a
-                // possible retry.
+                // `TimerKill` is only a notification, and needs no reply. Leave it out of `requests`, so that
+                // `is_first_request` still recognises the first real request.
                 report @ Request::TimerKill { .. } => return Ok(Some(report)),
                 other => other,
             };

@@ -32,9 +32,9 @@ pub(crate) fn from_smbd(state: shim_protocol::FileState, is_relaxed: bool) -> Fi
     }
 }
 
-/// Converts a replicated file state for `smbd`, which compares it with the actual file. Opens from an older
-/// cluster version have no file state. For these, every change up to the wall-clock time `lost_at_ns` is
-/// attributed to the open.
+/// Converts a replicated file state for `smbd`, which compares it with the actual file to detect changes by
+/// other programs. Opens from an older cluster version have no file state. In that case, every change up to
+/// the wall-clock time `lost_at_ns` is assumed to come from the open's own client.
 pub(crate) fn for_smbd(state: Option<FileState>, lost_at_ns: i64) -> shim_protocol::FileState {
     let state = state.unwrap_or(FileState { changing_until_ns: lost_at_ns, ..FileState::default() });
     let FileStamp { size, write_time_ns, change_time_ns } = state.synced;

@@ -65,7 +65,8 @@ impl Processes {
         if self.has(pid) {
             return Ok(None);
         }
-        // Get the handle before checking the ancestry, so that a reused pid cannot redirect a later signal.
+        // Open the pidfd before checking that the process belongs to smbd. In the other order, the pid could
+        // be reused in between, and we would later signal an unrelated process.
         let process = self.host.process(pid)?;
         if !self.host.descends_from(pid, self.main_process) {
             return Err(io::ErrorKind::NotFound.into());
@@ -219,7 +220,8 @@ pub(crate) async fn has_client(pid: u32) -> bool {
     !matches!(found.await, Ok(false))
 }
 
-/// Checks for a client by duplicating the process's sockets. This fails if `kernel.yama.ptrace_scope` is 3.
+/// Checks whether a process still has a client connection, by duplicating and inspecting its sockets. This
+/// fails if `kernel.yama.ptrace_scope` is 3.
 fn by_sockets(pid: u32) -> io::Result<bool> {
     let parent = ProcStat::of(pid.into())?.ok_or(io::ErrorKind::NotFound)?.parent;
     let mut ports = BTreeSet::new();
@@ -241,8 +243,8 @@ fn by_table(pid: u32) -> io::Result<bool> {
     Ok(table.accepted_by(|_| true).any(|connection| own.contains(&connection.inode)))
 }
 
-/// Whether any socket of a process satisfies `is_wanted`. The function gets a duplicate of each descriptor.
-/// It should return quickly, because the duplicate keeps the connection open.
+/// Returns whether any socket of a process satisfies `is_wanted`. The predicate is called with a duplicate of
+/// each socket, and should return quickly because the duplicate keeps the connection open.
 fn any_socket(pid: u32, mut is_wanted: impl FnMut(&Socket) -> bool) -> io::Result<bool> {
     let raw = i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or(io::ErrorKind::NotFound)?;
     let pidfd = pidfd_open(raw, PidfdFlags::empty())?;

@@ -15,7 +15,7 @@ use tracing::{debug, warn};
 use super::connection::ConnectionError;
 use crate::installation::UnknownLayout;
 
-/// Why a step is not allowed.
+/// The reason why a request from an `smbd` process could not be carried out.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Refused {
     /// The request is not known to be committed.
@@ -33,10 +33,10 @@ pub(crate) enum Refused {
     /// The records of an open contradict each other.
     #[error("cannot make an image of the open")]
     Image(#[from] ImageError),
-    /// The cluster has rejected the step.
+    /// The cluster has rejected the request.
     #[error("the cluster refused: {0}")]
     Rejected(Outcome),
-    /// A message between two processes is invalid.
+    /// An oplock break message between two `smbd` processes is invalid.
     #[error("cannot decode an oplock break message; is it from another version of smbd?")]
     Message,
     /// The VFS module has not seen the CREATE of the open.
@@ -47,7 +47,7 @@ pub(crate) enum Refused {
     /// Samba does not call all interposed functions, so the shim would miss changes of the open.
     #[error("smbd bypasses some functions of the preloaded library; see `holdfast status`")]
     UnboundHook,
-    /// The step has no effect, because this process does not have the open.
+    /// The request is skipped, because the process that sent it does not hold the open.
     #[error("open {0} belongs to another connection, or is closed")]
     NotOwned(DurableFileId),
     /// The change is too large for the process to send.
@@ -64,8 +64,8 @@ impl Refused {
         Self::Rejected(Outcome::Rejected(Rejection::OpenNotFound(open)))
     }
 
-    /// If this error only costs the affected opens their protection, returns the reason to record. Returns
-    /// `None` if the request has to be refused or retried.
+    /// If `smbd` may proceed despite this error, leaving the affected opens unprotected, returns the reason
+    /// to record for these opens. Returns `None` if the request has to be refused or retried.
     pub(crate) fn cannot_protect(&self) -> Option<CloseReason> {
         Some(match self {
             Self::Rejected(Outcome::Rejected(rejection)) => match rejection {
@@ -75,7 +75,8 @@ impl Refused {
                 Rejection::OpenTooLarge { .. }
                 | Rejection::TooManyLocks { .. }
                 | Rejection::TimeoutTooLong { .. } => CloseReason::TooLarge,
-                // The open or its share belongs to somebody else, or has changed meanwhile.
+                // The open or its share belongs to somebody else, or has changed in the meantime. Proceeding
+                // without protection would be unsafe, so the request must be refused or retried.
                 Rejection::OpenNotFound(_)
                 | Rejection::OpenConnected { .. }
                 | Rejection::OpenChanged(_)
@@ -123,8 +124,8 @@ impl Refused {
     /// has abandoned the change, or this sidecar is shutting down.
     pub(crate) fn into_reply(self, pid: u32, request: &Request) -> Result<Option<Reply>, ConnectionError> {
         match self {
-            // Send no reply. If the sidecar is shutting down, the process retries the request with the next
-            // sidecar.
+            // Send no reply. Either the process has cancelled its request, or the sidecar is shutting down
+            // and the process will retry after the restart.
             Self::Connection(ConnectionError::Abandoned) | Self::Request(RequestError::ShuttingDown) => {
                 return Ok(None);
             }
@@ -156,8 +157,8 @@ impl Refused {
     }
 }
 
-/// Some steps happen whatever the sidecar replies. For such a step, returns the warning to log if it cannot
-/// be replicated. Returns `None` if the step can be refused.
+/// For some requests, `smbd` goes ahead regardless of the sidecar's reply. Returns the warning to log if such
+/// a request cannot be replicated, or `None` for a request that can be refused.
 fn consequence_if_unknown(request: &Request) -> Option<&'static str> {
     Some(match request {
         Request::Break { .. } => {

@@ -18,18 +18,18 @@ use support::os;
 use crate::config::SambaConfig;
 use crate::installation::shares::Shares;
 
-/// The pause between two searches.
+/// The pause between two searches for other `smbd`s on this machine.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long the results of a search for other `smbd`s (*strangers*) are cached.
 const REMEMBERED_FOR: Duration = Duration::from_secs(10);
 
-/// The maximum time for which a stranger's `smb.conf` is cached. A change to the file itself is noticed at
-/// once, but a change to an included file is not.
+/// The maximum time for which another `smbd`'s configuration is cached. A change to its `smb.conf` is noticed
+/// at once, but a change to an included file is noticed only after this time.
 const CONFIG_CACHED_FOR: Duration = Duration::from_secs(60);
 
-/// The maximum number of strangers examined. Under inetd, every client has its own `smbd`, and examining each
-/// takes a run of `testparm`.
+/// The maximum number of other `smbd`s that one search examines. Under inetd, every client has its own
+/// `smbd`, and examining each takes a run of `testparm`.
 const STRANGERS_MAX: usize = 8;
 
 /// Where Debian's Samba has its configuration.
@@ -66,13 +66,13 @@ struct Watch {
     shares: Arc<Shares>,
     search: Search,
     own: Arc<AtomicU32>,
-    /// Caches the directories that each stranger shares, because reading them takes a run of `testparm`.
+    /// Caches the directories that each other `smbd` shares, because reading them takes a run of `testparm`.
     directories: BTreeMap<ConfigVersion, SharedDirectories>,
     /// When the cached search results were last discarded.
     since: Instant,
 }
 
-/// Identifies one version of a stranger's `smb.conf`.
+/// Identifies one version of the `smb.conf` that another `smbd` uses.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct ConfigVersion {
     pid: u32,
@@ -99,8 +99,9 @@ impl Watch {
         strangers.retain(|stranger| {
             Some(stranger.pid) != own || matches!(running::RunningSmbd::of(stranger.pid), Ok(None))
         });
-        // Skip killed processes. A process that is stuck in the storage has lost its shim thread, so it looks
-        // like a stranger, and examining its working directory would hang too.
+        // Skip killed processes. If one of this node's own processes is killed while it is blocked on the
+        // storage, its shim thread exits, so it looks like an smbd without Holdfast. Examining its working
+        // directory would also hang.
         strangers.retain(|stranger| {
             !stranger.processes.iter().copied().all(super::processes::is_ending_or_killed)
         });
@@ -136,7 +137,7 @@ impl Watch {
         sentences
     }
 
-    /// The directories that a stranger shares according to its `smb.conf`.
+    /// Returns the directories that another `smbd` shares, according to its `smb.conf`.
     fn configured_directories(&mut self, stranger: &Stranger) -> Vec<Lineage> {
         let smb_conf = stranger.smb_conf().unwrap_or_else(|| stranger.path(Path::new(DEFAULT_SMB_CONF)));
         let modified_at = smb_conf.metadata().and_then(|file| file.modified()).ok();
@@ -164,7 +165,7 @@ fn directory_of(share: &ShareSection) -> PathBuf {
     share.fixed_directory().map_or_else(|| "/home".into(), |directory| directory.as_str().into())
 }
 
-/// Reads the directories of a stranger's shares. The list is empty if its configuration cannot be read.
+/// Reads the directories that another `smbd` shares. The list is empty if its configuration cannot be read.
 fn directories_of(stranger: &Stranger, smb_conf: &Path, testparm: &Path) -> Vec<PathBuf> {
     let shares = samba::config::SambaConfig::read(testparm, smb_conf).map(|config| config.shares);
     shares.iter().flatten().map(|share| stranger.path(&directory_of(share))).collect()

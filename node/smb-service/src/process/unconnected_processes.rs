@@ -59,7 +59,7 @@ impl UnconnectedProcesses {
 
     /// Whether `is_wanted` is true for a process without a connection.
     pub(crate) fn any(&self, is_wanted: impl Fn(u32) -> bool) -> bool {
-        // `is_wanted` asks the kernel, so the lock is released first.
+        // Copy the set, so that the lock is not held while `is_wanted` makes system calls.
         let processes: Vec<_> = self.0.lock().without.iter().copied().collect();
         processes.into_iter().any(is_wanted)
     }

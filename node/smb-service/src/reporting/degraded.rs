@@ -19,7 +19,7 @@ use tracing::warn;
 use crate::history::History;
 use crate::history::opens::Closed;
 
-/// How long the status keeps showing a reason after the last open lost its protection for that reason.
+/// How long the status keeps showing a cause of lost protection after its most recent occurrence.
 const SHOWN_FOR: Duration = Duration::from_secs(60);
 
 /// The minimum time between two log lines with the same reason. A client can create thousands of unprotected

@@ -24,11 +24,12 @@ use tracing::warn;
 /// How often the counts are updated.
 const COUNT_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The longest pause that the recommended timeouts cover. A longer pause counts as an outage, because clients
-/// are held for 15 s at most.
+/// The longest pause in lease renewals that is taken into account when recommending timeouts. A longer pause
+/// counts as an outage: tolerating it would need a failover timeout that is too long for clients, which are
+/// kept waiting for 15 s at most.
 const COVERED_MAX_MS: u64 = 6000;
 
-/// The recommended lease, as a multiple of the longest pause.
+/// The recommended duration of the service lease, as a multiple of the longest pause between its renewals.
 const MARGIN: u64 = 2;
 
 /// This node's statistics about lease renewals since observe mode began.
@@ -55,8 +56,8 @@ impl Counts {
         self.longest_covered_ms = self.longest_covered_ms.max(covered.unwrap_or_default());
     }
 
-    /// Returns a command that makes the timeout long enough for this node's pauses, or `None` if it is
-    /// already long enough.
+    /// Returns the command that raises `node_down_after_ms` enough to tolerate the observed pauses in lease
+    /// renewals, or `None` if the current setting is sufficient.
     fn recommendation(&self, timing: &Timing) -> Option<String> {
         let lease_ms = MARGIN * self.longest_covered_ms;
         let covers = |timeout: &u64| TimingConfig::following(*timeout).self_fence_after_ms >= lease_ms;

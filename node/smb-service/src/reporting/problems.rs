@@ -1,4 +1,5 @@
-//! Problems that keep the `smbd` of this node unprotected, for the node's status.
+//! Collects the problems that keep Holdfast from protecting this node's `smbd`, so that the status can show
+//! them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -88,8 +89,8 @@ impl Problems {
         self.in_shares.lock().values().flatten().cloned().collect()
     }
 
-    /// Notes that a tree connect to one of `shares` was refused. `why` completes "it has refused a client
-    /// because".
+    /// Records that a tree connect to one of `shares` was refused. The status shows `why` after the words "it
+    /// has refused a client because".
     pub(crate) fn note_refusal(&self, cost: Cost, shares: BTreeSet<ShareName>, why: String) {
         self.refusals.lock().insert(cost, Refusal { shares, why, at: Instant::now() });
     }

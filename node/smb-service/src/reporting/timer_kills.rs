@@ -9,10 +9,11 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 use tracing::error;
 
-/// How long the status shows a kill: long enough for an administrator to follow up a user's complaint.
+/// How long the status keeps warning after a self-fence timer has killed an `smbd` process. This leaves an
+/// administrator time to follow up a user's complaint.
 const SHOWN_FOR: Duration = Duration::from_secs(30 * 60);
 
-/// Reports the kills in the log, the metrics and the status.
+/// Tracks the `smbd` processes killed by their self-fence timers, for the log, the metrics and the status.
 #[derive(Debug, Default)]
 pub struct TimerKills {
     count: Counter,

@@ -28,8 +28,8 @@ pub(super) fn node_for(client: u64) -> u64 {
     serving.filter(|_| below(8) != 0).unwrap_or_else(|| 1 + below(*NODES.end()))
 }
 
-/// Makes random requests until the faults end. The client then closes its file, and opens it once more as a
-/// rival to purge any open that it has abandoned.
+/// Makes random requests for as long as faults are being injected. Afterwards the client closes its file. A
+/// final `rival` request opens the file as another client would, which purges any open that was left behind.
 pub(super) async fn work(client: u64) {
     loop {
         let has_faults = world(|world| world.has_faults);

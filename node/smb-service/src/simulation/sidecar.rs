@@ -130,8 +130,8 @@ impl Sidecar {
     fn heartbeat(&self) {
         let Context { lease, crashes, .. } = &self.registrar.context;
         let node = self.log.node;
-        // Sometimes lag behind, because a real follower may get the response to a proposal before it has
-        // applied the entry.
+        // While faults are enabled, sometimes skip applying new log entries. This models a real follower,
+        // which may get the response to a proposal before it has applied the entry.
         if !world(|world| world.has_faults) || below(2) == 0 {
             self.log.catch_up();
         }
@@ -377,7 +377,8 @@ impl Process for ProcessHandle {
 }
 
 impl RecordStore for Machine {
-    /// Reads a record. A locked record causes an immediate timeout, because the only thread must not block.
+    /// Reads a record. If the record is locked, this reports a timeout at once, because waiting would block
+    /// the simulation's only thread.
     fn fetch(&mut self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
         let key = RecordKey { database: table.into(), key: key.to_vec() };
         world(|world| match world.machine(self.0) {

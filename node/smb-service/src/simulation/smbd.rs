@@ -47,7 +47,7 @@ pub(super) fn start(node: u64) {
     });
 }
 
-/// Connects a client to a node, and returns its process.
+/// Connects a client to a node. Returns the id of the new `smbd` process that serves the client.
 pub(super) fn accept(node: u64, client: u64) -> Option<u32> {
     world(|world| {
         world.processes.values().find(|process| process.node == node)?;
@@ -58,7 +58,7 @@ pub(super) fn accept(node: u64, client: u64) -> Option<u32> {
     })
 }
 
-/// A record that a real `smbd` has stored.
+/// Returns a sample record of `database` that was captured from a real `smbd`.
 fn sample(database: Database) -> Vec<u8> {
     let mut lines = include_str!("../../../../samba/testdata/v4_17/rwh_v2_locks.txt").lines();
     let hex = lines.find_map(|line| line.strip_prefix(database.file_name())?.split(' ').nth(2)).unwrap();
@@ -158,7 +158,8 @@ impl Smbd {
         Ok(())
     }
 
-    /// Opens the file, and purges an open that has no living process. The share modes stay locked.
+    /// Opens the client's file, and leaves its share-mode record locked. Fails if a live process has the file
+    /// open. Any other existing open of the file is purged.
     async fn take_file(&mut self) -> Response {
         self.lock(Locking).await;
         if let Some(modes) = self.locking().as_ref().and_then(LockingRecord::share_modes) {
@@ -194,7 +195,8 @@ impl Smbd {
         entry.lease_key = self.lease_key();
         entry.client_guid = Default::default();
         open.client_guid = Default::default();
-        // Give each open a unique time, which is what distinguishes the entries of one process.
+        // Give each open a unique open time, because the time is what tells apart the share-mode entries of
+        // one process.
         entry.time.seconds += id;
         open.open_time.0 += id * 10_000_000;
         let mut lease = LeaseRecord::decode(LAYOUT, &sample(Leases)).unwrap();
@@ -304,8 +306,8 @@ impl Smbd {
         self.file(|file| file.acknowledged = file.begun);
     }
 
-    /// Writes to the reader's file through a second open. The second open purges nothing, as if it had
-    /// existed all along.
+    /// Models another client that writes to the reader's file and breaks the reader's lease. The writer's
+    /// open does not purge the reader's open, as if both had existed all along.
     async fn write_beside(&mut self) {
         self.lock(Locking).await;
         let Some(before) = self.locking() else { return };
@@ -391,7 +393,8 @@ impl Smbd {
         self.file(|file| file.may_be_lost = false);
     }
 
-    /// Stores or deletes a record, which stays locked.
+    /// Stores `value` as this client's record in `database`, or deletes the record if `value` is `None`. The
+    /// record is left locked.
     async fn store(&mut self, database: Database, value: Option<Vec<u8>>) {
         self.lock(database).await;
         let key = self.key(database).key;
@@ -483,7 +486,8 @@ impl Smbd {
         self.connection.iter_mut().for_each(|(stream, _)| drop(stream.write_all(&bytes)));
     }
 
-    /// Returns the next reply that has arrived, skipping any welcome. Connects to the sidecar if necessary.
+    /// Returns the next reply from the sidecar other than `Welcome`, if one has arrived. Connects to the
+    /// sidecar if necessary.
     fn receive(&mut self) -> Option<Reply> {
         let Some((stream, received)) = &mut self.connection else {
             let (near, far) = UnixStream::pair().unwrap();

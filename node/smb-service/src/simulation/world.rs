@@ -34,7 +34,7 @@ const FIRST_PID: u32 = 5_000_000;
 /// the node down.
 const LATE_WRITE_MS: u64 = 1500;
 
-/// Code that is polled in each tick, until its process ends.
+/// A future that the simulation polls once per tick, until it completes or its simulated process is killed.
 pub(super) struct Task {
     /// The process that runs the task, or `None` if the task is a client.
     pub process: Option<u32>,
@@ -137,7 +137,7 @@ pub(super) struct Process {
     pub response: Option<Result<(), &'static str>>,
 }
 
-/// A file on the storage, and what its client was promised.
+/// A simulated file, with the writes, lock and handle that its client expects to survive a failover.
 #[derive(Debug, Default)]
 pub(super) struct File {
     /// The number of the newest write that has reached the storage.
@@ -170,8 +170,8 @@ pub(super) struct File {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LeaseBreak {
     pub open: u32,
-    /// The process to which the break was sent. It may be dead, or be the placeholder id for disconnected
-    /// opens.
+    /// The id of the process to which the lease break was sent. That process may be dead. For a disconnected
+    /// open, this is Samba's placeholder id.
     pub receiver: u64,
     /// Whether the writer has changed data that the open's client may have cached.
     pub is_cache_stale: bool,

@@ -17,8 +17,8 @@ use super::image::{Image, check_smb_conf, read_smb_conf};
 use super::processes::Processes;
 use super::{local_status, own_entry, retry};
 
-/// If a daemon exits within this time [`SHORT_RUNS_MAX`] times in a row, it is from then on restarted at most
-/// once per this interval.
+/// A run shorter than this suggests that a daemon is in a crash loop. After [`SHORT_RUNS_MAX`] short runs in
+/// a row, its restarts are spaced at least this far apart.
 const SHORT_RUN: Duration = Duration::from_secs(1);
 const SHORT_RUNS_MAX: u32 = 3;
 
@@ -117,7 +117,7 @@ impl Daemons<'_> {
         Ok(())
     }
 
-    /// Repeats the script until it succeeds, or `stop` is cancelled.
+    /// Runs the `HOLDFAST_PREPARE` command, and retries it until it succeeds or `stop` is cancelled.
     async fn prepare(&self, script: &str, stop: &CancellationToken) -> anyhow::Result<()> {
         while stop.run_until_cancelled(self.until_databases_serve()).await.is_some() {
             info!("running HOLDFAST_PREPARE");
@@ -204,7 +204,7 @@ impl Daemons<'_> {
             Daemon::Winbindd(program) => of_samba(program),
             Daemon::Smbd => {
                 let mut libraries = self.image.shim.clone().into_os_string();
-                // The image may preload a library too, such as nss_wrapper.
+                // Keep any libraries that the container image already preloads, such as `nss_wrapper`.
                 if let Some(others) = std::env::var_os("LD_PRELOAD") {
                     libraries.extend([":".into(), others]);
                 }

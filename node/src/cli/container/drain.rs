@@ -21,8 +21,9 @@ use crate::cli::{nodes, status};
 /// earlier would lose its dirty opens.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Once its clients have left, the node stops if no handle has been reclaimed for this long. Clients can
-/// still reclaim handles afterwards, because that does not involve this node.
+/// After its clients have left, a stopping node waits for them to reclaim their handles on other nodes. It
+/// stops waiting if no handle has been reclaimed for this long. Later reclaims still work, because they do
+/// not involve this node.
 const QUIET_FOR: Duration = Duration::from_secs(1);
 
 /// How long a drain continues without a quorum or a node to take the clients. A short gap is normal, because
@@ -49,7 +50,7 @@ async fn drain(config: &Config, volume: &Volume) -> anyhow::Result<()> {
             Some(drain) => drain,
             None => begin(&node, own.node_id, volume).await?,
         };
-        // The JSON format suppresses the progress output.
+        // Pass `Output::Json` only to keep `follow` from printing its progress.
         nodes::follow(&node, own.node_id, drain, Output::Json, QUIET_FOR).await.map(drop)
     };
     tokio::select! {
@@ -93,8 +94,8 @@ async fn until_without_target(node: &Connection) -> anyhow::Error {
     }
 }
 
-/// Undoes the drain that this node requested when it last stopped. A new leader may commit that request late
-/// or never, so this function keeps watching for it. Once the node serves clients, the caller drops the
+/// Undoes the drain that this node requested when it last stopped. The drain may be committed late or never,
+/// so this function keeps polling for it, and never returns. Once the node is ready, the caller drops the
 /// future and calls [`forget`].
 pub(super) async fn undo(config: &Config, volume: &Volume) -> Infallible {
     retry("the end of the last stop's drain", async || try_undo(config, volume).await).await;

@@ -65,8 +65,9 @@ pub(super) async fn find_id(environment: &Environment, volume: &Volume) -> anyho
     Ok(retry("a cluster to join", attempt).await)
 }
 
-/// Returns if this founding node discovers that the cluster already exists and has no member with the `id`
-/// that the node has assumed. Otherwise it waits forever.
+/// A founding node with an empty volume assumes its `id` from its position in `HOLDFAST_PEERS`. This function
+/// returns if the assumption proves wrong, because a cluster already exists and has no member with that id.
+/// Otherwise it waits forever.
 pub(super) async fn until_id_is_refuted(
     environment: &Environment,
     volume: &Volume,
@@ -99,8 +100,8 @@ fn of_founder(environment: &Environment) -> NodeFile {
     }
 }
 
-/// Finds the first founder that has a quorum. Falls back to any founder that is a cluster member, because the
-/// cluster may need this node to regain its quorum.
+/// Contacts the other nodes in `HOLDFAST_PEERS`, and returns the first that reports a quorum. If none does,
+/// it returns any that belongs to a cluster, because that cluster may need this node to regain its quorum.
 async fn find_cluster(environment: &Environment, tls: &Path) -> anyhow::Result<Contact> {
     let others = environment.founders.iter().filter(|founder| **founder != environment.own);
     let mut responses = FuturesUnordered::from_iter(others.map(|founder| ask(&founder.address, tls)));

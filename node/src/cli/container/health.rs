@@ -30,9 +30,9 @@ pub(super) const SIDECAR: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCA
 const SIDECAR_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// If no node at all can take over for this long, the container reports itself as ready anyway. By then the
-/// problem cannot be due to its own startup, and clients are better off with unprotected handles than without
-/// a server.
+/// If no node has been able to take over clients for this long, the container reports itself as ready anyway.
+/// Such a lasting problem is not a mere startup delay, and clients are better off with unprotected handles
+/// than without a server.
 const UNPROTECTED_AFTER: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Copy, Default)]

@@ -141,8 +141,8 @@ pub(super) fn arrange(config: &Config) -> anyhow::Result<()> {
     let in_run = || {
         fs::create_dir_all(run_dir)?;
         fs::create_dir_all("/run/samba")?;
-        // Remove a lease left in /run by an earlier container. Its process id may now belong to another
-        // process.
+        // Remove any service lease file that an earlier container has left in /run. The file names a process
+        // id, which may now belong to an unrelated process.
         config.lease_page().iter().try_for_each(|page| remove(page))?;
         if config.clusterd().is_ok() {
             for socket in ["ctdbd.socket", "eventd.socket"] {

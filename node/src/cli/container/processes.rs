@@ -28,7 +28,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// restart.
 const KILL_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The programs that have been started, and are not reaped yet.
+/// The child processes that have not been reaped yet, each with the channel for reporting its exit status.
 pub(super) struct Processes(RefCell<BTreeMap<Pid, oneshot::Sender<WaitStatus>>>);
 
 /// A program and its descendants.
@@ -47,8 +47,9 @@ impl Processes {
     /// Starts a program in a new session, with its standard error redirected to standard output.
     pub(super) fn start(&self, mut command: Command) -> anyhow::Result<Session> {
         command.stdin(Stdio::null()).stderr(io::stdout());
-        // Hide the secret, and remove systemd's variables. A container engine may pass them through, and the
-        // sidecar would then believe that it runs as a systemd unit.
+        // Keep the cluster's secret and systemd's variables out of the child's environment. A container
+        // engine may pass systemd's variables through, which would make the sidecar believe that it runs as a
+        // systemd unit.
         for variable in [SECRET, "NOTIFY_SOCKET", "INVOCATION_ID"] {
             command.env_remove(variable);
         }

@@ -53,7 +53,8 @@ fn parse(text: &str) -> anyhow::Result<Vec<PublicAddressConfig>> {
 }
 
 impl Findings {
-    /// Checks that this node can take each address of `list`, on the interface that its CTDB uses.
+    /// Checks that this node has an interface for each public address in `list`. Warns if Holdfast would
+    /// choose a different interface than CTDB does.
     pub(super) fn addresses_from_ctdb(&mut self, list: &[PublicAddressConfig]) {
         const ADVICE: &str = "`holdfast addresses add` changes its prefix and its interface";
 

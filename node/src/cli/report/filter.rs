@@ -14,7 +14,8 @@ const OMITTED: &str = "…";
 /// The fixed parts of Holdfast's own messages, one on each line. `node/build.rs` collects them.
 const PHRASES: &str = include_str!(concat!(env!("OUT_DIR"), "/phrases.txt"));
 
-/// The messages that systemd and the Rust runtime print when a process dies. They are allowed too.
+/// Messages that systemd and the Rust runtime print when a process dies. Like Holdfast's own messages, they
+/// are not redacted.
 const OTHER_PHRASES: [&str; 6] = [
     "Main process exited, code=exited",
     "Main process exited, code=killed",
@@ -61,7 +62,7 @@ const OWN_OPTIONS: [&str; 12] = [
 const NAME_OPTIONS: [&str; 7] =
     ["force group", "force user", "netbios name", "path", "realm", "valid users", "workgroup"];
 
-/// The allow-list.
+/// Redacts all text in a report that is not on an allow-list.
 pub(super) struct Filter {
     with_names: bool,
     /// The allowed phrases, indexed by their first word. A phrase sorts before its prefixes, so the longest
@@ -84,16 +85,17 @@ impl Filter {
         self.phrases.entry(first_word(phrase).to_owned()).or_default().insert(Reverse(phrase.to_owned()));
     }
 
-    /// Filters the strings in a JSON document that this program has produced. `field` is the key of `value`.
-    /// Any name that is kept here is also kept in later sentences.
+    /// Redacts the strings in a JSON document that this program has produced. `field` is the key under which
+    /// `value` is stored. With `--with-names`, the values of name fields are added to the allow-list, so that
+    /// they are also kept in text that is filtered later.
     pub(super) fn document(&mut self, field: &str, value: &mut Value) {
         match value {
             Value::Object(fields) => fields.iter_mut().for_each(|(field, value)| self.document(field, value)),
             Value::Array(values) => values.iter_mut().for_each(|value| self.document(field, value)),
             Value::String(name) if has(NAME_FIELDS, field) && self.with_names => self.admit(name),
             Value::String(name) if has(NAME_FIELDS, field) => OMITTED.clone_into(name),
-            // Keep only versions and single words as they are. Some of these fields can also hold a sentence,
-            // which has to be filtered.
+            // In fields that Holdfast generates itself, versions and single words are safe to keep. A longer
+            // value may mention private names, so the next arm filters it.
             Value::String(text) if has(OWN_FIELDS, field) && (field == "version" || !text.contains(' ')) => {}
             Value::String(text) => *text = self.text(text),
             Value::Null | Value::Bool(_) | Value::Number(_) => {}

@@ -145,7 +145,8 @@ impl DfsConfig {
         networks.filter(|(_, subnet)| subnet.contains(&address)).max_by_key(|(_, subnet)| subnet.prefix_len())
     }
 
-    /// Returns the servers to which a link may point, when a node in `site` serves the link.
+    /// Returns the servers that may be targets of `link`. `site` is the site of the node that hands out the
+    /// referral.
     pub fn servers_of<'a>(&'a self, link: &'a DfsLink, site: &'a str) -> impl Iterator<Item = &'a DfsServer> {
         let has_share = move |server: &DfsServer| link.nodes.is_empty() || link.nodes.contains(&server.node);
         let is_excluded = move |server: &DfsServer| {
@@ -154,7 +155,8 @@ impl DfsConfig {
         self.servers.iter().filter(move |server| has_share(server) && !is_excluded(server))
     }
 
-    /// One message for each invalid value. `members` are the nodes of the cluster, and `own` is this one.
+    /// Returns a message for each invalid value. `members` are the nodes of the cluster, and `own` is this
+    /// node's id.
     pub fn problems(&self, members: &[Peer], own: u64) -> Vec<String> {
         let mut problems = Vec::new();
         let mut require = |holds: bool, what: String| {

@@ -14,7 +14,8 @@ use statedb::ShareName;
 
 use super::config::{DfsConfig, DfsLink, DfsServer, Priority, SiteLink};
 
-/// What the order of targets depends on, apart from the configuration.
+/// The state of the nodes' SMB services. Together with the configuration, it determines the order of a DFS
+/// link's targets.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Services {
     /// The nodes whose SMB services may get new clients.

@@ -12,7 +12,8 @@ use super::connection::Connection;
 /// first packets may be lost until ARP caches are updated, and the peer's last client list may arrive late.
 const TOLD_FOR: Duration = Duration::from_secs(10);
 
-/// The server addresses in the peers' lists at which a local SMB server now listens.
+/// Tracks the server addresses that have moved to this machine. These are the addresses at which a peer has
+/// reported clients, and at which a local SMB server now listens.
 #[derive(Debug, Default)]
 pub(super) struct Arrivals(BTreeMap<SocketAddr, Arrival>);
 
@@ -23,7 +24,8 @@ struct Arrival {
 }
 
 impl Arrivals {
-    /// The connections to tickle now, and how many of them are new. `listed` are the peers' connections.
+    /// Returns the connections that need a tickle ACK now, and how many of them have not been sent one
+    /// before. `listed` yields the client connections that the peers have reported.
     pub(super) fn lost<'a>(
         &mut self,
         now: Instant,
@@ -31,8 +33,8 @@ impl Arrivals {
         listed: impl Iterator<Item = &'a Connection> + Clone,
     ) -> (BTreeSet<Connection>, u64) {
         let servers: BTreeSet<_> = listed.clone().map(|connection| connection.server).collect();
-        // Clients are tickled only once the SMB server listens. Earlier, they would be refused and might give
-        // up.
+        // Send tickle ACKs only once the local SMB server is listening. A client that reconnected earlier
+        // would be refused, and might give up.
         let is_served = |server: &SocketAddr| {
             network.addresses.contains(&server.ip()) && network.sockets.has_listener(*server)
         };
@@ -44,8 +46,8 @@ impl Arrivals {
         if self.0.values().all(|arrival| now - arrival.since >= TOLD_FOR) {
             return Default::default();
         }
-        // Skip connections that the local kernel knows, because they are still alive. They can appear in the
-        // lists if another sidecar runs on this machine.
+        // Skip connections that the local kernel knows, because they are still alive. A peer can report such
+        // connections if its sidecar runs on this same machine.
         let known: BTreeSet<_> = network.sockets.iter().map(Connection::from).collect();
         let mut lost = BTreeSet::new();
         let mut new = 0;

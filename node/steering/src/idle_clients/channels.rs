@@ -22,7 +22,7 @@ use super::connection::{self, Connection};
 /// expensive, because it reads all file descriptors of `smbd`.
 const PAUSE_FACTOR: u32 = 20;
 
-/// One of several connections of a client.
+/// One of the TCP connections of an SMB multichannel client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Channel {
     pub(super) connection: Connection,
@@ -59,8 +59,9 @@ pub(super) fn remaining(channels: &[Channel], lost: &BTreeSet<Connection>) -> Ve
 /// The channels of this node's clients that use several addresses.
 #[derive(Debug, Default)]
 pub(super) struct OwnChannels {
-    /// The socket inodes that the last two searches covered. Each connection is searched for twice, because
-    /// Samba passes a new channel to the client's process only after the channel's NEGOTIATE.
+    /// The socket inodes that existed during each of the last two scans of `smbd`'s file descriptors. A new
+    /// socket triggers two scans, because the first may come too early: Samba passes a new channel to the
+    /// client's process only after NEGOTIATE.
     searched: [BTreeSet<u64>; 2],
     search_at: Option<Instant>,
     /// The process and the descriptor of each channel.

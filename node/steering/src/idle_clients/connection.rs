@@ -7,8 +7,9 @@ use proto::WireError;
 use proto::pb::raft::v1::ConnectedClients;
 use support::tcp_table::TcpSocket;
 
-/// The limit on connections in a list. A node cannot have more clients, because each `smbd` process takes two
-/// of the sidecar's 65,536 file descriptors (`LimitNOFILE` in its unit).
+/// The maximum number of client connections that a node reports to its peers. A node cannot have more
+/// clients, because each `smbd` process takes two of the sidecar's 65,536 file descriptors (`LimitNOFILE` in
+/// its unit).
 pub(super) const LISTED_MAX: usize = 32 * 1024;
 
 /// The TCP connection of a client to an SMB server.
@@ -37,7 +38,7 @@ impl From<&TcpSocket> for Connection {
     }
 }
 
-/// Encodes a list for peers. Connections beyond [`LISTED_MAX`] are dropped.
+/// Encodes client connections for sending to peers. Connections beyond [`LISTED_MAX`] are dropped.
 pub(super) fn encode(connections: &BTreeSet<Connection>) -> Vec<ConnectedClients> {
     let mut groups: Vec<ConnectedClients> = Vec::new();
     for Connection { server, client } in connections.iter().take(LISTED_MAX) {
@@ -51,7 +52,7 @@ pub(super) fn encode(connections: &BTreeSet<Connection>) -> Vec<ConnectedClients
     groups
 }
 
-/// The connections in a message.
+/// Decodes the client connections that a peer has sent.
 pub(super) fn decode(groups: &[ConnectedClients]) -> Result<Vec<Connection>, WireError> {
     let invalid = |field, what: &str| WireError::invalid("ConnectedClients", field, what);
     let mut connections = Vec::new();

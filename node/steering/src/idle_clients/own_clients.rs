@@ -30,12 +30,13 @@ pub(super) struct OwnClients {
 }
 
 impl OwnClients {
-    /// The list for peers. The `Arc` is only replaced when the list changes, so callers can compare pointers.
+    /// Returns the encoded client connections to send to the peers. The `Arc` is replaced only when they
+    /// change, so callers can detect a change by comparing pointers.
     pub(super) fn list(&self) -> &Arc<Vec<ConnectedClients>> {
         &self.list
     }
 
-    /// Whether another machine is connected.
+    /// Whether a client on another machine is connected to this node's SMB server.
     pub(super) fn has_any(&self, network: &Network) -> bool {
         self.established.iter().any(|connection| !network.addresses.contains(&connection.client.ip()))
     }

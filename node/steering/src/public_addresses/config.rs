@@ -187,7 +187,8 @@ pub(crate) fn groups(addresses: &[PublicAddressConfig]) -> Vec<AddressGroup> {
     groups
 }
 
-/// One group per address, for SMB servers that serve a share concurrently.
+/// Puts each address in a group of its own. Addresses can move independently if all nodes can serve a share
+/// at once.
 pub(crate) fn separate(addresses: &[PublicAddressConfig]) -> Vec<AddressGroup> {
     addresses.iter().map(AddressGroup::of).collect()
 }
@@ -203,8 +204,8 @@ pub fn problems(addresses: &[PublicAddressConfig], members: &[Peer], are_separat
     problems.iter().map(|problem| format!("[cluster] public_addresses: {problem}")).collect()
 }
 
-/// Returns the problems that do not depend on the cluster's membership, and so cannot arise later when nodes
-/// change.
+/// Validates an address list, using only the checks that do not depend on which nodes are in the cluster. A
+/// list that passes therefore still passes after nodes join or leave.
 pub(super) fn problems_in_any_cluster(addresses: &[PublicAddressConfig]) -> Vec<String> {
     if addresses.len() > PublicAddress::COUNT_MAX {
         return vec![format!(
@@ -226,7 +227,8 @@ pub(super) fn problems_in_any_cluster(addresses: &[PublicAddressConfig]) -> Vec<
     problems
 }
 
-/// One message for each group of addresses that prefer different nodes. Only separate servers have groups.
+/// Returns a message for each group of addresses that must stay on one node but have different preferred
+/// nodes. This matters only if each share is served by one node at a time.
 pub(super) fn conflicting_preferences(addresses: &[PublicAddressConfig]) -> Vec<String> {
     let conflict = |group: &AddressGroup| {
         let together = addresses.iter().filter(|address| group.addresses.contains(&address.address));
@@ -307,7 +309,8 @@ mod tests {
         assert_eq!(PublicAddressConfig::try_from(pb::PublicAddress::from(&entry)), Ok(entry));
     }
 
-    /// The text must not change, because old and new nodes compare it during an upgrade.
+    /// The output of `text` must stay the same across releases, because old and new nodes compare it during
+    /// an upgrade.
     #[test]
     fn a_list_without_prefixes_and_interfaces_has_the_text_of_release_0_2_0() {
         let list = addresses(r#"{ address = "192.0.2.10" }"#);

@@ -32,9 +32,10 @@ pub struct Interface {
     pub fixed_address: Option<IpAddr>,
     /// The interface's hardware address, if it has one.
     pub(super) link: Option<LinkAddr>,
-    /// The public address with the prefix length that it gets on the interface. If the interface has a fixed
-    /// address, this is /32 or /128, which leaves routes and source addresses unaffected. Otherwise it is the
-    /// configured prefix, which gives the machine its route to the clients.
+    /// The public address, with the prefix length to use when adding it to the interface. If a fixed address
+    /// already provides the route to the clients' subnet, the length is 32 or 128, which leaves routes and
+    /// source addresses unchanged. Otherwise it is the configured length, so that the kernel creates the
+    /// route.
     public: IpNet,
 }
 
@@ -91,7 +92,8 @@ impl Interface {
         Ok(Self { name: name.to_owned(), fixed_address, link, public })
     }
 
-    /// Adds an address of `list` to its interface, or renews its lifetime there.
+    /// Adds the public address `entry` to its interface, or renews its lifetime there. `list` contains all
+    /// public addresses.
     pub(super) async fn extend(
         entry: &PublicAddressConfig,
         list: &[PublicAddressConfig],
@@ -203,7 +205,8 @@ impl Link {
         }
     }
 
-    /// Checks that this machine has the link, with a carrier.
+    /// Checks that this machine has the link's address or interface, and that the interface is up and
+    /// running.
     ///
     /// # Errors
     ///

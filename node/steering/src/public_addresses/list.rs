@@ -26,7 +26,8 @@ use super::interface::Interface;
 use super::{PublicAddressConfig, are_separate, config, has_ctdbd, other_machines};
 use crate::idle_clients::own_addresses;
 
-/// The file in the data directory with the last accepted list. Missing if the cluster never had one.
+/// The file in the data directory in which this node saves the cluster's list of public addresses. It does
+/// not exist if the cluster has never had such a list.
 pub const FILE: &str = "addresses.json";
 
 /// How long to wait after a list could not be accepted or saved.
@@ -82,7 +83,7 @@ pub struct ClusterAddresses {
 }
 
 impl ClusterAddresses {
-    /// Begins with `known`, and keeps that until [`Self::accept`] finds a valid list in the state.
+    /// Uses the addresses in `known` until [`Self::accept`] finds a valid list in the replicated state.
     #[must_use]
     pub fn new(known: KnownAddresses, has_samba: bool, replica: Replica) -> Self {
         Self {
@@ -105,7 +106,7 @@ impl ClusterAddresses {
         self.known.subscribe()
     }
 
-    /// Why this node does not use the replicated list, or has not saved it.
+    /// Returns warnings if this node has rejected the cluster's address list, or has failed to save it.
     pub fn warnings(&self) -> Vec<String> {
         [self.not_accepted.get(), self.not_saved.get()].concat()
     }
@@ -133,9 +134,8 @@ impl ClusterAddresses {
         true
     }
 
-    /// Builds the list for [`Command::SetAddressList`]. The caller must read `revision` first, and only then
-    /// the list from which it derives `entries`. This ensures that the command cannot overwrite a concurrent
-    /// change.
+    /// Builds the address list for [`Command::SetAddressList`]. To avoid overwriting a concurrent change, the
+    /// caller must read `revision` before it reads the addresses on which `entries` is based.
     ///
     /// # Errors
     ///
@@ -195,8 +195,8 @@ impl ClusterAddresses {
         }
         let mut problems = config::problems_in_any_cluster(&entries);
         problems.extend(entry.problems_with(&Vec::from_iter(self.replica.members().entries())));
-        // Check the preferred nodes whenever the servers are separate. That is possible even with `clusterd`,
-        // which they may use just to share their users.
+        // If each share is served by one node at a time, the addresses of a share must prefer the same node.
+        // This can apply even with `clusterd`, which the servers may use only to share their user accounts.
         if !has_clusterd || self.replica.read(are_separate) {
             problems.extend(config::conflicting_preferences(&entries));
         }
@@ -217,8 +217,8 @@ impl ClusterAddresses {
         tokio::join!(self.follow(), self.keep_saved(&data_dir), self.propose_first(), self.add_missing_tag());
     }
 
-    /// Authenticates a list that has no tag yet. A cluster upgraded from 0.2.0 may commit its list before it
-    /// has a key.
+    /// Proposes the replicated address list again with an authentication tag, if it has none. A cluster
+    /// upgraded from 0.2.0 may have committed the list before it had the key for computing tags.
     async fn add_missing_tag(&self) {
         let authenticator = self.replica.authenticator();
         while self.has_samba && !authenticator.is_required() {
@@ -271,8 +271,9 @@ impl ClusterAddresses {
 
     async fn propose_first(&self) {
         let known = self.known.borrow().clone();
-        // An empty list that came from the cluster is proposed too. Otherwise an old configuration file could
-        // bring removed addresses back.
+        // Skip an empty list only if it comes from the configuration file. An empty list saved from the
+        // cluster must be proposed, or a node with an old configuration file could bring removed addresses
+        // back.
         if !self.has_samba || (known.entries.is_empty() && !known.is_of_cluster) {
             return;
         }

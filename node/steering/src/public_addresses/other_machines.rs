@@ -19,7 +19,7 @@ use super::interface::Interface;
 /// Timeout for an ARP reply, which normally takes under a millisecond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The longest packet that matters: an ARP packet with its padding.
+/// The size of the receive buffer, which has to hold an ARP packet with its Ethernet header and padding.
 const PACKET_LENGTH_MAX: usize = 64;
 
 /// The hardware address of another machine that has this address. Blocks for half a second if there is none.
@@ -37,7 +37,8 @@ pub(super) fn find(address: Ipv4Addr, interface: &Interface) -> io::Result<Optio
     let mut packet = [0; PACKET_LENGTH_MAX];
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
-        // A timeout that rounds to 0 µs would block indefinitely.
+        // Stop if less than 1 µs is left. The read timeout would be rounded down to 0, which means no timeout
+        // at all.
         if left < Duration::from_micros(1) {
             return Ok(None);
         }

@@ -141,7 +141,7 @@ pub(super) fn hook_report() -> HookReport {
     }
 }
 
-/// Values by the names of their golden files.
+/// A list of sample values, each paired with the name of its golden file.
 type Named<T> = Vec<(&'static str, T)>;
 
 pub(super) fn requests() -> Named<Request> {
@@ -565,8 +565,9 @@ fn limits() -> Limits {
     }
 }
 
-/// Compares every stored message with its bytes in format version 1. Some files are from the first release,
-/// which had fewer fields. `UPDATE=1 cargo test` writes missing files, but never changes an existing one.
+/// Checks that each golden file in `testdata/v1` still decodes to its sample value. Some files are from the
+/// first release, which had fewer fields. `UPDATE=1 cargo test` writes missing files, but never changes an
+/// existing one.
 #[test]
 fn data_of_earlier_releases_can_still_be_read() {
     fn check<M, T>(message: &'static str, samples: Named<T>)
@@ -642,8 +643,9 @@ fn data_of_earlier_releases_can_still_be_read() {
     check_message("AppliedMeta", "meta-unix-origin", &pb::AppliedMeta { unix_origin_ms, ..meta });
 }
 
-/// Release 0.1.0 stored these messages for an SMB server that used the gRPC API and let the cluster decide
-/// its conflicts.
+/// In release 0.1.0, an SMB server that used the gRPC API could let the cluster decide conflicts between
+/// opens. This is no longer supported, so decoding the messages stored for such a server must fail with
+/// advice for the operator.
 #[test]
 fn state_of_a_grpc_server_of_0_1_0_is_refused_with_advice() {
     let read = |name| {

@@ -35,12 +35,13 @@ pub(super) struct Client {
     connection: Connection,
     pid: u32,
     srvids: BTreeSet<u64>,
-    /// Whether the process is the `ctdb` tool. The tool may only read, but need not wait until this
-    /// `clusterd` has joined.
+    /// Whether the process is the `ctdb` tool. The tool is limited to read-only requests, but is served even
+    /// before this `clusterd` has joined the cluster.
     is_command: bool,
-    /// The records that are held on this node for the process. Its next packet releases them.
+    /// The records that are kept on this node until the process has used them. They are released when the
+    /// process sends its next packet.
     held: Vec<RecordKey>,
-    /// The record of byte-range locks that the process last requested for writing.
+    /// The key of the `brlock.tdb` record that the process most recently requested for writing.
     locks: Option<RecordKey>,
     unanswered: usize,
     waited: Duration,
@@ -57,15 +58,16 @@ impl Client {
         let [locking, brlock] =
             [Database::Locking, Database::Brlock].map(|database| database_id(database.file_name()));
         if waiter.call != Call::Migrate {
-            // Samba reads the byte-range locks at each READ and WRITE, so the nodes share readable copies of
-            // them. That is not possible with persistent handles, because only an owner can restore a record
-            // from its backup.
+            // Samba reads a file's byte-range locks at each READ and WRITE, so ask for a read-only copy,
+            // which several nodes can have at once. If persistent handles are in use, ask for ownership
+            // instead, because only the owner can restore a record from its backup.
             let has_backups = databases.attached.contains_key(&database_id("brlock_persistent.tdb"));
             let input = if key.0 == brlock && !has_backups { Input::Read } else { Input::Want };
             return Ok(records.input(key, input, Some(waiter))?);
         }
-        // A record that is new on this node gets no hold, because other nodes rarely want it. If another node
-        // does take it away, the repeated call gets a hold.
+        // A hold keeps the record on this node until the process has used it. Skip the hold if this node has
+        // no copy of the record yet, because other nodes rarely compete for such a record. If another node
+        // does take it away, Samba repeats the request, and then gets a hold.
         let is_new = !records.has(&key);
         let locks = (brlock, key.1.clone());
         waiter.hold = (!is_new).then_some(Hold::UntilChanged);
@@ -74,23 +76,24 @@ impl Client {
         if key == locks {
             self.locks = Some(locks);
         } else if key.0 == locking && records.is_attached(brlock) && needs_locks {
-            // Samba will need the byte-range locks next if this is a first open or a LOCK, so prefetch them
-            // together with the share modes. Hold the share modes until the process releases them: a LOCK
-            // changes them twice, and no other node could use them in between.
+            // This request for a file's share modes probably belongs to a first open or a LOCK, so prefetch
+            // the file's byte-range locks too. Keep the share modes on this node until the process releases
+            // them, because a LOCK changes them twice and no other node could use them in between.
             waiter.hold = waiter.hold.and(Some(Hold::UntilReleased));
-            // Do not hold the byte-range locks. Two nodes could otherwise each hold one of the two records
-            // and wait for the other.
+            // Fetch the `brlock.tdb` record without a hold. Otherwise one node could hold a file's share
+            // modes and another its byte-range locks, and each would wait for the other.
             records.input(locks, Input::Want, Some(Waiter { request: None, hold: None, ..waiter }))?;
         }
         Ok(records.input(key, Input::Want, Some(waiter))?)
     }
 }
 
-/// The processes of this node.
+/// The local processes that are connected to this `clusterd`.
 #[derive(Default)]
 pub(super) struct Clients {
     pub(super) connected: HashMap<u64, Client>,
-    /// Pairs of a srvid and a client that has registered it.
+    /// The message subscriptions, as pairs of a srvid (CTDB's message address) and the id of a client that
+    /// has registered it.
     registered: BTreeSet<(u64, u64)>,
     /// The connections that wait for this `clusterd` to join the cluster.
     pub(super) early: VecDeque<EarlyClient>,
@@ -168,7 +171,7 @@ impl Clients {
         }
     }
 
-    /// Replies to a control. `None` means that it has failed.
+    /// Replies to a CTDB control. If `data` is `None`, the reply reports a failure.
     pub(super) fn reply(&mut self, Caller { client, request, .. }: Caller, data: Option<&[u8]>) {
         let Some(id) = request else { return };
         self.respond(client, packet::control_reply(id, data.map_or(FAILED, |_| 0), data.unwrap_or_default()));
@@ -241,8 +244,9 @@ impl Server {
             _ => false,
         };
         match request {
-            // Terminate `ctdb` instead of sending an error. The tool ignores some errors, and waits for ever
-            // for the replies to some messages.
+            // The `ctdb` tool may only read, so terminate it if it sends any other request. An error reply
+            // would not do, because the tool ignores some errors and waits for ever for the replies to some
+            // messages.
             _ if known.is_command && !only_reads => {
                 if let Some(pid) = Pid::from_raw(known.pid.cast_signed()) {
                     tokio::spawn(refusal::terminate(pid, tool::failure(tool::SEE_GUIDE)));
@@ -275,8 +279,9 @@ impl Server {
                 let log = |error: &_| error!(database = name, "cannot attach a database: {error:#}");
                 self.clients.reply(caller, attached.inspect_err(log).is_ok().then_some(&id));
             }
-            // Samba removes the opens and locks of a process that is reported as dead. So if the process's
-            // member is silent, the reply waits until that member answers or is removed.
+            // Ask the node on which the process runs, and wait until that node answers or is removed from the
+            // cluster. We must not guess, because Samba removes the opens and locks of a process that is
+            // reported as dead.
             Request::ProcessExists { pid, srvid } => {
                 let request = message(Kind::Exists(pb::Process { pid, srvid }));
                 self.ask(self.members.at(destination), request, Question::Exists(caller, false));
@@ -300,8 +305,8 @@ impl Server {
             let reply = self.reply_to(query, id, self.clients.connected[&caller.client].is_command);
             return self.clients.respond(caller.client, reply);
         }
-        // Forward the query only if all members have reported their resources. A member without such a report
-        // may be running release 0.1.0, which exits when it gets an unknown message.
+        // Release 0.1.0 exits if it receives a forwarded query. Only later releases report their resources,
+        // so forward the query only if every member has sent such a report.
         let is_known = self
             .members
             .resources_of_all(&self.databases.paths)
@@ -313,7 +318,7 @@ impl Server {
 
     fn traverse(&mut self, caller: Caller, database: DatabaseId, id: u32, srvid: u64) {
         let to = Traversal { client: caller.client, id, srvid };
-        // Samba expects the reply before the records.
+        // Acknowledge the traverse request first, because Samba expects this reply before any record.
         self.clients.reply(caller, Some(&[]));
         self.clients.connected.entry(caller.client).and_modify(|client| client.unanswered += 1);
         if let Some(copy) =

@@ -28,10 +28,12 @@ use crate::protocol::{Input, MemberId, Message, Record, Request};
 use crate::records::{Output, Purpose, RecordKey, Value, Waiter};
 use crate::{Key, Paths};
 
-/// The databases whose records begin with the processes that wait for their g_lock.
+/// The databases in which each record begins with a list of the processes that are waiting for the record's
+/// `g_lock`.
 const WATCHED: [&str; 2] = ["locking.tdb", "g_lock.tdb"];
 
-/// The length of the entry for one waiting process, which consists of a server id and an instance.
+/// The size in bytes of one entry in a record's list of waiting processes. An entry consists of a server id
+/// and an instance number.
 pub(super) const WATCHER_LEN: usize = 32;
 
 /// The message that makes a waiting process read its record again (Samba's `messaging.idl`).
@@ -46,7 +48,8 @@ struct Peer {
     resources: Option<pb::Resources>,
     /// How long ago the last batch from the peer arrived.
     silent: Duration,
-    /// How long the peer's files have lagged behind this member's without making progress.
+    /// How long the peer's copy of the persistent databases has been behind this member's copy without making
+    /// progress.
     behind: Duration,
 }
 
@@ -126,18 +129,19 @@ impl Members {
         self.others().all(|(_, peer)| peer.connection.is_some() && peer.silent <= 2 * TICK)
     }
 
-    /// Whether a peer has sent this process a message in `view` or earlier. That proves that this process was
-    /// a member.
+    /// Whether a peer has sent this process a message in `view` or an earlier view. Peers send messages only
+    /// to members, so such a message proves that this process had joined the cluster.
     pub(super) fn was_addressed_until(&self, view: u64) -> bool {
         self.peers.values().any(|peer| peer.link.inbox.front().is_some_and(|message| message.view <= view))
     }
 
-    /// The newest revision that is in the files of all members.
+    /// The newest revision of the persistent databases that every member has written to its files.
     pub(super) fn revision_of_all(&self) -> u64 {
         self.others().map(|(_, peer)| peer.link.revision).fold(self.cluster.revision, u64::min)
     }
 
-    /// The resources of each member, if it has reported them.
+    /// Returns each member's free disk space and newest key id, or `None` for a member that has not reported
+    /// them.
     pub(super) fn resources_of_all(&self, paths: &Paths) -> Vec<(NodeId, Option<pb::Resources>)> {
         let others = self.others().map(|(member, peer)| (member.node, peer.resources.clone()));
         others.chain([(self.identity.node, Some(self.resources(paths)))]).collect()
@@ -178,7 +182,8 @@ impl Members {
         });
     }
 
-    /// The task that turns a stream into [`Event::NewPeer`].
+    /// Returns a future that performs the handshake on `stream`, and sends [`Event::NewPeer`] to the event
+    /// loop if it succeeds.
     pub(super) fn greet<F: Future<Output = io::Result<Box<dyn Stream>>>>(
         &self,
         events: &Events,
@@ -317,9 +322,9 @@ impl Server {
             Some(Kind::Overwrite(copy)) => {
                 let (rsn, value) = numbered(copy);
                 receive(Message::Overwrite { rsn, value })?;
-                // Answer at once, even if the change is only queued. The writer holds a chain lock, so
-                // waiting for a chain lock here could deadlock. Answering early is safe because no later
-                // input can overtake the queued change.
+                // Acknowledge the overwrite at once, even if it is only queued because our copy is locked.
+                // The writing process holds a chain lock on its own node, so waiting here could deadlock. The
+                // early answer is safe because the inputs for a record are handled in order.
                 self.members.answer(from, id, Kind::Answer(true));
             }
             Some(Kind::Deliver(pb::Delivery { srvid, data })) => {
@@ -397,7 +402,8 @@ impl Server {
         }
     }
 
-    /// Updates the copies of a record that a process of this node has locked.
+    /// Sends the new value of a record to the other members, which update their copies. The local process
+    /// that is writing the record holds its chain lock meanwhile.
     pub(super) fn mirror(&mut self, pb::Mirror { id, database, key, stored }: pb::Mirror) {
         let (rsn, bytes) =
             RecordHeader::split(&stored).map_or((0, None), |(header, value)| (header.rsn(), value));

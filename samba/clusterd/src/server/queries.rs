@@ -54,8 +54,8 @@ impl Overview {
                 (true, true) => DISABLED,
                 (true, false) if node.is_healthy => 0,
                 (true, false) => UNHEALTHY,
-                // Set DISABLED too. Otherwise `ctdb enable` would find nothing to do, and report success for
-                // a drained node.
+                // Report a drained node as DISABLED as well as STOPPED. Otherwise `ctdb enable` would find
+                // nothing to do, and report success although the node stays drained.
                 (false, true) if node.is_reachable => DISABLED | STOPPED,
                 (false, _) => DISCONNECTED | UNHEALTHY,
             };
@@ -80,9 +80,10 @@ impl Overview {
 impl Server {
     pub(super) fn on_overview(&mut self, overview: pb::Overview) {
         self.overview.reported = overview;
-        // Unlike ctdbd, do not send RELEASE_IP. That message aborts any request for which an `smbd` is
-        // waiting, and an aborted liveness check would make a live process look dead. Instead, the sidecar
-        // resets the clients of an address that has moved.
+        // Tell Samba that the public addresses may have moved, but do not send RELEASE_IP as ctdbd would.
+        // That message aborts any request for which an `smbd` is waiting, and an aborted liveness check would
+        // make a live process look dead. Instead, the sidecar resets the connections to an address that has
+        // moved.
         self.clients.deliver(self.members.pnn(), IPREALLOCATED, &[]);
         self.write_nodes_file();
     }
@@ -139,17 +140,17 @@ impl Server {
                     .iter()
                     .map(|(id, database)| joined(&[*id, database.persistent.is_some().into()], &[])),
             ),
-            // The fields are the current time, the daemon's start, and the start and end of the last
-            // recovery. The last change of view stands in for the recovery.
+            // The reply holds the current time, the daemon's start time, and the start and end of the last
+            // recovery. `clusterd` has no recoveries, so it reports the last membership change instead.
             Query::Uptime => [SystemTime::now(), self.started_at, self.view_began_at, self.view_began_at]
                 .map(timeval)
                 .concat(),
             Query::RunState if self.is_serving() || has_leader => RUNNING.to_ne_bytes().into(),
             Query::RunState => STARTUP.to_ne_bytes().into(),
             Query::NodeMap => {
-                // While there is no sidecar or no leader, show the nodes as unhealthy, but only to `ctdb`.
-                // The witness service would otherwise send clients away at each election or restart of the
-                // sidecar.
+                // Without a sidecar or a leader, the nodes' health is unknown, so report them as unhealthy to
+                // the `ctdb` tool. Do not tell Samba the same, because its witness service would send clients
+                // away at each election or restart of the sidecar.
                 let is_unknown = is_command && !(self.sidecar.is_connected() && has_leader);
                 let nodes = self.overview.nodes(&self.members.identity, self.is_serving());
                 list(nodes.into_iter().map(|(number, (flags, address))| {

@@ -30,19 +30,21 @@ use crate::protocol::View;
 /// because the whole cluster waits for the transaction, and would soon expel this member.
 const READER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a process waits before it is refused because CTDB's databases have not been imported. The delay
-/// slows down systemd, which restarts `smbd` almost without a pause.
+/// How long to wait before refusing a Samba process when CTDB's databases have not been imported yet. Without
+/// this delay, systemd would restart the refused `smbd` in a tight loop.
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long the status warns about a skipped row or database. The warning returns after each restart.
+/// How long the status shows a warning after `clusterd` has skipped an invalid row or database in the
+/// replicated state. The warning reappears each time `clusterd` restarts.
 const SKIPPED_REPORTED_FOR: Duration = Duration::from_secs(15 * 60);
 
 #[derive(Default)]
 pub(super) struct Sidecar {
     connection: Option<Connection>,
-    /// Whether an update has been applied.
+    /// Whether at least one update from the sidecar has been applied.
     has_updated: bool,
-    /// The origin and the sequence numbers of the received updates, which may not be in the files yet.
+    /// The member that initialised the cluster's databases, according to the latest update from the sidecar.
+    /// Like `sequences`, it is set on receipt, before the update has been written to the files.
     origin: Option<Instance>,
     sequences: BTreeMap<String, u64>,
     /// How many updates are being written to the files.
@@ -50,10 +52,11 @@ pub(super) struct Sidecar {
     /// How long the pending file writes have made no progress. A process that reads one of the files can
     /// block them.
     writes_stalled_for: Duration,
-    /// The advice for the administrator, if this process does not initialise the cluster because CTDB's
-    /// databases have not been imported.
+    /// Instructions for the administrator. They are set while this process refuses to initialise the cluster
+    /// because CTDB's databases have not been imported.
     import_due: Option<String>,
-    /// The parts of the initial contents that have not been proposed yet.
+    /// While this member initialises the cluster's databases from its own copy, the changes that it has yet
+    /// to propose.
     initial: VecDeque<DatabaseChange>,
     /// A persistent database that another program has changed.
     modified_file: Option<String>,
@@ -61,8 +64,8 @@ pub(super) struct Sidecar {
     skipped: Option<Skipped>,
     /// The proposals that the cluster has not decided yet, by their ids.
     pub(super) proposals: BTreeMap<u64, Proposal>,
-    /// Whether there was a proposal since the last tick. If so, more are likely to follow, so this member
-    /// does not tell its peers that it is idle.
+    /// Whether this member has proposed a change since the last tick. If so, more changes are likely to
+    /// follow, so it does not tell its peers that it is idle.
     pub(super) has_proposed: bool,
     /// The committed transactions whose callers are still waiting for a reply.
     pub(super) committed: VecDeque<Committed>,
@@ -199,8 +202,8 @@ impl Server {
         match frame.map(pb::FromSidecar::decode).transpose()?.map(|frame| frame.message) {
             None => self.sidecar.connection = None,
             Some(Some(FromSidecar::Update(update))) => self.write_update(update)?,
-            // Pass the decision through the worker thread, so that it cannot overtake the update that applies
-            // it.
+            // The worker thread may still be writing the decided transaction to the files. Pass the decision
+            // through that thread's queue, so that it is handled only after the write.
             Some(Some(FromSidecar::Decision(decision))) => {
                 self.databases.run(|| Ok(Event::Decided(decision)))
             }
@@ -211,8 +214,9 @@ impl Server {
         Ok(())
     }
 
-    /// Writes the transactions of an update to the files. The update's view takes effect only afterwards, so
-    /// that a process that takes over a dead writer's lock sees everything that the writer committed.
+    /// Writes the transactions in an update from the sidecar to the database files. Any membership change in
+    /// the update takes effect only afterwards. A process that takes over the transaction lock from a removed
+    /// node therefore sees everything that was committed there.
     fn write_update(&mut self, mut update: pb::Update) -> anyhow::Result<()> {
         let cluster = DatabaseCluster::try_from(update.cluster.take().unwrap_or_default())?;
         let origin = std::mem::replace(&mut self.sidecar.origin, cluster.origin);
@@ -264,7 +268,8 @@ impl Server {
         Ok(())
     }
 
-    /// Reads the node numbering from the first update that has contents. That update contains all rows.
+    /// Adopts the cluster's node numbering, which is stored in a row of the persistent databases. `update`
+    /// must be the first update that contains the databases, because that update has all their rows.
     fn adopt_numbering(&mut self, update: &pb::Update) {
         let identity = &mut self.members.identity;
         let databases = update.transactions.iter().chain(&update.snapshots);
@@ -288,8 +293,9 @@ impl Server {
         // This process may have joined and been removed between two updates, so that no update listed it as a
         // member. A message from a peer is then the only evidence of its membership.
         let was_member = self.records.view().own != 0 || self.members.was_addressed_until(cluster.view);
-        // Exit only when this member has left the view. An expelled member keeps answering until its `smbd`
-        // has ended, so that the other members are not blocked in the meantime.
+        // Exit if this process has been removed from the list of members. Being marked as expelled is not
+        // enough: an expelled member keeps answering until its `smbd` has ended, so that the other members
+        // are not blocked in the meantime.
         ensure!(
             own.is_some() || !was_member,
             "this clusterd was expelled or drained, and must be started again; the sidecars' logs say why"
@@ -339,7 +345,8 @@ impl Server {
         Ok(())
     }
 
-    /// Adds changes to the initial contents, and proposes them one at a time.
+    /// Queues changes that initialise the cluster's databases, and proposes the next change unless another
+    /// proposal is still pending.
     pub(super) fn initialize(&mut self, changes: VecDeque<DatabaseChange>) {
         self.sidecar.initial.extend(changes);
         if let Some(next) = self.sidecar.initial.pop_front_if(|_| self.sidecar.proposals.is_empty()) {

@@ -47,7 +47,8 @@ fn holder(record: &[u8]) -> Option<ServerId> {
     Some(ServerId::from_bytes(*lock.first_chunk()?))
 }
 
-/// The record of the lock that Samba takes for a transaction (`db_ctdb_transaction_start`).
+/// Returns the key of the `g_lock.tdb` record that Samba locks during a transaction on `database` (see
+/// `db_ctdb_transaction_start`).
 fn lock_of(database: DatabaseId) -> RecordKey {
     (database_id("g_lock.tdb"), format!("transaction_db_0x{database:08x}\0").as_bytes().into())
 }
@@ -61,9 +62,8 @@ impl Caller {
 }
 
 impl Server {
-    /// Records which local process has a transaction open on each database. No pull is needed: a process
-    /// takes and releases its lock in this node's copy of the record, so that copy is correct for live local
-    /// processes.
+    /// Records which local process has a transaction open on each database. It is enough to read this node's
+    /// copy of each transaction lock, because local processes take and release the lock in that copy.
     pub(super) fn watch_writers(&mut self) -> anyhow::Result<()> {
         for (id, database) in &mut self.databases.attached {
             let holder = self.records.peek(&lock_of(*id))?.and_then(|lock| holder(&lock.bytes));
@@ -93,11 +93,14 @@ impl Server {
         self.databases.run(move || Ok(Event::Sealed(caller, seal())));
     }
 
-    /// Proposes each encrypted transaction as soon as `clusterd` has the chain lock of its g_lock.
+    /// Proposes the encrypted transactions to the cluster. For each, `clusterd` first locks the `g_lock.tdb`
+    /// record of the database's transaction lock. If that record is busy, the transaction waits for the next
+    /// call.
     pub(super) fn propose_sealed(&mut self) -> anyhow::Result<()> {
         for SealedTransaction { mut caller, transaction } in std::mem::take(&mut self.sealed) {
             let database = database_id(&transaction.database);
-            // There may be no lock record, because an import does not take the transaction lock.
+            // Lock the record of the transaction lock only if it exists. It may be missing, because a
+            // database import commits without taking the transaction lock.
             caller.locked = Some(database).filter(|_| self.records.has(&lock_of(database)));
             if caller.locked.is_some() && !self.records.lock(&lock_of(database))? {
                 self.sealed.push(SealedTransaction { caller, transaction });

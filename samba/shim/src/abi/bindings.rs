@@ -9,7 +9,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::{mem, ptr, slice};
 
-/// The hooks, grouped by the Samba library that calls them. Each library is identified by one of its symbols.
+/// The functions that the shim interposes, grouped by the Samba library that calls them. The first element of
+/// each pair is a symbol that the calling library defines, by which we find that library.
 const HOOKS: [(&CStr, &[&CStr]); 2] = [
     (
         c"smb_vfs_call_connect",
@@ -47,7 +48,8 @@ const RTLD_DL_LINKMAP: c_int = 2;
 const DT_STRTAB: usize = 5;
 const DT_SYMTAB: usize = 6;
 
-/// The tags for the address and the length of each relocation table: DT_RELA, and DT_JMPREL.
+/// The dynamic-section tags that give the address and the size of the two relocation tables: `DT_RELA` with
+/// `DT_RELASZ`, and `DT_JMPREL` with `DT_PLTRELSZ`.
 const RELOCATIONS: [(usize, usize); 2] = [(7, 8), (23, 2)];
 
 /// The first members of `struct link_map`: one loaded library.
@@ -67,7 +69,8 @@ struct Relocation {
     addend: i64,
 }
 
-/// The names of the hooks that are not bound to this library, separated by commas.
+/// Returns the comma-separated names of the interposed functions for which Samba's calls would bypass the
+/// shim.
 pub(crate) fn unbound_hooks() -> Vec<u8> {
     let unbound = HOOKS.iter().flat_map(|(defined, hooks)| {
         let caller = library_of(look_up(defined));
@@ -107,8 +110,8 @@ impl LinkMap {
             library.zip(library_of(address)).is_some_and(|(one, other)| ptr::eq(one, other))
         };
         let this = library_of(unbound_hooks as *const c_void);
-        // A lazy relocation points into its own library until the first call. In that case, look the name up
-        // as the loader will.
+        // With lazy binding, a relocation points into the calling library until the function is first called.
+        // In that case, look the name up to predict which function the loader will choose.
         let target = |address| if is_in(Some(self), address) { look_up(name) } else { address };
         let targets = self.targets_of(name).unwrap_or_default();
         !targets.is_empty() && targets.into_iter().all(|address| is_in(this, target(address)))
@@ -139,7 +142,8 @@ impl LinkMap {
     }
 
     fn table<T>(&self, tag: usize) -> Option<*const T> {
-        // On most architectures, the loader has already added the library's base address to the entry.
+        // On most architectures, the loader has already turned the entry into an absolute address. A value
+        // below the library's base address is still an offset, so we add the base ourselves.
         let address = self.value(tag)?;
         Some(if address < self.base { self.base + address } else { address } as *const T)
     }

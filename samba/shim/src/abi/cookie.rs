@@ -32,7 +32,8 @@ struct CookieStat {
     end: StatEnd,
 }
 
-/// A cookie in a stack frame of Samba. The cookie is valid until the end of the reclaim that decoded it.
+/// A pointer to a durable cookie that Samba has decoded into a variable on its stack. The pointer is valid
+/// until the end of the reclaim for which Samba decoded the cookie.
 #[repr(transparent)]
 #[derive(Clone, Copy)]
 pub(crate) struct Cookie<'a>(NonNull<CookieStart>, PhantomData<&'a ()>);
@@ -42,12 +43,15 @@ pub(crate) struct Cookie<'a>(NonNull<CookieStart>, PhantomData<&'a ()>);
 pub(crate) struct DurableFlag(*mut [u8; 2]);
 
 impl DurableFlag {
-    /// Finds the flag from the address of `backend_cookie`, which Samba passes to `durable_cookie`. In all
-    /// versions the four bytes before that member are `durable`, then `persistent` or padding.
+    /// Locates an open's `durable` flag from the address of its `backend_cookie` member, which Samba passes
+    /// to `durable_cookie`. In all versions, `durable` is four bytes before `backend_cookie`, and is followed
+    /// by either `persistent` or padding.
     pub(crate) fn before(backend_cookie: *mut u8) -> Self {
         Self(backend_cookie.wrapping_sub(4).cast())
     }
 
+    /// Whether the open is a persistent handle.
+    ///
     /// # Safety
     ///
     /// Samba must not have freed the open.
@@ -77,6 +81,8 @@ real! {
 }
 
 impl<'a> Cookie<'a> {
+    /// Extends the lifetime of the pointer, so that it can be stored beyond the current call.
+    ///
     /// # Safety
     ///
     /// After Samba has freed the object, the result may still be compared, but must not be used otherwise.
@@ -102,6 +108,8 @@ impl<'a> Cookie<'a> {
         unsafe { CStr::from_ptr((*self.0.as_ptr()).path) }
     }
 
+    /// Replaces the path by which Samba reopens the file.
+    ///
     /// # Safety
     ///
     /// `path` must live as long as the cookie.
@@ -116,7 +124,8 @@ impl<'a> Cookie<'a> {
         unsafe { (*self.stat()).numbers[1] }
     }
 
-    /// Replaces the metadata with which Samba compares the file, using Samba's own conversions.
+    /// Overwrites the file metadata saved in the cookie, which Samba compares with the actual file during a
+    /// reclaim. The fields of `stat` are converted in the same way as Samba converts them.
     #[allow(clippy::useless_conversion, reason = "the widths depend on the architecture")]
     pub(crate) fn set_stat(self, stat: &Stat) {
         let Stat { device, inode, mode, nlink, uid, gid, rdev, size, .. } = *stat;

@@ -34,7 +34,8 @@ pub(crate) fn database_of(context: *mut Context) -> Option<Database> {
     Database::ALL.into_iter().find(|database| slot(*database).context.load(Ordering::Relaxed) == context)
 }
 
-/// The file of this context, if it is one of the five databases.
+/// Describes the database file that `context` has open. Returns `None` if the shim does not watch that
+/// database.
 pub(crate) fn file_of(context: *mut Context) -> Option<DatabaseFile> {
     let database = database_of(context)?;
     Some(DatabaseFile { database, is_clustered: slot(database).is_clustered.load(Ordering::Relaxed) })
@@ -54,12 +55,13 @@ pub(crate) fn stored(database: Database, key: &[u8]) -> Result<Option<Vec<u8>>, 
     let Some(mut value) = unsafe { libtdb::fetch(context, key) }? else { return Ok(None) };
     let header_len = file.value_offset(&value).min(value.len());
     value.drain(..header_len);
-    // A value that consists only of the header means that there is no record.
+    // Under CTDB, a record with nothing after its header counts as missing.
     Ok(if file.is_clustered && value.is_empty() { None } else { Some(value) })
 }
 
-/// Adds a context. The caller has to [`forget`] its address first: libtdb may have closed an earlier context
-/// without a call to this library, and malloc may reuse the address.
+/// Records that `context` is the open context of `file`. The caller must first call [`forget`] with the same
+/// pointer, because the table may have a stale entry for it: libtdb can close a context without the shim
+/// noticing, and malloc can then reuse the address.
 pub(crate) fn remember(file: DatabaseFile, context: *mut Context) {
     let slot = slot(file.database);
     slot.refused.store(0, Ordering::Relaxed);

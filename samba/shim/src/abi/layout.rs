@@ -89,8 +89,8 @@ pub(crate) fn verify(release: &Release) -> Result<(), &'static str> {
     // `free_data` of our fake module.
     unsafe {
         let conn = Object(conn_new(server.as_mut_ptr().cast()));
-        // If a check fails, the connection is leaked. It points to the server, so the server must be leaked
-        // too.
+        // If a check below fails, we return without freeing `conn`. Since `conn` points to `server`, we must
+        // not free `server` in that case either.
         let server = std::mem::ManuallyDrop::new(server);
         let share = conn.child(offset_of!(ConnStart, share_number), c"struct share_params");
         share.ok_or("connection_struct.params")?.0.cast::<c_int>().write(-1);
@@ -133,7 +133,8 @@ fn verify_handle(conn: Object, root: Object, release: &Release) -> Result<(), &'
     let name = fsp.child(release.fsp_name_at, c"struct smb_filename");
     let handle_at = offset_of!(NameStart, stat) + Stat::len() + size_of::<u64>();
     expect(name.and_then(|name| name.member(handle_at)) == Some(fsp.0), "smb_filename.fsp")?;
-    // A new handle has the flag for OFD locks, or no flag at all if `smbd force process locks` is set.
+    // Verify the offset of `fsp_flags` by checking its initial value. In a new handle, Samba sets the flag
+    // for open file description (OFD) locks, or no flag at all if `smbd force process locks` is enabled.
     let (byte, bit) = Flag::UsesOfdLocks.place();
     let flags = fsp.member::<[u8; 4]>(offset_of!(FspStart, flags));
     expect(flags.is_some_and(|flags| flags[byte] == bit || flags == [0; 4]), "files_struct.fsp_flags")

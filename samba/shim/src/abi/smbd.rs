@@ -53,7 +53,8 @@ pub(crate) struct Stat {
     pub(crate) mtime: libc::timespec,
     pub(crate) ctime: libc::timespec,
     pub(crate) btime: libc::timespec,
-    /// `cached_dos_attributes` if the version has it, then [`StatEnd`].
+    /// Space for the version-dependent members: `cached_dos_attributes` in the versions that have it,
+    /// followed by [`StatEnd`].
     end: [u64; 4],
 }
 
@@ -111,7 +112,7 @@ pub(super) struct NameStart {
 pub(crate) struct Name<'a>(pub(super) NonNull<NameStart>, PhantomData<&'a ()>);
 
 impl<'a> Name<'a> {
-    /// A name without metadata, which lives as long as `frame`.
+    /// Creates an `smb_filename` for `path`, with no stat information. It lives as long as `frame`.
     pub(crate) fn new(frame: &'a Frame, path: &CStr) -> Option<Self> {
         // SAFETY: the path is a C string; the other pointers may be null.
         unsafe { synthetic_smb_fname(frame.as_parent(), path.as_ptr(), ptr::null(), ptr::null(), 0, 0) }
@@ -213,6 +214,8 @@ impl<'a> Conn<'a> {
         unsafe { current_user::SYMBOL.address().cast::<Option<Self>>().read() }
     }
 
+    /// Extends the lifetime of the pointer, so that it can be stored beyond the current call.
+    ///
     /// # Safety
     ///
     /// After Samba has freed the object, the result may still be compared, but must not be used otherwise.
@@ -307,7 +310,8 @@ impl<'a> Conn<'a> {
         self.get(|conn| conn.force_user.then_some(conn.session_info))
     }
 
-    /// Applies the option `read only`, as a tree connect does before it checks the user.
+    /// Copies the share's `read only` option into the connection. Samba does the same during a tree connect,
+    /// before it checks the user's access.
     pub(crate) fn apply_read_only(self) {
         // SAFETY: the connection exists.
         unsafe { (*self.0.as_ptr()).read_only = lp_read_only(self.share_number()) };
@@ -387,7 +391,8 @@ pub(super) struct FspStart {
     pub(super) flags: [u8; 4],
 }
 
-/// Bits of `fsp_flags`, numbered as in the versions of Samba that delay write time updates.
+/// The flags in Samba's `fsp_flags`. Each value is the flag's bit number before Samba 4.23. Later versions
+/// have two bits fewer for write time updates, and `place` adjusts the numbers for them.
 #[derive(Clone, Copy)]
 pub(crate) enum Flag {
     /// The descriptor gives access only to the metadata.
@@ -425,9 +430,11 @@ impl Flag {
 pub(crate) struct Fsp<'a>(NonNull<FspStart>, PhantomData<&'a ()>);
 
 impl<'a> Fsp<'a> {
-    /// The distance from `fsp_name` to `base_fsp`.
+    /// The distance in bytes from the member `fsp_name` to the member `base_fsp` in `struct files_struct`.
     pub(super) const BASE_AFTER_NAME: usize = 48;
 
+    /// Extends the lifetime of the pointer, so that it can be stored beyond the current call.
+    ///
     /// # Safety
     ///
     /// After Samba has freed the object, the result may still be compared, but must not be used otherwise.
@@ -475,7 +482,7 @@ impl<'a> Fsp<'a> {
         unsafe { fsp_lease_type(self) & 0x04 != 0 }
     }
 
-    /// Keeps a value until Samba frees the handle.
+    /// Attaches `value` to this handle, so that it is dropped when Samba frees the handle.
     pub(crate) fn keep<T>(self, value: T) {
         // SAFETY: Samba allocates handles with talloc.
         unsafe { tevent::keep(self.0.as_ptr().cast(), value) };
@@ -510,15 +517,16 @@ impl<'a> Fsp<'a> {
     /// Makes the kernel fetch the attributes from a network or FUSE file system, whatever it has cached.
     pub(crate) fn refresh_attributes(self) {
         let flags = libc::AT_EMPTY_PATH | libc::AT_STATX_FORCE_SYNC;
-        // SAFETY: all-zero bytes are a valid `statx`. The call is harmless if the descriptor is not a real
-        // one.
+        // SAFETY: all-zero bytes are a valid `statx`. The call is harmless even if a VFS module has supplied
+        // a descriptor number that does not come from the kernel.
         unsafe {
             let mut found = std::mem::zeroed();
             libc::statx(fsp_get_pathref_fd(self), c"".as_ptr(), flags, libc::STATX_BASIC_STATS, &mut found);
         }
     }
 
-    /// Whether the file is reached through FUSE, the kernel's client of CephFS, or a library.
+    /// Whether the file is accessed through FUSE, the CephFS kernel client, or a user-space storage library
+    /// such as libcephfs.
     pub(crate) fn is_remote(self) -> bool {
         /// From linux/magic.h.
         const CEPH_SUPER_MAGIC: libc::c_long = 0x00C3_6400;
@@ -542,13 +550,13 @@ impl<'a> Fsp<'a> {
     /// Drops a remote file's data from the page cache, because another node may have changed the file.
     pub(crate) fn drop_cached_data(self) {
         if self.is_remote() {
-            // SAFETY: the handle exists. If its descriptor is not the kernel's, the call at worst drops the
-            // cache of another file.
+            // SAFETY: the handle exists. If its descriptor number comes from a user-space storage library
+            // instead of the kernel, the call at worst drops the cached data of an unrelated file.
             unsafe { libc::posix_fadvise(fsp_get_pathref_fd(self), 0, 0, libc::POSIX_FADV_DONTNEED) };
         }
     }
 
-    /// FilePositionInformation, in bytes.
+    /// The handle's current byte offset, which clients see as `FilePositionInformation`.
     pub(crate) fn position(self) -> u64 {
         // SAFETY: every open file has an `fd_handle`.
         unsafe { fh_get_position_information(self.get(|fsp| fsp.fd_handle)) }
@@ -581,8 +589,9 @@ impl<'a> Fsp<'a> {
     /// The kernel's metadata of the file. Returns `None` if the share bypasses the kernel, as with
     /// `vfs_ceph`.
     pub(crate) fn kernel_stat(self) -> Option<libc::stat> {
-        // SAFETY: all-zero bytes are a valid `stat`. If the descriptor is not a real one, the call fails or
-        // reports a different inode.
+        // SAFETY: all-zero bytes are a valid `stat`. If the descriptor number comes from a user-space storage
+        // library instead of the kernel, `fstat` either fails or reports a different inode, and we return
+        // `None`.
         unsafe {
             let mut stat: libc::stat = std::mem::zeroed();
             let is_found = libc::fstat(fsp_get_pathref_fd(self), &mut stat) == 0;

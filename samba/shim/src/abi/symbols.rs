@@ -26,7 +26,8 @@ pub(crate) struct Symbol {
     address: AtomicPtr<c_void>,
 }
 
-/// The names of the symbols that this library uses in `release`, and that this process lacks.
+/// Returns the names of the symbols that the shim needs in Samba version `release`, but cannot find in this
+/// process.
 pub(super) fn missing(release: &Release) -> Vec<&'static str> {
     let used = declared().iter().filter(|symbol| (symbol.is_used_in)(release));
     let mut names: Vec<_> = used.filter(|symbol| !symbol.exists()).map(Symbol::name).collect();
@@ -88,8 +89,8 @@ fn look_up(name: &CStr) -> Option<NonNull<c_void>> {
     // stays loaded.
     unsafe {
         NonNull::new(libc::dlsym(libc::RTLD_NEXT, name.as_ptr())).or_else(|| {
-            // A program may have loaded these libraries with `dlopen` in a local scope, which RTLD_NEXT does
-            // not search.
+            // Fall back to searching these libraries directly. The program may have loaded them with `dlopen`
+            // in a local scope, which RTLD_NEXT does not search.
             [c"libtdb.so.1", c"libgnutls.so.30"].into_iter().find_map(|library| {
                 let library = libc::dlopen(library.as_ptr(), libc::RTLD_LAZY | libc::RTLD_NOLOAD);
                 NonNull::new(libc::dlsym(NonNull::new(library)?.as_ptr(), name.as_ptr()))
@@ -118,8 +119,9 @@ macro_rules! symbol {
 }
 pub(crate) use symbol;
 
-/// Defines a wrapper for a real function from its C signature. `or` and `if` have the same meaning as in
-/// `symbol!`.
+/// Given the signature of a C function in another library, defines a Rust wrapper that looks the function up
+/// and calls it. An `or` clause gives the function's name in older versions of Samba, and an `if` clause
+/// restricts the function to some versions.
 macro_rules! real {
     ($(
         fn $name:ident $(or $former:ident)? ($($argument:ident: $type:ty),*) -> $result:ty

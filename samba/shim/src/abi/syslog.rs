@@ -23,7 +23,7 @@ pub(crate) enum Problem {
     NoModule,
     /// A sync of a file has failed.
     SyncFailed,
-    /// A sticky write time cannot be restored.
+    /// The write time that a client has explicitly set on a file cannot be restored.
     WriteTimeLost,
 }
 
@@ -76,7 +76,7 @@ pub(super) fn log_missing_symbol(name: &str) {
     let _ = send(&format!("holdfast: no loaded library has the symbol {name}; aborting"));
 }
 
-/// Sends a message in the format of RFC 3164. The reader adds the time.
+/// Sends a message to syslog in the format of RFC 3164. The syslog daemon adds the timestamp.
 fn send(message: &str) -> io::Result<usize> {
     let priority = libc::LOG_DAEMON | libc::LOG_ERR;
     let line = format!("<{priority}>smbd[{}]: {message}", std::process::id());

@@ -56,8 +56,8 @@ real! {
     fn _talloc_free(memory: Opaque, location: *const c_char) -> c_int;
 }
 
-/// Keeps a value until `parent` is freed, and returns its address. Returns `None` if there is not enough
-/// memory.
+/// Moves `value` into a talloc child of `parent`, so that it is dropped when `parent` is freed. Returns the
+/// value's new address, or `None` if there is not enough memory.
 ///
 /// # Safety
 ///
@@ -151,7 +151,7 @@ impl Request {
         if state.is_null() { c"" } else { unsafe { CStr::from_ptr(talloc_get_name(state)) } }
     }
 
-    /// Keeps a value until the request is freed; see [`keep`].
+    /// Attaches `value` to the request, so that it is dropped when the request is freed. See [`keep`].
     pub(crate) fn keep<T>(self, value: T) -> Option<NonNull<T>> {
         // SAFETY: the request exists.
         unsafe { keep(self.as_parent(), value) }
@@ -192,6 +192,8 @@ impl Request {
         unsafe { _tevent_req_nterror(self, status, NAME) };
     }
 
+    /// Frees the request and its talloc children.
+    ///
     /// # Safety
     ///
     /// Neither the request nor any of its talloc children is used afterwards.

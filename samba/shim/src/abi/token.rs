@@ -82,7 +82,7 @@ pub(crate) struct UnixId {
     kind: c_int,
 }
 
-/// ID_TYPE_GID and ID_TYPE_BOTH.
+/// The values of `UnixId::kind` for an id that can be used as a Unix group: `ID_TYPE_GID` and `ID_TYPE_BOTH`.
 const KINDS_OF_GROUPS: [c_int; 2] = [2, 3];
 
 symbol!(global_smbXsrv_client);

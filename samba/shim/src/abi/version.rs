@@ -11,8 +11,9 @@ use super::layout::{self, STRUCTURE_LEN_MAX};
 use super::release::name;
 use super::{Opaque, real, symbols};
 
-/// The structures whose fields are compared: those in Samba's databases, and the break message. Some are
-/// listed twice, because Samba 4.25 dropped the suffix `0`.
+/// The Samba structures whose fields we check against the table of versions: those that Samba stores in its
+/// databases, and the oplock break message. Some are listed under two names, because Samba 4.25 dropped the
+/// suffix `0`.
 const STRUCTURES: [&str; 11] = [
     "smbXsrv_open_global0",
     "smbXsrv_open_global",
@@ -27,7 +28,8 @@ const STRUCTURES: [&str; 11] = [
     "oplock_break_message",
 ];
 
-/// The first members of `struct smbXsrv_tcon`, which is not stored.
+/// The expected first members of `struct smbXsrv_tcon`, in the format that `fields_of` returns. Samba keeps
+/// this structure only in memory, so it is checked separately from `STRUCTURES`.
 const TCON_START: &str = "table db_rec local_id/4 global";
 
 real! {
@@ -36,7 +38,7 @@ real! {
     ) -> *const c_char;
 }
 
-/// The Samba of this process.
+/// Describes the version of Samba into which this library is loaded.
 pub(crate) struct Running {
     /// Its version, such as `4.17.12-Debian`. Empty if Samba does not say.
     pub(crate) name: String,
@@ -76,7 +78,8 @@ fn address_of(name: &str) -> Option<*mut c_void> {
     Some(unsafe { libc::dlsym(libc::RTLD_DEFAULT, name.as_ptr()) }).filter(|address| !address.is_null())
 }
 
-/// Samba's own description of its structures, and the symbols that it lacks, for [`Release::differences`].
+/// Describes the running Samba in the format that [`Release::differences`] expects. The text lists the fields
+/// of Samba's structures, any missing symbols, and the first member that is at an unexpected offset.
 fn fields() -> String {
     let line = |structure: &&str| Some(format!("{structure}: {}\n", fields_of(structure)?));
     let mut lines = String::from_iter(STRUCTURES.iter().filter_map(line));
@@ -131,7 +134,8 @@ fn field_of(line: &str) -> Option<String> {
     Some(bytes.or_else(items).map_or_else(|| name.to_owned(), |len| format!("{name}/{len}")))
 }
 
-/// Runs when this library is loaded, so that `smbd -V` can print the fields without becoming a server.
+/// Prints the fields of Samba's structures if `HOLDFAST_PRINT_FIELDS` is set. This runs when the library is
+/// loaded, so `smbd -V` is enough to get the list, and no server has to be started.
 #[used]
 #[unsafe(link_section = ".init_array")]
 static PRINT_FIELDS: extern "C" fn() = {

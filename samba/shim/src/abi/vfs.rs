@@ -14,8 +14,9 @@ use super::status::{SUCCESS, Status};
 use super::tevent::{Events, Frame, Request};
 use super::{Opaque, real};
 
-/// An argument that is only passed on: a pointer, or a number of at most that width. The C ABI ignores
-/// surplus arguments, so one signature serves Samba versions that differ in their trailing arguments.
+/// The type of an argument that the shim forwards without interpreting it: a pointer, or an integer no wider
+/// than a pointer. The C ABI ignores surplus arguments, so one signature can serve Samba versions that differ
+/// in their trailing arguments.
 pub(crate) type Word = usize;
 
 /// An upper bound on the number of members of `struct vfs_fn_pointers` in any version.
@@ -72,6 +73,8 @@ impl<'a> Handle<'a> {
         handle.free_data = Some(free::<T>);
     }
 
+    /// Returns the value that `set_data` has attached to this module, if any.
+    ///
     /// # Safety
     ///
     /// [`Self::set_data`] was called with this type, or not at all.
@@ -102,14 +105,15 @@ pub(crate) struct OpenHow {
 pub(crate) struct Table([*const c_void; SLOTS]);
 
 thread_local! {
-    /// During the search for a slot: whether the dispatcher has called one of the candidate slots.
+    /// Whether Samba has called a stub in the part of the VFS table that `place_of` is currently testing.
     static IS_HIT: Cell<bool> = const { Cell::new(false) };
-    /// During the search for a slot: the talloc parent of the requests that the stubs return.
+    /// The talloc parent of the dummy requests that `probe` returns while `place_of` searches the VFS table.
     static PARENT: Cell<Opaque> = const { Cell::new(ptr::null_mut()) };
 }
 
-/// The stub that fills the table during the search for a slot. It returns a request, as asynchronous
-/// operations must.
+/// The stub with which `place_of` fills a VFS table to find out which slot Samba calls for an operation.
+/// `HITS` is true for the slots being tested. The stub returns a dummy request, in case the operation is
+/// asynchronous.
 extern "C" fn probe<const HITS: bool>() -> Option<Request> {
     IS_HIT.set(HITS);
     Request::new(PARENT.get(), 0_u8)

@@ -28,8 +28,9 @@ pub(crate) fn local_port() -> Option<u16> {
     Some(LOCAL_CLIENT.load(Ordering::Relaxed)).filter(|port| *port != 0)
 }
 
-/// The ports on which the main process listens, in network order. They are recorded here because a child has
-/// already closed the listening sockets by the time that it needs them.
+/// The ports on which the main `smbd` process listens, in network byte order. A forked child uses these ports
+/// to recognise its client's socket. They are saved here because the child has closed the listening sockets
+/// by then.
 static LISTENING: Exclusive<Vec<u16>> = Exclusive::new(Vec::new());
 
 /// Interposes the C library's `listen`, and raises the backlog of `smbd` to the maximum that
@@ -48,8 +49,8 @@ fn note_listener(socket: c_int) {
     LISTENING.with(|ports| ports.extend(port_of(socket).filter(|port| !ports.contains(port))));
 }
 
-/// Prepares the socket of the client, and returns the client's address: 4 or 16 bytes, or none if this
-/// process has no client.
+/// Finds the SMB client's socket and sets its options. Returns the client's IP address as 4 or 16 bytes, or
+/// an empty vector if this process has no client.
 ///
 /// The client's socket is recognised by its local port, which is a port that `smbd` listens on. This rules
 /// out outgoing connections, such as one to LDAP. Children of this process inherit the socket, but count as
@@ -66,8 +67,9 @@ pub(crate) fn begin() -> Vec<u8> {
     });
     LOCAL_CLIENT.store(local.map_or(0, |(_, peer)| u16::from_be(peer.port)), Ordering::Relaxed);
     let Some((fd, peer)) = client else { return Vec::new() };
-    // Lets the kernel send the FIN or RST even if the server's address has left this machine by then.
-    // Otherwise a client that waits for a response would wait until its own timeout. Needs root.
+    // `IP_TRANSPARENT` lets the kernel send a FIN or RST even after the server's address has been removed
+    // from this machine. Without it, a client that expects a response would wait until its own timeout.
+    // Setting the option requires root.
     set_option(fd, libc::SOL_IP, libc::IP_TRANSPARENT, 1);
     show_sequence(fd);
     match peer.address {
@@ -89,8 +91,8 @@ fn show_sequence(fd: c_int) {
         set_option(fd, libc::SOL_TCP, libc::TCP_REPAIR_QUEUE, TCP_SEND_QUEUE);
         let _ = set_option(fd, libc::SOL_TCP, libc::TCP_REPAIR, TCP_REPAIR_OFF_NO_WP)
             || set_option(fd, libc::SOL_TCP, libc::TCP_REPAIR, 0);
-        // Repair mode has cleared SO_REUSEADDR. Without this option, a closing socket would prevent the next
-        // `smbd` from binding the port.
+        // Set SO_REUSEADDR again, because leaving TCP repair mode has cleared it. Without this option, a
+        // closing socket would prevent the next `smbd` from binding the port.
         set_option(fd, libc::SOL_SOCKET, libc::SO_REUSEADDR, 1);
     }
 }
@@ -200,8 +202,8 @@ mod tests {
     #[test]
     fn only_a_connection_that_a_listening_socket_has_accepted_is_that_of_a_client() {
         let _local = UnixStream::pair().unwrap();
-        // This stands for an outgoing connection to an LDAP server. Its listener is not noted, as if it
-        // belonged to another process.
+        // Simulate an outgoing connection to an LDAP server. We do not call `note_listener` for its listener,
+        // so `begin` must not mistake this connection for a client's.
         let _to_ldap_server = connect(&TcpListener::bind("127.0.0.5:0").unwrap());
         assert_eq!(begin(), Vec::<u8>::new());
         for (listening, bytes) in

@@ -29,31 +29,34 @@ use crate::abi::databases;
 use crate::abi::tevent::Events;
 use crate::self_fence;
 
-/// How long the report of a clean open is deferred. This is long enough for a client on a LAN to read a small
-/// file and close it.
+/// How long the shim delays reporting a new open to the sidecar if the open has no unsynced changes. This is
+/// long enough for a client on a LAN to read a small file and close it, in which case no report is needed.
 const DELAY: Duration = Duration::from_millis(5);
 
-/// How long the report of a dirty open is deferred. A file that was written once is normally synced within
-/// this time. A file that keeps changing is reported anyway, so that operators can see its handle.
+/// How long the shim delays reporting an open to the sidecar while the open has unsynced changes. A file that
+/// was written once is normally synced within this time. If the file keeps changing, its open is reported
+/// after this delay anyway, so that operators can see the handle.
 const DIRTY_DELAY: Duration = Duration::from_secs(2);
 
 /// The maximum number of clean opens that one process defers. It is small, because the reports are committed
 /// one after the other.
 const CLEAN_MAX: usize = 4;
 
-/// The maximum number of deferred reports in one process. Every store scans all of them.
+/// The maximum number of deferred reports in one process. The queue must stay short, because it is scanned
+/// whenever Samba stores a record.
 const QUEUE_LEN_MAX: usize = 64;
 
 /// A report that has not been sent yet.
 struct Deferred {
     open: u32,
     file: [u8; 24],
-    /// [`Request::StoreOpen`] or [`Request::CatchUp`].
+    /// The request to send: [`Request::StoreOpen`] for a new open, or [`Request::CatchUp`] for changes to an
+    /// open that the cluster already knows.
     request: Request,
     /// The records to report, with the values that this process stored last.
     records: Vec<Record>,
-    /// The state that the client has set on its handle in the meantime. It is sent afterwards, as a separate
-    /// request.
+    /// Any handle state, such as the file position, that the client has set while this report was queued. It
+    /// is sent after the report, as a separate request.
     handle: Option<HandleState>,
     since: Instant,
 }
@@ -87,7 +90,8 @@ impl Deferred {
     }
 }
 
-/// Whether the cluster knows no open of the file with this key, except for `open`.
+/// Whether `open` is the only open of its file, as far as the cluster knows. `file` is the file's key in
+/// `locking.tdb`.
 pub(crate) fn is_alone(open: u32, file: &[u8]) -> bool {
     has_no_other_open(open, file, has_file(file))
 }
@@ -103,15 +107,16 @@ fn queue<R>(action: impl FnOnce(&mut Vec<Deferred>) -> R) -> R {
     QUEUE.with(|queue| action(&mut queue.borrow_mut()))
 }
 
-/// Forgets the opens of the parent in a forked process.
+/// Resets this module in a newly forked process, which must not send its parent's deferred reports.
 pub(super) fn begin() {
     queue(Vec::clear);
     HAS_TIMER.set(false);
     IS_ACCEPTING.set(false);
 }
 
-/// Like [`super::ask`], but for the store that makes an open durable. To allow the report to be deferred,
-/// pass the file's key as `deferrable`. The result can then be `Proceed` although nothing has been sent yet.
+/// Like [`super::ask`], but for the request that reports a new durable open. If `deferrable` contains the key
+/// of the open's file, the request may be queued and sent later. In that case the result is `Proceed`,
+/// although the sidecar has not seen the request yet.
 pub(crate) fn grant(
     open: u32,
     request: Request,
@@ -134,18 +139,19 @@ pub(crate) fn grant(
 /// as a separate request.
 pub(crate) fn postpone(open: u32, file: [u8; 24], changed: Record, is_set_info: bool) -> bool {
     let is_earlier = |record: &Record| (record.database, &record.key) == (changed.database, &changed.key);
-    // A change to the share modes may be deferred only if the record keeps its length, for example when the
-    // write time changes. This rules out a mark for deletion and a second open, which both make the record
-    // longer.
+    // Outside a SET_INFO, we defer a change to the share modes only if the record keeps its length, as it
+    // does when the write time changes. Marking the file for deletion or adding a second open makes the
+    // record longer, so those changes are reported at once.
     let len_of =
         |record: &Record| Some(self_fence::page()?.locking_prelude()?.rest_of(record.value.as_ref()?).len());
     let is_minor = |record: &Record| is_earlier(record) && len_of(record) == len_of(&changed);
     let may_wait = is_set_info
         || changed.database == Database::Brlock
         || queue(|all| all.iter().any(|report| report.open == open && report.records.iter().any(is_minor)));
-    // A queued report with an earlier value of this record would have to be sent first anyway, so let it
-    // carry the new value and save a request. This does not work for the report of a new open, which cannot
-    // express which open has marked the file for deletion.
+    // Even a change that must be sent at once can be added to a queued report that holds an earlier value of
+    // the same record. That report would have to be sent first anyway, so combining the two saves a request.
+    // The report of a new open is excluded, because it cannot express which open has marked the file for
+    // deletion.
     let takes_along =
         |report: &Deferred| report.open == open && !report.is_new() && report.records.iter().any(is_earlier);
     if !may_wait && !queue(|all| all.iter().any(takes_along)) {
@@ -167,7 +173,8 @@ pub(crate) fn postpone_handle(open: u32, file: [u8; 24], state: HandleState) -> 
     edit_report(open, file, |report| report.handle = Some(state))
 }
 
-/// Edits the deferred report of `open`, and queues one if there is none. Returns false if there is no room.
+/// Applies `edit` to the deferred report of `open`, after queuing an empty report if the open has none.
+/// Returns false if a new report is needed but the queue is full.
 fn edit_report(open: u32, file: [u8; 24], edit: impl FnOnce(&mut Deferred)) -> bool {
     queue(|all| {
         if all.len() < QUEUE_LEN_MAX && all.iter().all(|report| report.open != open) {
@@ -221,8 +228,9 @@ fn merge(request: &Request, deferred: &mut Deferred) -> bool {
             state.is_dirty |= *is_dirty;
             state.changing_until_ns = state.changing_until_ns.max(*until_ns);
         }
-        // Merge only if no handle state is waiting to be sent. The cluster must learn that state before it
-        // sees the open as clean.
+        // A sync makes the open clean. We merge it into the queued report only if no handle state is queued
+        // too. Handle state is sent after the report, but the cluster must have it before it sees the open as
+        // clean.
         Request::Synced { opens, until_ns, synced, .. } if *opens == own && deferred.handle.is_none() => {
             state.is_dirty = false;
             state.synced = *synced;
@@ -240,8 +248,9 @@ pub(crate) fn has_file(key: &[u8]) -> bool {
     queue(|all| all.iter().any(|report| report.is_new() && report.file == key))
 }
 
-/// Whether the new share modes of a file equal those in its deferred report, apart from the record's lock and
-/// watchers.
+/// Whether the share-mode record that Samba is about to store (`value`) equals the copy in the file's
+/// deferred report. The comparison ignores the record's prelude, which only lists the processes that lock or
+/// watch the record.
 pub(crate) fn is_unchanged(file: &[u8], value: impl FnOnce() -> Option<Vec<u8>>) -> bool {
     let compare = |all: &mut Vec<Deferred>| {
         let mut records = all.iter().flat_map(|report| &report.records);
@@ -272,8 +281,9 @@ pub(crate) fn send_due() {
 /// Sends the reports for which `is_due` is true, oldest first, and waits for each reply.
 fn send_if(is_due: impl Fn(&Deferred) -> bool) {
     while let Some(mut due) = queue(|all| all.extract_if(.., |report| is_due(report)).next()) {
-        // Read the share modes again, because another process may have set the write time. The read is
-        // skipped while this process holds a chain lock, because it could deadlock.
+        // Refresh the report's copy of the share modes, because another process may have set the write time
+        // since the report was queued. Keep the old copy if this process holds a tdb chain lock, because the
+        // read could then deadlock.
         for own in due
             .records
             .iter_mut()
@@ -302,7 +312,8 @@ fn send(deferred: Deferred) -> Option<Reply> {
     reply
 }
 
-/// Starts the timer for the oldest clean open, and returns whether it runs.
+/// Starts the timer that sends the oldest deferred report of a clean open, unless the timer is already
+/// running. Returns false if it could not be started.
 fn start_timer() -> bool {
     if !HAS_TIMER.get() {
         let age = queue(|all| Some(all.iter().find(|report| report.is_clean())?.since.elapsed()));

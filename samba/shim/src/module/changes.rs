@@ -19,7 +19,8 @@ use crate::abi::vfs::{self, AioState, Handle, Table, Word};
 use crate::abi::{Opaque, databases, keeping_errno, real, release, set_errno};
 use crate::self_fence;
 
-/// Defines the operations that need no special handling. `;` marks the place of the file argument.
+/// Defines the VFS operations that only need to call the next module inside `change_handle`. In each argument
+/// list, `;` marks the position of the file handle, `fsp`.
 macro_rules! operations {
     ($($change:ident: $name:ident = $next:ident($($before:ident),* ; $($after:ident),*) -> $result:ty;)*) => {
         real! {
@@ -128,13 +129,15 @@ unsafe extern "C" fn fntimes(handle: Handle, fsp: Fsp, times: &FileTimes) -> c_i
     if repeats_synced_time(fsp, times) {
         return 0;
     }
-    // Decide whether this is Samba's own update of the write time, or a change by the client. Samba does not
-    // update a sticky write time, except that it sets that time again during a disconnect.
+    // Decide whether this call is Samba's automatic update of the write time, or a change by the client.
+    // Samba's update sets no other timestamp. Once the client has set the write time explicitly (a "sticky"
+    // time), Samba stops its updates, and only sets that time again when the client disconnects.
     let is_of_samba =
         (!files::has_sticky_time(fsp) || files::is_disconnecting(fsp)) && sets_only_write_time(times);
     let change = if is_of_samba { Change::WriteTime } else { Change::Metadata };
-    // Pass a copy, because Samba's default module fills in the omitted times. If the call is refused, Samba
-    // repeats it as root with the same structure, which would then look like a change by the client.
+    // Pass a copy of `times`, because Samba's default module fills in the omitted timestamps. If the call is
+    // refused, Samba repeats it as root with the same structure. With the timestamps filled in, we would
+    // mistake that second call for a change by the client.
     let mut copy = FileTimes { ..*times };
     // SAFETY: the caller's arguments are passed through.
     change_handle(fsp, change, || unsafe { vfs::smb_vfs_call_fntimes(handle.next(), fsp, &raw mut copy) })
@@ -144,8 +147,9 @@ fn sets_only_write_time(times: &FileTimes) -> bool {
     [times.atime, times.create_time].iter().all(|time| time.tv_nsec == TIME_OMITTED)
 }
 
-/// Whether this call only sets a write time that the file already has on stable storage. Before 4.23, Samba
-/// sets a sticky write time again at the CLOSE. Skipping that call saves the client another sync.
+/// Whether an `fntimes` call during a CLOSE only sets the write time that the file already has on stable
+/// storage. Samba before 4.23 makes such a call if the client has set the write time explicitly. Skipping the
+/// call saves the client from waiting for another sync.
 fn repeats_synced_time(fsp: Fsp, times: &FileTimes) -> bool {
     let time_ns = stamp::nanoseconds(times.mtime.tv_sec, times.mtime.tv_nsec);
     fsp.has(Flag::Closing)
@@ -173,8 +177,9 @@ unsafe extern "C" fn renameat(
         return -1;
     }
     super::deletion::before_open(from_in.conn());
-    // Set `RENAMED` only for a file with an exclusive open. Samba renames such a file only in a SET_INFO,
-    // which is the only request that resets `RENAMED` when it ends.
+    // Remember the file in `RENAMED`, so that the record changes caused by the rename can be reported to the
+    // sidecar together. `RENAMED` is cleared only at the end of a SET_INFO. We therefore set it only for a
+    // file with an exclusive open, which Samba never renames in any other request.
     let file = (from.stat().nlink != 0).then(|| from_in.conn().file_id(&from.stat()));
     files::RENAMED.set(file.filter(|file| files::is_exclusive(*file)));
     // SAFETY: the caller's arguments are passed through.

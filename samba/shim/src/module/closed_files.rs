@@ -60,7 +60,8 @@ thread_local! {
     static WRITERS: ManuallyDrop<RefCell<BTreeSet<Fsp<'static>>>> = ManuallyDrop::default();
 }
 
-/// Removes a handle from `WRITERS` when Samba frees it.
+/// A guard that removes a handle from `WRITERS` when it is dropped, which happens when Samba frees the
+/// handle.
 struct Writer(Fsp<'static>);
 
 impl Drop for Writer {
@@ -78,7 +79,8 @@ pub(super) fn note_change(fsp: Fsp) {
     }
 }
 
-/// Called before Samba closes a handle. An error must be passed on to the client.
+/// Called before Samba closes a handle. If the handle's changes need a sync, this runs the sync or schedules
+/// it in the background. The caller must pass any error on to the client.
 pub(super) fn before_close(fsp: Fsp) -> Synced {
     let is_written_through = durability::is_strict(fsp.base().unwrap_or(fsp).file_id());
     durability::release(fsp)?;
@@ -86,8 +88,9 @@ pub(super) fn before_close(fsp: Fsp) -> Synced {
         return Ok(());
     }
     let share = tree_connect::protection(fsp.conn());
-    // A user-space storage library loses its buffers when the self-fence kills this process. The kernel's
-    // buffers can be lost to a storage fence.
+    // If fencing this node could discard buffered writes, we sync now even in a `relaxed` share. A user-space
+    // storage library loses its buffers when the self-fence kills this process, and a storage fence can
+    // discard the kernel's buffers.
     let may_lose_buffers = fsp.conn().bypasses_kernel()
         || (self_fence::page().is_some_and(|page| page.storage().is_fenced)
             && (share.is_some() || fsp.is_remote()));
@@ -97,8 +100,8 @@ pub(super) fn before_close(fsp: Fsp) -> Synced {
             Ok(()) => return Ok(()),
             Err(plan) => plan,
         },
-        // A file with write-through needs no sync here: at most Samba's own update of the write time is
-        // unsynced.
+        // In a `strict` share, sync the file now unless each change was already synced before its response
+        // (write-through). In that case, at most Samba's own update of the write time is unsynced.
         Some(_) if !is_written_through => plan_for(fsp),
         _ => return Ok(()),
     };
@@ -108,7 +111,8 @@ pub(super) fn before_close(fsp: Fsp) -> Synced {
     }
 }
 
-/// Waits for the background syncs, because the process may exit or the storage may be unmounted next.
+/// The VFS `disconnect` operation. It first completes all background syncs, because the process may exit or
+/// the storage may be unmounted after the disconnect.
 pub(super) unsafe extern "C" fn disconnect(handle: vfs::Handle) {
     let running = background(|state| state.running.take());
     let next = background(|state| mem::take(&mut state.next));
@@ -122,8 +126,8 @@ fn has_changes_to_keep(fsp: Fsp, is_written_through: bool) -> bool {
     if fsp.open().is_null() || self_fence::is_passive() {
         return false;
     }
-    // Also skip a stream without a base handle. Samba detaches a stream from its file if the client leaves
-    // without a CLOSE.
+    // Skip handles outside a client's file share, and named streams that have no handle of their base file.
+    // Samba detaches a stream from its base file if the client leaves without a CLOSE.
     if !tree_connect::serves_files(fsp.conn()) || (fsp.name().stream().is_some() && fsp.base().is_none()) {
         return false;
     }
@@ -131,8 +135,9 @@ fn has_changes_to_keep(fsp: Fsp, is_written_through: bool) -> bool {
     // SAFETY: the kept handle is only compared, and never dereferenced.
     let has_written = WRITERS.with(|writers| writers.borrow().contains(&unsafe { fsp.kept() }));
     let may_have_renamed = fsp.has(Flag::Closing) && fsp.access_mask() & DELETE != 0;
-    // A write-through file needs a sync only if its inode still has unsynced changes, such as Samba's update
-    // of the write time.
+    // A handle that has written normally needs a sync. If its writes were already synced one by one
+    // (write-through), it needs a sync only if the inode has changed since, for example because Samba updated
+    // the write time.
     (has_written && (!is_written_through || is_unsynced(Part::Inode)))
         || (may_have_renamed && is_unsynced(Part::Entry))
 }
@@ -150,8 +155,8 @@ fn plan_for(fsp: Fsp) -> Plan {
 
 /// Whether this CLOSE has removed the last name of its file, whose data then need no sync.
 fn is_deleted(fsp: Fsp) -> bool {
-    // Samba has already cleared the handle's delete-on-close flag, so check for a changed directory entry
-    // instead.
+    // We cannot test the handle's delete-on-close flag, because Samba has already cleared it. Instead, we
+    // rely on the fact that a deletion leaves an unsynced change to the file's directory entry.
     if unsynced::changes(fsp.file_id(), Part::Entry).is_none() {
         return false;
     }
@@ -163,8 +168,8 @@ fn is_deleted(fsp: Fsp) -> bool {
     }
 }
 
-/// Adds a file to the next background sync. If that is not possible, the error is a plan that the caller must
-/// run now.
+/// Adds a file to the next background sync. If that is not possible, returns `Err` with a sync plan that the
+/// caller must run immediately.
 fn sync_later(fsp: Fsp) -> Result<(), Plan> {
     let file = fsp.base().unwrap_or(fsp);
     let device = file.name().stat().device;
@@ -172,8 +177,8 @@ fn sync_later(fsp: Fsp) -> Result<(), Plan> {
         return Ok(());
     }
     let duplicates = plan_for(file).duplicate()?;
-    // If a stream has no descriptor, it is stored in an extended attribute, and the sync of its base file
-    // covers it.
+    // If the handle is for a named stream, sync the stream's descriptor too. A stream without a descriptor is
+    // stored in an extended attribute, so the sync of its base file covers it.
     let stream = fsp.base().filter(|_| !fsp.has(Flag::Pathref)).and_then(|_| fsp.duplicate());
     background(|state| {
         if state.next.files.len() < BATCH_FILES_MAX {

@@ -20,9 +20,9 @@ const QUERY_ON_DISK_ID: &CStr = c"QFid";
 /// SMB2_CREATE_DURABLE_HANDLE_RECONNECT and its second version (MS-SMB2 2.2.13.2.4 and 2.2.13.2.12).
 const RECONNECTS: [&CStr; 2] = [c"DHnC", c"DH2C"];
 
-/// SMB2_CREATE_DURABLE_HANDLE_REQUEST and its second version (MS-SMB2 2.2.13.2.3 and 2.2.13.2.11). If the VFS
-/// module is not loaded, the shim removes these contexts, because it could not make the open non-durable
-/// later.
+/// SMB2_CREATE_DURABLE_HANDLE_REQUEST and its second version (MS-SMB2 2.2.13.2.3 and 2.2.13.2.11). If the
+/// shim's VFS module is not loaded, the shim removes these contexts from each CREATE. Without the module, it
+/// could not withdraw durability from an open that the cluster cannot protect.
 const DURABLE_REQUESTS: [&CStr; 2] = [c"DHnQ", c"DH2Q"];
 
 /// A decoded create context: Samba's `struct smb2_create_blob`.
@@ -40,7 +40,9 @@ struct CreateContexts {
     first: *mut CreateContext,
 }
 
-/// Decodes create contexts, and removes `QFid` from those of a reclaim. Every reclaim begins here.
+/// Interposes Samba's parser of create contexts. This is where the shim first sees a CREATE, and finds out
+/// whether it is a reclaim. In a reclaim, the `QFid` context is removed, because Samba would otherwise refuse
+/// the request.
 ///
 /// # Safety
 ///
@@ -76,8 +78,8 @@ unsafe fn prepare_reclaim(contexts: &mut CreateContexts) -> Option<u32> {
     // SAFETY: the caller upholds this function's safety contract.
     unsafe {
         let at = RECONNECTS.iter().find_map(|tag| position(contexts, tag))?;
-        // Both versions of the reconnect context begin with the FileId. If the context is too short, the id
-        // does not matter, because Samba refuses the request.
+        // Read the open's id from the FileId, with which both versions of the reconnect context begin. If the
+        // context is too short, we use 0. That is harmless, because Samba refuses such a request.
         let open =
             (*contexts.first.add(at)).data.as_slice().first_chunk().copied().map_or(0, u32::from_le_bytes);
         remove(contexts, QUERY_ON_DISK_ID);
@@ -85,6 +87,8 @@ unsafe fn prepare_reclaim(contexts: &mut CreateContexts) -> Option<u32> {
     }
 }
 
+/// Removes the first create context with this tag, if there is one.
+///
 /// # Safety
 ///
 /// Samba has decoded `contexts`.
@@ -99,6 +103,8 @@ unsafe fn remove(contexts: &mut CreateContexts, tag: &CStr) {
     }
 }
 
+/// Returns the index of the first create context with this tag.
+///
 /// # Safety
 ///
 /// Samba has decoded `contexts`.

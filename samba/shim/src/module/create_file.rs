@@ -34,7 +34,8 @@ const CREATED: c_int = 2;
 /// Samba's NTCREATEX_FLAG_PERSISTENT_OPEN, since 4.25. Such an open becomes durable whatever its lease is.
 const PERSISTENT_OPEN: u32 = 0x4;
 
-/// DELETE, MAXIMUM_ALLOWED and GENERIC_ALL (MS-SMB2 2.2.13.1.2).
+/// The access rights with which a client may be able to delete or rename a file: DELETE, MAXIMUM_ALLOWED and
+/// GENERIC_ALL (MS-SMB2 2.2.13.1.2).
 const MAY_DELETE: u32 = 0x0001_0000 | 0x0200_0000 | 0x1000_0000;
 
 /// What the cluster needs to know about a new durable open, beyond Samba's records.
@@ -63,7 +64,8 @@ thread_local! {
     static CREATOR: Cell<Option<Fsp<'static>>> = const { Cell::new(None) };
     /// The time of day at which the last CREATE began, in ns.
     static BEGAN_NS: Cell<i64> = const { Cell::new(0) };
-    /// The file of the open that most recently became durable, if its report may be deferred.
+    /// The file of the newest durable open. It is set only if the open may be reported to the sidecar after
+    /// the response to its CREATE.
     static DEFERRABLE: Cell<Option<FileId>> = const { Cell::new(None) };
     /// The open that most recently became durable.
     static NEW_OPEN: Cell<Option<NewOpen>> = const { Cell::new(None) };
@@ -73,8 +75,8 @@ thread_local! {
     static IS_OPENING: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Notes the tree connect of a CREATE. The VFS operations would be too late for this, because a reclaim
-/// stores its open before it calls any of them.
+/// Called at the start of a CREATE to record which tree connect the request uses. A VFS operation would be
+/// too late for this, because in a reclaim Samba stores the open's record before it calls the VFS.
 pub(super) fn begin_create(conn: Option<Conn>) {
     if let Some(conn) = conn
         && !reclaim::is_reclaim()
@@ -86,19 +88,21 @@ pub(super) fn begin_create(conn: Option<Conn>) {
     PENDING.set(None);
 }
 
-/// The open that most recently became durable. Samba stores it before it handles the next CREATE.
+/// Returns the details of the open that most recently became durable. Remembering one open is enough, because
+/// Samba stores the open's record before it handles the next CREATE.
 pub(crate) fn new_open() -> NewOpen {
     NEW_OPEN.get().unwrap_or_default()
 }
 
-/// The encoded groups of the session, if the current CREATE has made its open durable.
+/// Returns the encoded group SIDs of the user who sent the current CREATE. Returns `None` unless that CREATE
+/// has made its open durable.
 pub(crate) fn groups_of_new_open() -> Option<Vec<u8>> {
     groups::of_open(PENDING.get()?.fsp)
 }
 
-/// Whether Samba has changed nothing for the current request so far, so that the shim may still refuse its
-/// access to an open's record. This is known to be true during a claim, and in a process without a tree
-/// connect to a file share.
+/// Whether Samba has certainly changed nothing for the current request yet, so that the shim can safely fail
+/// a database call on an open's record. We know this in two cases: during the first step of a reclaim (the
+/// claim), and in a process that has no tree connect to a file share.
 pub(crate) fn has_changed_nothing() -> bool {
     reclaim::is_claiming() || !tree_connect::any()
 }
@@ -125,12 +129,14 @@ pub(crate) fn is_in_progress() -> bool {
     PENDING.get().is_some()
 }
 
-/// The key of the current CREATE's file, if the CREATE may respond before the cluster knows its open.
+/// Returns the key of the file that the current CREATE has opened, if Samba may respond before the open is
+/// replicated. Returns `None` if the response has to wait.
 pub(crate) fn deferrable() -> Option<[u8; 24]> {
     DEFERRABLE.get().map(|file| file.key())
 }
 
-/// Syncs the file of a new `strict` open while `commit` runs. Its client waits for both.
+/// Runs `commit`, which replicates a new open. If the open is `strict` and its file has unsynced changes, the
+/// file is synced in parallel, because the client has to wait for both steps.
 pub(crate) fn sync_new_open_during<R>(commit: impl FnOnce() -> R) -> (R, Result<(), c_int>) {
     durability::sync_during(new_open().file.filter(|file| durability::needs_first_sync(*file)), commit)
 }
@@ -161,8 +167,8 @@ pub(super) unsafe extern "C" fn create_file(
     contexts_in: Word,
     contexts_out: Word,
 ) -> Status {
-    // Distinguish the client's open from Samba's internal opens, which may happen while Samba holds the lock
-    // of share modes.
+    // Find out whether a client has requested this open. Samba also opens files internally, possibly while it
+    // holds a share-mode lock, so the handling of stale leases below is limited to requested opens.
     let is_requested = !request.is_null() && reclaim::rule_out_replay();
     let of_client = handle.conn().filter(|conn| tree_connect::serves_files(*conn));
     if let Some(conn) = of_client
@@ -262,8 +268,9 @@ fn report_not_granted(fsp: Fsp) {
     }
 }
 
-/// Cancels the pending deletion of a file when a client opens it for writing or truncation. The deletion must
-/// be cancelled before Samba purges the file's orphans, because the purge would make it due.
+/// The VFS `openat` operation. If a client opens a file for writing or truncation, this cancels any deletion
+/// of the file that a dead process has left pending. That must happen before Samba closes the file's orphaned
+/// opens to admit the client, because closing them would trigger the deletion.
 pub(super) unsafe extern "C" fn openat(
     handle: Handle,
     directory: Fsp,
@@ -274,14 +281,16 @@ pub(super) unsafe extern "C" fn openat(
     // SAFETY: the caller's arguments are passed through.
     let fd = unsafe { vfs::smb_vfs_call_openat(handle.next(), directory, name, fsp, how) };
     if fd != -1 && how.flags & libc::O_ACCMODE != libc::O_RDONLY && IS_OPENING.get() {
-        // The result can be ignored: if the deletion has just become due, the deleter waits until this open
-        // is closed.
+        // Ask the sidecar to cancel any pending deletion of the file. If it is too late for that, we can
+        // still let the open proceed, because the process that deletes the file waits until this open is
+        // closed.
         let _ = deletion::check_open(fsp.conn(), fsp.base().unwrap_or(fsp).name(), true);
     }
     fd
 }
 
-/// Protects an open that becomes durable. If this call fails, Samba grants the open without durability.
+/// The VFS operation that Samba calls when it makes an open durable. We start protecting the open here. If
+/// this call fails, Samba grants the open without durability.
 pub(super) unsafe extern "C" fn durable_cookie(
     handle: Handle,
     fsp: Fsp,
@@ -307,8 +316,8 @@ pub(super) unsafe extern "C" fn durable_cookie(
     DEFERRABLE.set(None);
     let file_state = match tree_connect::entered(fsp.conn()) {
         Ok(Some(mut share)) => {
-            // Samba lets a client reclaim a persistent handle even if it was dirty, so such a handle is
-            // always `strict`.
+            // Force `strict` mode for a persistent handle. Samba lets a client reclaim such a handle even if
+            // it had unsynced changes, so `relaxed` mode could lose writes silently.
             // SAFETY: the CREATE is in progress, so the open exists.
             share.is_persistent = unsafe { DurableFlag::before(cookie as _).is_persistent() };
             share.is_relaxed &= !share.is_persistent;
@@ -333,7 +342,8 @@ pub(super) unsafe extern "C" fn durable_cookie(
     SUCCESS
 }
 
-/// Handles a lost client. Samba closes the file within this call, and then stores the open as disconnected.
+/// The VFS operation that Samba calls for a durable open whose client has lost its connection. Samba closes
+/// the file within this call, and then stores the open as disconnected.
 pub(super) unsafe extern "C" fn durable_disconnect(
     handle: Handle,
     fsp: Fsp,
@@ -358,7 +368,8 @@ pub(super) unsafe extern "C" fn durable_disconnect(
     let status = unsafe {
         vfs::smb_vfs_call_durable_disconnect(handle.next(), fsp, cookie, cookie_len, parent, new_cookie)
     };
-    // Clear the flag again: if Samba does not keep the open, the close that follows is an ordinary one.
+    // Clear `is_disconnecting` again. If Samba has decided not to keep the open for a reclaim, it closes the
+    // file next, and we must treat that as an ordinary close.
     set_disconnecting(false);
     own_opens(|own| own.disconnects = status == SUCCESS);
     status

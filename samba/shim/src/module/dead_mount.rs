@@ -19,12 +19,12 @@ use crate::abi::{errno, keeping_errno, smbd};
 const DISCONNECTED: [c_int; 5] =
     [libc::ENOTCONN, libc::ECONNABORTED, libc::ESHUTDOWN, libc::ESTALE, libc::EIO];
 
-/// How long an error is held back. The sidecar needs about 6 s to detect and confirm the fault, and clients
-/// wait at least 35 s for a response.
+/// How long a dead mount's error is withheld from the client, to give the node time to fail over. The sidecar
+/// needs about 6 s to detect and confirm the fault, and clients wait at least 35 s for a response.
 const HELD_FOR: Duration = Duration::from_secs(15);
 
-/// If holding back an error has not led to a failover, errors are passed on at once for this long. Holding
-/// them back again would also block the client's other shares.
+/// After a process has waited in vain for a failover, it passes storage errors to its client without delay
+/// for this long. Waiting again would also block the client's requests to other shares.
 const PASSES_FOR: Duration = Duration::from_secs(600);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -67,8 +67,8 @@ fn is_dead(directory: &CStr) -> bool {
     has_failed && DISCONNECTED.contains(&errno())
 }
 
-/// Interposes Samba's conversion of an `errno` to an NTSTATUS, in order to hold the error back. Samba makes
-/// this conversion before it reports a storage error to a client.
+/// Interposes Samba's conversion of an `errno` to an NTSTATUS, which Samba calls before it reports a storage
+/// error to a client. If the error comes from a dead mount, we block here to give the node time to fail over.
 #[unsafe(no_mangle)]
 extern "C" fn map_nt_error_from_unix(error: c_int) -> Status {
     hold_back(error);
@@ -76,8 +76,9 @@ extern "C" fn map_nt_error_from_unix(error: c_int) -> Status {
     unsafe { smbd::map_nt_error_from_unix(error) }
 }
 
-/// Holds back the error of a failed `chdir`. This needs its own hook, because Samba responds with
-/// ACCESS_DENIED if it cannot enter the share, and does not convert the `errno`.
+/// The VFS `chdir` operation. If it fails because the mount is dead, we block to give the node time to fail
+/// over. Other errors are delayed in `map_nt_error_from_unix`, but Samba does not call that function if it
+/// cannot enter the share: it simply responds with ACCESS_DENIED.
 pub(super) unsafe extern "C" fn chdir(handle: Handle, directory: smbd::Name) -> c_int {
     // SAFETY: the caller's arguments are passed through.
     let result = unsafe { vfs::smb_vfs_call_chdir(handle.next(), directory) };

@@ -28,14 +28,14 @@ use crate::abi::vfs;
 use crate::self_fence::instance;
 use crate::{connection, self_fence};
 
-/// How often the main process checks whether a deleter is wanted. The interval is short because a client may
-/// be waiting for the deletion.
+/// How often the main `smbd` process checks whether the sidecar wants it to fork a deleter process. The
+/// interval is short because a client may be waiting for the deletion.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The name of a deleter in `ps`.
 const PROCESS_NAME: &CStr = c"smbd-deleter";
 
-/// The arguments of the CREATE (MS-SMB2 2.2.13).
+/// The arguments of the CREATE with which a deleter opens the file to be deleted (MS-SMB2 2.2.13).
 mod create {
     /// DELETE.
     pub(super) const ACCESS: u32 = 0x1_0000;
@@ -54,9 +54,9 @@ thread_local! {
     static FORKED_FOR: Cell<u32> = const { Cell::new(0) };
 }
 
-/// Delays the first open or rename in a tree connect until the share's due deletions are done. Otherwise a
-/// reconnecting client could see a file that it has deleted, or rename another file to a name that the
-/// deleter is about to unlink. Call this before Samba looks up the path.
+/// Delays the first open or rename in a tree connect until the deletions that dead processes left unfinished
+/// in the share are done. Otherwise a reconnecting client could see a file that it has deleted, or rename
+/// another file to a name that is about to be unlinked. Call this before Samba looks up the path.
 pub(super) fn before_open(conn: Conn) {
     if let Some(share) = tree_connect::note_open(conn)
         && self_fence::page().is_some_and(|page| page.may_delete_file(&ANY_FILE))
@@ -111,18 +111,19 @@ fn run_deleter() {
         libc::prctl(libc::PR_SET_NAME, PROCESS_NAME.as_ptr());
         smbd::smbd_reinit_after_fork(smbd::global_messaging_context(), events, true, ptr::null())
     };
-    // The listeners cannot be closed earlier, because the event loop has used them until now.
+    // Close the listening sockets inherited from the main process. This must come after
+    // `smbd_reinit_after_fork`, because the event loop uses them until then.
     connection::client::close_listeners();
     while status == status::SUCCESS
         && let Some(Reply::Delete(deletion)) = connection::ask(&Request::NextDeletion)
     {
-        // Dropping this talloc frame closes the connection to the share. With libgfapi that takes seconds, so
-        // the result is reported first.
+        // Create the talloc frame here, so that it is dropped only after we have reported the result to the
+        // sidecar. Dropping it closes the connection to the share, which takes seconds with libgfapi.
         let frame = Frame::new();
         let (result, status) = match delete_as_user(&frame, &deletion) {
             Ok(result) => (result, status::SUCCESS),
-            // The file is already marked for deletion in Samba's records. It is deleted when its last client
-            // closes it, unless a client clears the mark.
+            // Samba's records already mark the file for deletion, so our work is done. Samba deletes the file
+            // when its last client closes it, unless a client clears the mark.
             Err(status @ status::DELETE_PENDING) => (Deleted::Done, status),
             Err(status @ status::SHARING_VIOLATION) => (Deleted::InUse, status),
             Err(status) => (Deleted::Failed, status),
@@ -131,7 +132,7 @@ fn run_deleter() {
     }
 }
 
-/// Connects to the share of a deletion, and deletes as the user who requested it.
+/// Connects to the file's share, and deletes the file as the user who requested the deletion.
 fn delete_as_user(frame: &Frame, deletion: &Deletion) -> Result<Deleted, Status> {
     // Reload the configuration, because the main process may not know a new share yet.
     // SAFETY: this process is not connected to any share.
@@ -176,7 +177,8 @@ fn delete(conn: Conn, path: &RelativePath, deletion: &Deletion) -> Result<Delete
     let frame = Frame::new();
     let path = path.as_c_str();
     let known = &deletion.state;
-    // Keep the file only if it is newer than its known state. A file in an older state is still deleted.
+    // We must not delete a file that has changed since the cluster recorded its state. Only a newer file
+    // counts as changed: a file that is older than the recorded state is still deleted.
     let is_changed = |fsp| {
         let found = Found::on_storage(fsp).ok_or(status::UNEXPECTED_IO_ERROR);
         found.map(|found| found.compare(known) == Err(Refusal::FileChanged))
@@ -191,7 +193,8 @@ fn delete(conn: Conn, path: &RelativePath, deletion: &Deletion) -> Result<Delete
         }
         Err(status) => Err(status),
     };
-    // This open keeps writers out, so the file cannot change between the next comparison and its deletion.
+    // First open the file without `FILE_SHARE_WRITE`, to keep writers out. While we hold this handle, no
+    // client can write to the file between the next check in `find` and the deletion.
     let guard = match find()? {
         Ok(name) => open(conn, name, 0)?,
         Err(result) => return Ok(result),
@@ -211,8 +214,8 @@ fn delete(conn: Conn, path: &RelativePath, deletion: &Deletion) -> Result<Delete
             Err(_) => {}
         }
     }
-    // Sync the directory before the deletion is reported as done. Bypass the VFS, because this connection has
-    // no thread pool.
+    // Sync the parent directory before the deletion is reported as done. We sync the descriptor directly,
+    // because a sync through the VFS needs a thread pool, which a connection without a client lacks.
     if let Ok(directory) = sync::open(conn, &sync::split(path).0, sync::CURRENT) {
         let _ = directory.duplicate().map(|directory| directory.sync_all());
         sync::close(directory);

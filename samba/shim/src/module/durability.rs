@@ -41,8 +41,9 @@ use crate::abi::tevent::Events;
 use crate::abi::{Opaque, keeping_errno};
 use crate::{connection, self_fence};
 
-/// How long an announcement is valid. This is shorter than the timeout after which a node is declared down.
-/// If a local program changes a file within this time after a client did, that change goes unnoticed.
+/// How long a process may go on changing a file after it has announced a change to the cluster. This is
+/// shorter than the timeout after which a node is declared down. If a local program changes the file within
+/// this period, its change is mistaken for the client's and goes unnoticed.
 const ANNOUNCED_FOR_NS: i64 = 250_000_000;
 
 /// The longest time that a change is expected to take to reach the file system. When a change begins, its
@@ -52,8 +53,8 @@ const CHANGE_DURATION_MAX_NS: i64 = ANNOUNCED_FOR_NS / 2;
 /// A file is synced and reported when it has not changed for this long.
 const IDLE_AFTER_NS: u64 = 1_000_000_000;
 
-/// How long a cancelled write still counts as in flight. Its I/O thread continues, and never reports
-/// completion.
+/// How long a write still counts as in flight after Samba has cancelled it. The I/O thread may still perform
+/// the write, but we are never told when it finishes, so we assume a fixed duration.
 const CANCELLED_WRITE_NS: u64 = 1_000_000_000;
 
 /// How often changed files are checked for being idle. This is less than [`CHANGE_DURATION_MAX_NS`], so that
@@ -63,8 +64,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How many files are synced in the background at the same time. Each takes a thread.
 const BACKGROUND_SYNCS_MAX: usize = 64;
 
-/// How many syncs for the writes of one file run at the same time. Windows keeps up to eight writes of a copy
-/// in flight. Further writes share a sync.
+/// The maximum number of concurrent syncs for the writes to one file. It matches the eight writes that
+/// Windows keeps in flight when it copies a file. Any further writes wait, and are then synced together.
 const WRITE_SYNCS_MAX: usize = 8;
 
 /// When `OTHERS` has this many entries, its expired announcements are evicted.
@@ -92,12 +93,14 @@ struct ChangedStream {
 thread_local! {
     /// The files that have to be synced before the next response.
     static OWED: ManuallyDrop<RefCell<Vec<FileId>>> = const { ManuallyDrop::new(RefCell::new(Vec::new())) };
-    /// The announcements for files without durable opens in this process.
+    /// The latest change that this process has announced to the cluster for each file of which it has no
+    /// durable open.
     static OTHERS: ManuallyDrop<RefCell<BTreeMap<FileId, Announced>>> =
         const { ManuallyDrop::new(RefCell::new(BTreeMap::new())) };
     /// The named streams that this process has changed and still has open.
     static STREAMS: ManuallyDrop<RefCell<Vec<ChangedStream>>> = const { ManuallyDrop::new(RefCell::new(Vec::new())) };
-    /// The state that a FLUSH has just synced. [`end_flush`] reports it to the cluster.
+    /// The file state that a client's FLUSH has just synced. It is kept here until [`end_flush`] reports it
+    /// to the cluster.
     static FLUSHED: Cell<Option<SyncPoint>> = const { Cell::new(None) };
     static IS_POLLING: Cell<bool> = const { Cell::new(false) };
 }
@@ -117,18 +120,19 @@ pub(super) fn protect(
         read_clock(file, began_ns, synced);
     }
     add(fsp, id, share, synced);
-    // The commit of the new open marks only that open as dirty. Announce a change so that the file's other
-    // opens become dirty too.
+    // If the file has unsynced changes, the cluster must mark all of its opens as dirty. Committing the new
+    // open marks only that open, so we announce a change to mark the other opens too.
     if files::with(file, |known| known.is_dirty() && known.opens.len() > 1) == Some(true) {
         announce(file, Change::Metadata, 0);
     }
-    // Sync the file of a persistent handle now. A durable open is synced later, in parallel with its commit.
+    // For a persistent handle, sync the file now. For an ordinary durable handle, the file is synced later,
+    // while the cluster commits the open.
     if share.is_persistent && needs_first_sync(file) {
         sync_now(file).inspect_err(|_| forget(fsp, file))?;
     }
     let announced = files::with(file, |known| {
-        // Announce in advance the writes that usually follow the creation of a file. This is safe, because no
-        // other client has the new file open.
+        // A newly created file is usually written next, so we announce those writes to the cluster together
+        // with the open, which saves a request. This is safe, because no other client has the new file open.
         if created_after_ns.is_some() {
             let until_ns = horizon_ns(file);
             known.announced = Announced { until_ns, changes_data: true, ..known.announced };
@@ -143,8 +147,9 @@ pub(super) fn protect(
     let until_ns = until_ns.max(unchanged_until_ns);
     let mut state =
         FileState { synced, changing_until_ns: until_ns, is_dirty, root_device: share.root_device };
-    // On CephFS, a node whose clock is ahead may have given the file a later change time. Record both times,
-    // for the reason given in `report`.
+    // On CephFS, a node whose clock is ahead may have given the file a change time in the future. CephFS may
+    // later show either that time or the time that we see now, and a reclaim must accept both. So we record
+    // the future time as the file's state, and cover the other time with `changing_until_ns`.
     if let Some(time_ns) = storage_clock::future_time(file)
         && time_ns > until_ns.max(synced.change_time_ns)
         && created_after_ns.is_none()
@@ -169,7 +174,8 @@ pub(super) fn protect_reclaimed(fsp: Fsp, id: u32, share: Protected, known: &Fil
     add(fsp, id, share, found);
     storage_clock::note_if_future(file, found.change_time_ns.max(known.synced.change_time_ns));
     let is_unsynced = files::with(file, |known| {
-        // Force a new announcement: the cluster has not marked the reclaimed open as dirty yet.
+        // The cluster has not marked the reclaimed open as dirty, even if the file's other opens are. Clear
+        // our flag, so that `announce` does not skip the next announcement as redundant.
         known.announced.is_dirty = false;
         known.changes != known.synced || known.has_failed
     });
@@ -183,7 +189,9 @@ pub(super) fn protect_reclaimed(fsp: Fsp, id: u32, share: Protected, known: &Fil
     }
     if is_announced_behind(known) && known.synced.change_time_ns > horizon_ns(file) && fsp.may_be_on_cephfs()
     {
-        // CephFS may later show a change time from either node's clock, so record both times (see `report`).
+        // The recorded change time comes from a node whose clock is ahead of ours. CephFS may later show
+        // either that time or a time from our clock, so remember the recorded time for future reports (see
+        // `report`).
         files::with(file, |own| own.note_later_time(known.synced));
     } else if is_announced_behind(known) || known.changing_until_ns > horizon_ns(file) {
         withdraw(file, known.changing_until_ns);
@@ -195,12 +203,14 @@ fn horizon_ns(file: FileId) -> i64 {
     storage_clock::now_ns(file).saturating_add(ANNOUNCED_FOR_NS)
 }
 
-/// Withdraws an announcement whose expiry was computed from a different clock. Such an announcement could
-/// hide changes that other programs make to the file.
+/// Tells the cluster to drop the announcement that the file may change until `until_ns`. This is needed if
+/// that time was computed from a clock that disagrees with our estimate of the storage's clock. If the
+/// announcement remained, a reclaim could mistake another program's changes for announced changes.
 fn withdraw(file: FileId, until_ns: i64) {
     let own = files::with(file, |known| (known.reported, mem::take(&mut known.announced.until_ns)));
     let Some((synced, own_until_ns)) = own else { return };
-    // The request lists no opens, so that dirty opens stay dirty.
+    // `Synced` ends the announcement, but also marks the listed opens as clean. We have not synced anything,
+    // so we list no opens.
     connection::ask(&Request::Synced { file: file.key(), opens: Vec::new(), until_ns, synced });
     if own_until_ns != 0 {
         announce(file, Change::WriteTime, 0);
@@ -220,8 +230,9 @@ fn read_clock(file: FileId, began_ns: i64, changed: FileStamp) {
     }
 }
 
-/// Calls [`read_clock`] if [`before_change`] has started a probe. The probe is used only if the file's change
-/// time is the highest seen so far, because on CephFS a lower time may come from another machine.
+/// Updates the estimate of the storage's clock with [`read_clock`], if [`before_change`] has started a
+/// measurement for this file. We use the file's new change time only if it is the highest seen so far,
+/// because on CephFS a lower time may come from another machine's clock.
 fn read_clock_after_change(file: FileId) {
     let before = files::with(file, |known| Some((known.clock_probe?, known.highest_change_time_ns)));
     if let Some((probe, highest_ns)) = before.flatten()
@@ -245,8 +256,9 @@ fn stamp_of(file: FileId) -> Option<FileStamp> {
     Some(stamp)
 }
 
-/// Adds a durable open of a file in state `stamp`. If another process has left unsynced changes in the file,
-/// this process treats them as its own.
+/// Adds a durable open to this process's table of protected files. `stamp` is the file's current size and
+/// times. If another process has left unsynced changes in the file, this process takes responsibility for
+/// syncing them.
 fn add(fsp: Fsp, id: u32, share: Protected, stamp: FileStamp) {
     let file = fsp.file_id();
     let fsp = until_forgotten(fsp, fsp.file_id());
@@ -325,11 +337,13 @@ impl Drop for Forgets {
     }
 }
 
-/// Announces a change that is about to be made.
+/// Tells the cluster that this process is about to change the file, unless an earlier announcement covers the
+/// change.
 pub(super) fn before_change(file: FileId, change: Change) {
     unsynced::note(file, Part::Inode);
-    // Probe the storage's clock only while no other change is pending, because that change could set the
-    // change time instead.
+    // From time to time, we measure the storage's clock from the change time that this change gives the file.
+    // We do so only if the file has no writes in flight and no unsynced changes, since those could also set
+    // the change time.
     let is_at_rest = |known: &mut File| {
         known.clock_probe.is_none() && !known.is_writing() && known.changes == known.synced
     };
@@ -339,8 +353,9 @@ pub(super) fn before_change(file: FileId, change: Change) {
             stamp_of(file).map(|stamp| ClockProbe { began_ns, old_change_time_ns: stamp.change_time_ns });
         files::with(file, |known| known.clock_probe = before);
     }
-    // An announcement may expire while it waits for the cluster, as during an election. Each retry covers a
-    // longer time, so that the loop also ends if all commits are slow.
+    // Repeat the announcement if it has expired, or is about to, by the time the cluster commits it, as can
+    // happen during an election. Each retry is valid for longer, so the loop ends even if every commit is
+    // slow.
     let mut valid_for_ns = ANNOUNCED_FOR_NS;
     while announce_for(file, change, CHANGE_DURATION_MAX_NS, valid_for_ns) {
         valid_for_ns += valid_for_ns / 2;
@@ -419,7 +434,8 @@ fn note_change(file: FileId, change: Change) -> bool {
     unsynced::note(file, Part::Inode);
     read_clock_after_change(file);
     files::with(file, |known| known.is_behind = known.highest_change_time_ns > horizon_ns(file));
-    // Announce again: the change may have been slow, or a FLUSH may have made the opens clean meanwhile.
+    // The change was announced to the cluster before it began, but may have to be announced again. The first
+    // announcement may have expired, or a FLUSH may have marked the opens as clean in the meantime.
     announce(file, change, 0);
     if files::with(file, |known| known.note_change(change)).is_some() {
         poll_later();
@@ -456,7 +472,8 @@ fn announce(file: FileId, change: Change, within_ns: i64) {
     announce_for(file, change, within_ns, ANNOUNCED_FOR_NS);
 }
 
-/// Like [`announce`]. Returns whether the cluster has recorded a new announcement.
+/// Like [`announce`], but a new announcement is valid for `valid_for_ns`. Returns true if a new announcement
+/// was needed and the cluster has recorded it.
 fn announce_for(file: FileId, change: Change, within_ns: i64, valid_for_ns: i64) -> bool {
     let own = files::with(file, |known| {
         let is_dirty = known.has_failed || (!known.is_strict && change != Change::WriteTime);
@@ -473,8 +490,10 @@ fn announce_for(file: FileId, change: Change, within_ns: i64, valid_for_ns: i64)
     let is_covered = before.until_ns >= time_ns.saturating_add(within_ns)
         && (before.changes_data || !changes_data)
         && (before.is_dirty || !is_dirty);
-    // A dirty, exclusive open needs no further announcement. The exception is a file whose change time is
-    // ahead of this node's clock, because its announcement stays in use after the sync (see `report`).
+    // Skip the announcement if the file's only open has write caching and is already marked as dirty: no
+    // other client caches the file, and a dirty open cannot be reclaimed. We still announce if our clock is
+    // behind the file's change time, because a reclaim then relies on the announcement even after the sync
+    // (see `report`).
     let concerns_nobody = before.is_dirty
         && files::with(file, |known| known.is_behind) == Some(false)
         && files::is_exclusive(file);
@@ -483,8 +502,8 @@ fn announce_for(file: FileId, change: Change, within_ns: i64, valid_for_ns: i64)
     }
     let until_ns = time_ns.saturating_add(valid_for_ns);
     let opens = files::with(file, |known| known.open_ids()).unwrap_or_default();
-    // Set `is_dirty` only the first time, because marking an open as dirty may have to wait for a sync of the
-    // Raft log.
+    // Ask the cluster to mark the opens as dirty only if it has not done so already, because such a request
+    // may have to wait for a sync of the Raft log.
     let request = Request::Changing {
         file: key,
         opens,
@@ -515,7 +534,8 @@ pub(super) fn is_sync_owed() -> bool {
     OWED.with(|owed| !owed.borrow().is_empty())
 }
 
-/// Syncs what has changed since the last response. An error says that the storage may have lost data.
+/// Syncs the `strict` files that have changed since the last response to the client. An error means that the
+/// storage may have lost data.
 ///
 /// Only a request that is `about_data` gets the error. For any other request, such as a rename, an error
 /// would wrongly tell the client that nothing has changed. Such a request succeeds, the file's opens become
@@ -533,8 +553,9 @@ pub(super) fn sync_owed(about_data: bool) -> Synced {
     owed.into_iter().filter(|file| is_unsynced(*file)).map(sync).fold(Ok(()), Result::and)
 }
 
-/// Converts the result of a sync into the result for the client. A sync that could not be started is not a
-/// storage error, so the request succeeds, provided that the cluster knows the opens as dirty.
+/// Converts the result of a sync into the result for the client. If the sync could not even be started, the
+/// storage has not failed, so the client's request succeeds. That is safe only if the cluster has marked the
+/// file's opens as dirty, which `end_unless_dirty` enforces.
 fn for_client(file: FileId, synced: Synced) -> Synced {
     if synced != Err(NOT_STARTED) {
         return synced;
@@ -543,8 +564,9 @@ fn for_client(file: FileId, synced: Synced) -> Synced {
     Ok(())
 }
 
-/// Ends the process if the file's opens could be reclaimed although a change is unsynced. The client must not
-/// get an acknowledgement of that change.
+/// Called when a change could not be synced. If the file's opens could still be reclaimed after a failover,
+/// the change might be lost silently, so this terminates the process before the client gets an
+/// acknowledgement.
 fn end_unless_dirty(file: FileId) {
     let counts_as_clean = files::with(file, |known| {
         (known.is_persistent || !known.announced.is_dirty) && !known.opens.is_empty()
@@ -554,9 +576,12 @@ fn end_unless_dirty(file: FileId) {
     }
 }
 
-/// Plans a sync of a file. `through` is the caller's handle of the file or of one of its streams. Set `waits`
-/// if the caller blocks until the sync has ended; only then may the plan use other handles that are being
-/// closed. Returns the plan and the number of changes that it covers, or `None` if the file is not protected.
+/// Chooses the handles and directories to sync for a file. Returns this plan and the number of changes that
+/// it covers, or `None` if the file is not protected.
+///
+/// `through` is the caller's handle of the file or of one of its streams. Set `waits` if the caller will
+/// block until the sync has ended. Otherwise the plan avoids other handles that Samba is closing, because
+/// they could be freed during the sync.
 fn begin_sync(file: FileId, through: Option<Fsp>, waits: bool) -> Option<(Plan, u64)> {
     let is_usable = |fsp: &Fsp| waits || Some(*fsp) == through || !fsp.has(Flag::Closing);
     let fsp = files::with(file, |known| {
@@ -573,10 +598,13 @@ fn begin_sync(file: FileId, through: Option<Fsp>, waits: bool) -> Option<(Plan, 
     Some((plan, changes))
 }
 
-/// Notes the result of a sync that covers the file's first `changes` changes.
+/// Records the result of a sync. `changes` is the value that the file's change counter had when the sync
+/// began.
 fn end_sync(file: FileId, changes: u64, synced: Synced) -> Synced {
     synced.unwrap_or_else(dead_mount::hold_back);
-    // Wait for any background sync first: the kernel reports an error to only one of two concurrent syncs.
+    // Before we record the file as synced, wait for any background sync of it. The kernel reports a write
+    // error to only one of two concurrent syncs, so the background sync may have received an error that ours
+    // missed.
     end_background_sync(file);
     files::with(file, |known| match synced {
         Ok(()) => {
@@ -619,8 +647,9 @@ fn any_open(file: FileId) -> Option<Fsp<'static>> {
 
 /// Starts one sync for all waiting writes, in parallel with the syncs of earlier writes if possible.
 fn sync_waiting(file: FileId) {
-    /// A guard that is dropped if Samba cancels the sync. Linux may have reported an error only to the
-    /// cancelled sync, so the other writes of the group have to be synced again.
+    /// A guard whose `drop` runs only if Samba cancels the sync. It queues the writes whose concurrent syncs
+    /// have already finished for another sync, because Linux may have reported their write error only to the
+    /// cancelled sync.
     struct Cancels(FileId);
     impl Drop for Cancels {
         fn drop(&mut self) {
@@ -648,10 +677,12 @@ fn sync_waiting(file: FileId) {
     });
 }
 
-/// Records that the sync for `writes` has ended. The writes of a group are completed together, when the
-/// group's last sync ends.
+/// Records that the sync for `writes` has ended. The concurrent syncs of a file form a group, and the kernel
+/// may report a write error to any one of them. So the writes are completed only when the group's last sync
+/// has ended.
 fn end_write_sync(file: FileId, writes: Vec<Waiter>, changes: u64, synced: Synced) {
-    // If the sync has failed, mark the opens as dirty now, without waiting for the rest of the group.
+    // If the sync has failed, mark the opens as dirty now, without waiting for the file's other running
+    // syncs.
     let error = synced.or_else(|error| for_client(file, end_sync(file, changes, Err(error)))).err();
     let changes = if synced.is_ok() { changes } else { 0 };
     let ended = files::with(file, |File { group, .. }| {
@@ -663,7 +694,8 @@ fn end_write_sync(file: FileId, writes: Vec<Waiter>, changes: u64, synced: Synce
     });
     let Some(group) = ended.flatten() else { return };
     let synced = group.error.map_or_else(|| end_sync(file, group.changes, Ok(())), Err);
-    // Announce again, because a network file system sets the change time when it receives the data.
+    // A network file system sets the change time when it receives the data, which may be as late as the sync.
+    // So we announce the change to the cluster again, in case the first announcement has expired.
     read_clock_after_change(file);
     announce(file, Change::Data, 0);
     group.synced.into_iter().for_each(|write| write.finish(synced));
@@ -671,8 +703,9 @@ fn end_write_sync(file: FileId, writes: Vec<Waiter>, changes: u64, synced: Synce
     files::forget_if_unused(file);
 }
 
-/// Starts the sync for a FLUSH, as a talloc child of `parent`. After the sync, the opens of the file are
-/// clean. Returns `flush` to the caller if the file is not protected.
+/// Starts the sync for a client's FLUSH, as a talloc child of `parent`. After the sync, the file's opens are
+/// clean. If the file is not protected, or the sync is the shim's own, this returns the `flush` waiter, and
+/// the caller must pass the request to the next VFS module.
 pub(super) fn flush(parent: Opaque, events: Events, flush: Waiter) -> Option<Waiter> {
     if sync::is_own() {
         return Some(flush);
@@ -680,8 +713,8 @@ pub(super) fn flush(parent: Opaque, events: Events, flush: Waiter) -> Option<Wai
     let base = flush.fsp.base().unwrap_or(flush.fsp);
     let file = base.file_id();
     let is_dirty = files::is_announced_dirty(file);
-    // A flushed handle must survive the death of this node, so send its deferred report now. A dirty handle
-    // is reported after the sync instead.
+    // A flushed handle must survive the death of this node, so if its replication has been deferred,
+    // replicate it now. A handle with unsynced changes is replicated after the sync instead.
     if !is_dirty {
         connection::deferred::send_for(&file.key());
     }
@@ -693,8 +726,8 @@ pub(super) fn flush(parent: Opaque, events: Events, flush: Waiter) -> Option<Wai
     }
     let stamp = is_dirty.then(|| Found::of(base)).flatten().map(|found| found.stamp);
     let Some((mut plan, changes)) = begin_sync(file, Some(flush.fsp), false) else { return Some(flush) };
-    // Make sure that the plan is not empty. An empty plan would complete the request at once, before it has
-    // been returned to Samba.
+    // Always include the client's handle, so that there is something to sync. With an empty plan, the
+    // callback below would run at once, and complete the request before we have returned it to Samba.
     if !plan.handles.contains(&flush.fsp) {
         plan.handles.push(flush.fsp);
     }
@@ -707,8 +740,8 @@ pub(super) fn flush(parent: Opaque, events: Events, flush: Waiter) -> Option<Wai
     None
 }
 
-/// Reports the sync of a FLUSH, just before the response is sent. Samba has updated the write time by then,
-/// so that update needs no separate commit.
+/// Tells the cluster that a FLUSH has synced its file. This runs just before the response is sent. Samba has
+/// updated the file's write time by then, so that update needs no separate commit.
 pub(super) fn end_flush() {
     if let Some(point) = FLUSHED.take() {
         report(point);
@@ -726,10 +759,12 @@ fn take_error(file: FileId) -> Synced {
 fn report(point: SyncPoint) {
     let SyncPoint { file, changes, stamp: mut synced } = point;
     read_clock_after_change(file);
-    // If a node whose clock is ahead changed the file earlier, CephFS may later show the change time of
-    // either node. A reclaim must accept both, so the higher time is reported as the file's state, and the
-    // announcement is kept to cover the lower time. Unlike `any_open`, this lookup includes handles that are
-    // being closed, because Samba sets the write time when it disconnects a handle.
+    // If a node whose clock is ahead changed the file before we did, CephFS may later show either that node's
+    // change time or ours, and a reclaim must accept both. So we report the higher time as the file's state,
+    // and leave our announcement in place so that the lower time is accepted too.
+    //
+    // We need a handle to check for CephFS. `any_open` will not do, because it skips handles that are being
+    // closed, and Samba also sets the write time while it closes a disconnected handle.
     let behind = files::with(file, |known| Some(known.opens.first().filter(|_| known.is_behind)?.fsp));
     let has_two_times = behind.flatten().is_some_and(Fsp::may_be_on_cephfs);
     let is_at_rest = files::with(file, |known| {
@@ -744,8 +779,9 @@ fn report(point: SyncPoint) {
         })
     });
     let Some(is_at_rest) = is_at_rest.flatten() else { return };
-    // A write is in flight, or Samba has updated the write time meanwhile. Announce that change now, because
-    // a dirty open may have let its announcement expire.
+    // If a write is in flight, or Samba has updated the write time since the sync began, the file will differ
+    // from the state that we are about to report. Announce that change now, because the previous announcement
+    // may have expired while the open was dirty.
     if !is_at_rest {
         announce(file, Change::WriteTime, CHANGE_DURATION_MAX_NS);
     }
@@ -783,7 +819,8 @@ pub(super) fn settle_now(fsp: Fsp) {
     }
 }
 
-/// Like [`settle_now`], in the background.
+/// Like [`settle_now`], syncs a file and reports its state to the cluster, but runs the sync in a background
+/// thread if possible.
 fn settle(file: FileId) {
     let Some(fsp) = any_open(file) else { return };
     // SAFETY: the file is open. Samba's own timer callbacks switch to the handle's user in the same way.
@@ -816,16 +853,17 @@ fn end_settling(point: SyncPoint, synced: Synced) {
     }
 }
 
-/// Schedules a check for changes that other processes make while the file's open is deferred. Those processes
-/// can set times and attributes without a lease break, and do not announce changes of an untracked file. An
-/// unreported change would make a later reclaim fail.
+/// Schedules a check for changes that other `smbd` processes make to the file before our new open is
+/// replicated. Until then, the cluster does not track the file, so those processes do not announce their
+/// changes. They can also set times and attributes without breaking our lease. If such a change went
+/// unreported, a later reclaim would fail.
 pub(super) fn check_later(file: FileId) {
     files::with(file, |known| known.was_untracked = true);
     poll_later();
 }
 
-/// Runs the checks that [`check_later`] has scheduled, and treats the changes that it finds as this process's
-/// own.
+/// Looks for changes that other processes made before our open was replicated, in the files that
+/// [`check_later`] has marked. This process then syncs and reports those changes as if they were its own.
 fn adopt_untracked_changes() {
     let mut changed = Vec::new();
     files::all(|files| {
@@ -871,7 +909,8 @@ fn poll() {
         // Restart the sync for waiting writes, in case Samba has cancelled the previous sync.
         sync_waiting(file);
         if files::with(file, |known| known.is_writing()) == Some(true) {
-            // Renew the announcement: an unacknowledged write may reach the file at any time.
+            // A write is still in flight and may reach the file at any time, so keep the announcement of the
+            // change from expiring.
             announce(file, Change::WriteTime, CHANGE_DURATION_MAX_NS);
         }
         match is_settling(file).flatten() {
@@ -901,8 +940,8 @@ impl File {
         self.highest_change_time_ns = self.highest_change_time_ns.max(stamp.change_time_ns);
     }
 
-    /// Records a change time from a node whose clock is ahead. Later reports keep that time, even if this
-    /// process does not change the file.
+    /// Remembers a change time that was set by a node whose clock is ahead of ours. Later reports to the
+    /// cluster use this time as the file's change time, even if this process does not change the file.
     fn note_later_time(&mut self, stamp: FileStamp) {
         self.note_stamp(stamp);
         self.is_behind = true;

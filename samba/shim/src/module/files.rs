@@ -1,4 +1,4 @@
-//! The files that have durable opens of protected shares in this process.
+//! Tracks the files on protected shares for which this process has a durable open.
 //!
 //! State is kept per file and not per open, because a client writes back its cache through any of its
 //! handles, durable or not. The table is never borrowed while Samba runs, because Samba re-enters the module.
@@ -33,7 +33,7 @@ pub(super) struct Announced {
     /// as synced.
     pub(super) until_ns: i64,
     pub(super) changes_data: bool,
-    /// Whether the opens are dirty.
+    /// Whether the file's opens were announced as dirty, meaning that they may have unsynced changes.
     pub(super) is_dirty: bool,
 }
 
@@ -45,7 +45,7 @@ pub(super) struct Announced {
 #[derive(Default)]
 pub(super) struct SyncGroup {
     pub(super) running: usize,
-    /// The writes whose own sync has ended.
+    /// The writes whose own sync has ended, and which are waiting for the group's remaining syncs.
     pub(super) synced: Vec<Waiter>,
     /// How many changes of the file the successful syncs cover.
     pub(super) changes: u64,
@@ -63,16 +63,18 @@ pub(super) struct File {
     /// Whether the file has had a persistent handle. Such a handle can be reclaimed even if it is dirty.
     pub(super) is_persistent: bool,
     pub(super) announced: Announced,
-    /// Whether other processes may have changed the file while its open was deferred.
+    /// Whether other processes may have changed the file without telling the cluster, while the replication
+    /// of this process's open was still deferred.
     pub(super) was_untracked: bool,
-    /// The file state that this process has last found or reported as synced.
+    /// The file's size and times as of the last synced state that this process observed or reported.
     pub(super) reported: FileStamp,
     /// The highest change time that this process has seen on the file.
     pub(super) highest_change_time_ns: i64,
     /// Whether `highest_change_time_ns` was in the future when this process last changed the file. If so,
     /// another machine's clock is ahead.
     pub(super) is_behind: bool,
-    /// Set while a change of this file is being used to read the storage's clock.
+    /// Set while this process measures the storage's clock, which it does by looking at the change time that
+    /// its next modification gives this file.
     pub(super) clock_probe: Option<ClockProbe>,
     /// The write time that was last reported to the cluster.
     pub(super) write_time_ns: Option<i64>,
@@ -86,7 +88,8 @@ pub(super) struct File {
     pub(super) changed_at_ns: u64,
     /// When the file got its newest durable open, on the clock of [`shim_protocol::page::now_ns`].
     pub(super) opened_at_ns: u64,
-    /// When the module `unchanged` last examined the file, on the same clock as `opened_at_ns`.
+    /// When the module `unchanged` last checked that the file had not been modified. This uses the same clock
+    /// as `opened_at_ns`.
     pub(super) examined_at_ns: u64,
     /// Other directories to sync besides the file's parent, because a link, unlink or rename changed them.
     pub(super) directories: Vec<CString>,
@@ -99,7 +102,7 @@ pub(super) struct File {
     /// Until this time, a write that Samba has cancelled may still reach the file.
     pub(super) cancelled_until_ns: u64,
     pub(super) group: SyncGroup,
-    /// The writes that share the next sync.
+    /// The writes that are waiting for the next sync to start. That one sync will cover all of them.
     pub(super) waiting: Vec<Waiter>,
     /// The background sync that is running for this file, if any.
     pub(super) background: Option<BackgroundSync>,
@@ -130,11 +133,13 @@ pub(super) struct BackgroundSync {
     pub(super) point: SyncPoint,
 }
 
-/// The open whose deferred report can carry a change of a record.
+/// Identifies the open and the file affected by a record change that need not be reported at once. The change
+/// is sent to the sidecar later, as part of that open's deferred report.
 pub(crate) struct Postponable {
     pub(crate) open: u32,
     pub(crate) file: FileId,
-    /// Whether the change is part of a SET_INFO. The report is then sent during the sync of that request.
+    /// Whether a SET_INFO request made the change. If so, the report is sent to the sidecar while that
+    /// request's changes are being synced.
     pub(crate) is_set_info: bool,
 }
 
@@ -156,7 +161,7 @@ pub(super) fn with<R>(file: FileId, action: impl FnOnce(&mut File) -> R) -> Opti
     all(|files| files.get_mut(&file).map(action))
 }
 
-/// Forgets a file that has no opens any more, unless writes still wait for it.
+/// Removes a file from the table if it has no opens left and none of its writes is waiting for a sync.
 pub(super) fn forget_if_unused(file: FileId) {
     let is_unused =
         |file: &mut File| file.opens.is_empty() && file.waiting.is_empty() && file.group.running == 0;
@@ -178,8 +183,9 @@ pub(crate) fn closes_only_open(key: &[u8]) -> bool {
         && self_fence::page().is_some_and(|page| !page.may_share_file(key))
 }
 
-/// Whether the file has a single durable open, which has write caching and will not delete the file. Changes
-/// then concern no other client. This reads `leases.tdb`, so it must not be called during a store.
+/// Whether changes to the file cannot affect any other client. That is the case if the file has a single
+/// durable open, which has write caching and will not delete the file. This function reads `leases.tdb`, so
+/// it must not be called while Samba is storing a record.
 pub(super) fn is_exclusive(file: FileId) -> bool {
     only_open(file).is_some_and(|(fsp, _)| fsp.has_write_caching())
 }
@@ -199,8 +205,8 @@ pub(super) fn only_open(file: FileId) -> Option<(Fsp<'static>, u32)> {
     (!ends && deferred::is_alone(id, &file.key())).then_some((fsp, id))
 }
 
-/// Checks whether a change of this record may be reported after it is stored, and if so, as part of which
-/// open's report.
+/// Checks whether Samba may store this record now and leave it to a later report to inform the sidecar. If
+/// so, returns the open whose deferred report will include the change.
 pub(crate) fn may_postpone(database: Database, key: &[u8]) -> Option<Postponable> {
     let file = match database {
         // A change to a lease may be postponed only during a rename, because any other change could be a
@@ -209,8 +215,9 @@ pub(crate) fn may_postpone(database: Database, key: &[u8]) -> Option<Postponable
         Database::Locking | Database::Brlock => FileId::of_key(key.try_into().ok()?),
         Database::OpenGlobal | Database::TconGlobal => return None,
     };
-    // Before 4.23, Samba handles a SET_INFO of the write time by setting the handle's sticky flag, and then
-    // storing the time in the share modes. So a new flag shows that a SET_INFO is in progress.
+    // Detect a SET_INFO that sets the write time. Samba before 4.23 first sets the handle's `WriteTimeForced`
+    // flag and then stores the time in the share modes. So if the flag is set but has not been reported yet,
+    // such a request is in progress.
     let becomes_sticky =
         |open: &Open| open.fsp.has(Flag::WriteTimeForced) && !open.reported.is_write_time_sticky;
     let is_set_info =
@@ -248,7 +255,7 @@ impl File {
     }
 }
 
-/// What the client has set on a handle.
+/// Reads the per-handle state that a client can change, such as the file position, from Samba's handle.
 pub(super) fn handle_state(fsp: Fsp) -> HandleState {
     HandleState {
         position: fsp.position(),

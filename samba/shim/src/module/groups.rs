@@ -20,11 +20,12 @@ use crate::abi::token::{self, Sid};
 /// RID takes at most five bytes.
 const ENCODED_LEN_MAX: usize = 8 * 1024;
 
-/// The prefixes of the SIDs that each machine adds by itself: Everyone, Network, Authenticated Users, BUILTIN
-/// (MS-DTYP 2.4.2.4), and Samba's SIDs for Unix ids.
+/// The prefixes of SIDs that need not be replicated, because every machine adds them to a user's token by
+/// itself: Everyone, Network, Authenticated Users, BUILTIN (MS-DTYP 2.4.2.4), and Samba's SIDs for Unix ids.
 const DERIVED: [&[u32]; 5] = [&[1, 0], &[5, 2], &[5, 11], &[5, 32], &[22]];
 
-/// The encoded groups of the session that has opened a file. Returns `None` if they are unknown, or too many.
+/// Encodes the group memberships of the user who opened `fsp`. Returns `None` if the groups are unknown or
+/// their encoding is too long.
 pub(super) fn of_open(fsp: Fsp) -> Option<Vec<u8>> {
     let mut groups = token::groups_of(fsp)?;
     groups.retain(|group| !group.is_of_this_machine());

@@ -1,5 +1,5 @@
-//! Connects to a share on behalf of a user who has no client connection and has not logged on. Deletions and
-//! rehearsals need this.
+//! Connects to a share on behalf of a user who has no client connection and has not logged on. This is needed
+//! to finish a dead process's file deletions, and to rehearse a takeover.
 
 use std::cell::Cell;
 use std::ffi::{CStr, CString, c_int};
@@ -24,7 +24,7 @@ pub(super) fn c_string(bytes: &[u8]) -> Result<CString, Status> {
 pub(super) fn share_named(frame: &Frame, name: &[u8]) -> Option<c_int> {
     // Validate the name, because Samba uses it in paths: for usershares, and as `%S`.
     let name = RelativePath::new(name)?;
-    // SAFETY: the name is a C string, and there is room for the result.
+    // SAFETY: the name is a C string, and the output pointer is writable.
     let share =
         unsafe { smbd::find_service(frame.as_parent(), name.as_c_str().as_ptr(), &mut ptr::null_mut()) };
     (share >= 0).then_some(share)
@@ -37,7 +37,7 @@ pub(super) fn connect<'a>(
     root: &CStr,
     session: Opaque,
 ) -> Result<Conn<'a>, Status> {
-    // SAFETY: the path is a C string, and there is room for each result.
+    // SAFETY: the path is a C string, and the output pointers are writable.
     unsafe {
         let messaging = smbd::global_messaging_context();
         let path = root.as_ptr();
@@ -88,7 +88,8 @@ unsafe extern "C" fn share_access_check(
     }
 }
 
-/// Notes that an operation on the root of a share has failed.
+/// Saves `errno` after a failed operation on a share's root, so that a rehearsal can report why it could not
+/// connect. Does nothing unless a rehearsal is connecting.
 pub(super) fn note_errno() {
     ERRNO.set(ERRNO.get().map(|_| errno()));
 }
@@ -106,7 +107,8 @@ pub(super) fn connect_unchecked<'a>(
     entered.map_err(|_| error)
 }
 
-/// Keeps Samba from recording a logon for each token that this process makes, until it reloads `smb.conf`.
+/// Clears the option `log nt token command` until Samba next reloads `smb.conf`. Otherwise each security
+/// token that this process creates for a user would be recorded as a logon.
 fn disable_token_log() {
     // SAFETY: the name and the value are C strings, and -1 stands for `[global]`.
     unsafe { smbd::lp_do_parameter(-1, c"log nt token command".as_ptr(), c"".as_ptr()) };
@@ -154,8 +156,8 @@ pub(super) fn session_of(
     let parent = frame.as_parent();
     let mut session = ptr::null_mut();
     disable_token_log();
-    // SAFETY: the strings are C strings, and there is room for each result. This process has no other thread
-    // that looks up users.
+    // SAFETY: the strings are C strings, and the output pointers are writable. `getpwuid` is safe to call
+    // because no other thread of this process looks up users.
     unsafe {
         if !(token::dom_sid_parse(owner.as_ptr(), &mut sid) && token::sid_to_uid(&sid, &mut uid)) {
             uid = Some(known_uid).filter(|uid| *uid != 0).ok_or(status::NO_SUCH_USER)?;

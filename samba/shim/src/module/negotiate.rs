@@ -33,7 +33,7 @@ const CAPABILITIES_AT: usize = 24;
 /// The length of an SMB2 header. The fixed part of a NEGOTIATE response has the same length.
 const PART_LEN: usize = 64;
 
-/// What Samba is hashing.
+/// Which part of the NEGOTIATE exchange Samba is currently feeding into the preauthentication hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Hashing {
     Other,

@@ -27,8 +27,8 @@ thread_local! {
     static IS_SEARCHING: Cell<bool> = const { Cell::new(false) };
     /// The contents of `/proc/self/mountinfo`, cached for the current search.
     static MOUNTS: ManuallyDrop<RefCell<Option<String>>> = const { ManuallyDrop::new(RefCell::new(None)) };
-    /// The devices of the files that got a file id. This is never dropped, because Samba closes files while
-    /// it exits.
+    /// The devices of all files for which Samba has created a file id since the last tree connect. The set is
+    /// never dropped, because Samba still closes files while it exits.
     static DEVICES: ManuallyDrop<RefCell<BTreeSet<libc::dev_t>>> =
         const { ManuallyDrop::new(RefCell::new(BTreeSet::new())) };
 }
@@ -37,8 +37,9 @@ real! {
     fn getmntent(table: *mut libc::FILE) -> *mut libc::mntent;
 }
 
-/// Runs the `connect` of a share's modules. Mounts are hidden only if the share has `glusterfs_fuse`, which
-/// searches the mount table when it connects. Other modules may need the complete table.
+/// Runs `connect`, which connects a share's VFS modules. The module `glusterfs_fuse` searches the mount table
+/// at this point, so unused mounts are hidden if the share has that module. Otherwise nothing is hidden,
+/// because other modules may need the complete table.
 pub(super) fn connect<R>(conn: Option<Conn>, connect: impl FnOnce() -> R) -> R {
     DEVICES.with(|devices| devices.take());
     if conn.is_some_and(|conn| conn.has_module(c"glusterfs_fuse")) { hidden_from(connect) } else { connect() }

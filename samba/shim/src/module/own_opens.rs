@@ -17,12 +17,14 @@ use shim_protocol::Intent;
 /// The durable opens of this process. Each is identified by the low 32 bits of its persistent id.
 #[derive(Default)]
 pub(crate) struct OwnOpens {
-    /// For each open of this process, the intent of the next store of its record.
+    /// Maps each open of this process to the intent that the sidecar will be given when Samba next writes the
+    /// open's record.
     next: BTreeMap<u32, Intent>,
     /// The open whose record was stored last. This is the only way for the VFS module to learn the id of an
     /// open.
     pub(super) last: u32,
-    /// Whether the next store disconnects an open. Samba does not tell the VFS module the id of that open.
+    /// Whether the next open record that Samba writes is for a disconnect. This is a flag instead of an entry
+    /// in `next`, because Samba does not tell the VFS module the id of the open that it disconnects.
     pub(super) disconnects: bool,
 }
 
@@ -42,9 +44,9 @@ impl OwnOpens {
         self.next.insert(open, intent);
     }
 
-    /// Records a store of an open's record, and returns its intent. `is_claiming` says that the current
-    /// request is a reclaim. The flag is needed because a client may try to reclaim an open that this process
-    /// still owns.
+    /// Notes that Samba is writing the record of `open`, and returns the purpose of that write. If
+    /// `is_claiming` is set, the current request is a reclaim, so the write counts as a claim even if this
+    /// process still owns the open.
     pub(crate) fn store(&mut self, open: u32, is_claiming: bool) -> Intent {
         self.last = open;
         if mem::take(&mut self.disconnects) {
@@ -61,7 +63,8 @@ impl OwnOpens {
         self.disconnects = false;
     }
 
-    /// Whether Samba has reopened the file for a reclaim of `open`, but has not stored the grant yet.
+    /// Whether Samba has reopened the file for a reclaim of `open`, but has not yet written the record that
+    /// completes the reclaim.
     pub(super) fn is_being_granted(&self, open: u32) -> bool {
         self.next.get(&open) == Some(&Intent::Grant)
     }

@@ -21,7 +21,7 @@ const IS_PERSISTENT_AT: usize = 72;
 
 thread_local! {
     static IS_CHECKING: Cell<bool> = const { Cell::new(false) };
-    /// The key of the record of `brlock.tdb` that this process has read last.
+    /// The key of the `brlock.tdb` record that this process read most recently.
     static LAST_READ: Cell<Option<[u8; 24]>> = const { Cell::new(None) };
 }
 
@@ -33,7 +33,8 @@ pub(super) fn add_to(table: &mut Table) -> Option<()> {
     Some(())
 }
 
-/// Notes which file's locks this process reads. Samba reads the locks before each check that may drop a lock.
+/// Remembers the key of the `brlock.tdb` record that Samba is reading. Samba reads a file's locks before each
+/// conflict check that may drop a lock, so this tells us which file such a check is about.
 pub(crate) fn locks_are_read(key: &[u8]) {
     LAST_READ.set(key.try_into().ok());
 }
@@ -67,10 +68,11 @@ unsafe extern "C" fn serverid_exists(process: &ServerId) -> bool {
 fn has_persistent_lock(process: &ServerId) -> Option<bool> {
     let key = LAST_READ.get().filter(|_| IS_CHECKING.get())?;
     let (context, _) = databases::context_of(Database::Brlock).filter(|(_, file)| file.is_clustered)?;
-    // SAFETY: the table holds open contexts only.
+    // SAFETY: `context_of` returns only databases that are still open.
     let stored = unsafe { libtdb::fetch(context, &key) }.ok()??;
-    // If the record is marked as in progress, Samba is checking whether the record's writer is alive, not a
-    // lock holder. That check needs the real answer, so return `None`.
+    // If the record is marked as in progress, Samba is asking whether the process that was writing the record
+    // is alive. We only override the answer for lock holders, so return `None` to let Samba do its real
+    // check.
     let flags = Some(CtdbFlags::of(&stored)).filter(|flags| !flags.has(CtdbFlags::IN_PROGRESS))?;
     let (locks, _) = stored.get(flags.value_offset() + VERSION_LEN..)?.as_chunks::<LOCK_LEN>();
     Some(

@@ -38,7 +38,7 @@ const SPARSE: u32 = 0x200;
 /// The Unix epoch as a Windows FILETIME, in units of 100 ns since 1601.
 const UNIX_EPOCH_NT: u64 = 116_444_736_000_000_000;
 
-/// The progress of the reclaim that the current CREATE makes, if any.
+/// How far the current CREATE request has progressed in reclaiming a durable handle.
 #[derive(Clone, Copy)]
 enum Phase {
     /// The CREATE is not a reclaim, or has ended.
@@ -52,7 +52,7 @@ enum Phase {
     Claimed { known: Option<FileState> },
     /// Samba is opening the file of a protected open.
     Opening(Reclaim),
-    /// The module has nothing more to decide.
+    /// The shim has made all its checks for this reclaim, and is waiting for the CREATE to end.
     Decided,
 }
 
@@ -65,7 +65,8 @@ struct Reclaim {
     /// The file state that the cluster has recorded. It is `None` for a persistent handle, whose file other
     /// clients may have changed.
     known: Option<FileState>,
-    /// The decoded cookie, once its file has been accepted.
+    /// The decoded durable cookie. It is set once the file that the cookie names has passed the shim's
+    /// checks.
     cookie: Option<Cookie<'static>>,
     /// The new handle, once Samba has opened the file.
     fsp: Option<Fsp<'static>>,
@@ -78,13 +79,14 @@ thread_local! {
     static NEW_NAME: Cell<Option<CString>> = const { Cell::new(None) };
 }
 
-/// Begins a CREATE, which may ask to reclaim an open.
+/// Notes the start of a CREATE request. `reclaimed` is the id of the open that the client wants back, if any.
 pub(super) fn begin_create(reclaimed: Option<u32>) {
     PHASE.set(reclaimed.map_or(Phase::MayBeReplay, |open| Phase::Requested { open }));
 }
 
-/// Records that Samba is making a new open, so the CREATE is not a replay. Returns true for the first open of
-/// the CREATE, which is the one that the client asked for.
+/// Records that Samba is making a new open, which shows that the current CREATE is not a replay. Samba may
+/// make several opens for one CREATE. This returns true only for the first, which is the open that the client
+/// asked for.
 pub(super) fn rule_out_replay() -> bool {
     let is_first = matches!(PHASE.get(), Phase::MayBeReplay);
     if is_first {
@@ -93,8 +95,8 @@ pub(super) fn rule_out_replay() -> bool {
     is_first
 }
 
-/// Ends a CREATE. A reclaim that Samba has refused before the claim is reported here, because the sidecar
-/// would not otherwise learn that a client has lost a handle.
+/// Notes the end of a CREATE request. If the request was a reclaim that Samba refused before it claimed the
+/// open, this tells the sidecar, which would otherwise never learn that the client has lost a handle.
 pub(super) fn end_create(status: Status) {
     if let Phase::Requested { open } = PHASE.replace(Phase::None)
         && status == OBJECT_NAME_NOT_FOUND
@@ -130,8 +132,9 @@ fn opening() -> Option<Reclaim> {
     if let Phase::Opening(reclaim) = PHASE.get() { Some(reclaim) } else { None }
 }
 
-/// Wraps Samba's reconnect. `a4` to `a9` are `old_cookie` (two words), `lease` (only since 4.25), `mem_ctx`,
-/// `fsp` and `new_cookie`.
+/// Wraps Samba's VFS operation `durable_reconnect`. The arguments `a4` to `a9` are passed on unchanged. In
+/// Samba they are `old_cookie` (two machine words), `lease` (only since 4.25), `mem_ctx`, `fsp` and
+/// `new_cookie`.
 pub(super) unsafe extern "C" fn durable_reconnect(
     handle: Handle,
     request: Word,
@@ -163,14 +166,14 @@ pub(super) unsafe extern "C" fn durable_reconnect(
             return reconnect();
         }
         (Some(conn), Some(known)) => (conn, known),
-        // The shim cannot protect this open, which would continue without write-through. Kill the process
-        // instead, so that the client reconnects.
+        // Without both a connection and a claim, the shim cannot protect this open, and writes through it
+        // would not be synced. Kill the process instead, so that the client reconnects.
         _ => self_fence::end_process(),
     };
-    // SAFETY: the reclaim ends within this call.
+    // SAFETY: `conn` is kept only for the duration of the reclaim, which ends before this function returns.
     let conn = unsafe { conn.kept() };
     let begun = Reclaim { conn, open, known, cookie: None, fsp: None, refusal: None };
-    // A protected open is reclaimed only in a protected share.
+    // The cluster protects this open, so refuse the reclaim unless the client is in a protected share.
     let Ok(Some(share)) = tree_connect::entered(conn) else {
         Reclaim { refusal: Some(Refusal::OtherSharePath), ..begun }.give_back(id, OBJECT_NAME_NOT_FOUND);
         return OBJECT_NAME_NOT_FOUND;
@@ -203,9 +206,10 @@ impl Reclaim {
         };
         let found = Found::of(fsp);
         let mut stamp = found.map_or(known.synced, |found| found.stamp);
-        // CephFS may raise a file's write time when it evicts a client. An unchanged change time normally
-        // shows that CephFS was the cause, but that evidence is missing after an unreported change. For a
-        // handle with a sticky write time, assume that CephFS was the cause anyway.
+        // Decide whether the storage itself has raised the file's write time, in which case we restore the
+        // old time. CephFS may do this when it evicts a client. Normally we recognise it because the change
+        // time is still the reported one, but that test fails after an unreported change. So if the client
+        // has set the write time explicitly, we attribute any increase to CephFS.
         let is_raised = stamp.write_time_ns > known.synced.write_time_ns;
         let by_storage = found.is_some_and(|found| found.has_lost_write_time(known.synced))
             || (is_raised && fsp.has(Flag::WriteTimeForced) && fsp.may_be_on_cephfs());
@@ -300,7 +304,8 @@ unsafe extern "C" fn ndr_pull_vfs_default_durable_cookie(ndr: Opaque, flags: c_i
     if refusal.is_some() { NDR_INVALID } else { result }
 }
 
-/// Puts the metadata that Samba has just read into the cookie, if `fsp` is the handle of a reclaim.
+/// If `fsp` is the handle being reclaimed, copies the file's current metadata into the durable cookie, so
+/// that Samba's comparison of the two succeeds. Returns whether the cookie was updated.
 pub(super) fn update_cookie(fsp: Fsp) -> bool {
     let Some(reclaim @ Reclaim { cookie: Some(cookie), .. }) = opening() else { return false };
     let is_reclaimed = fsp.open() == reclaim.open;
@@ -313,7 +318,8 @@ pub(super) fn update_cookie(fsp: Fsp) -> bool {
     is_reclaimed
 }
 
-/// Updates the cookie again, because Samba reads the creation time together with the DOS attributes.
+/// Wraps the VFS call that reads a file's DOS attributes. That call also loads the file's creation time, so
+/// during a reclaim the metadata in the durable cookie must be updated afterwards.
 pub(super) unsafe extern "C" fn fget_dos_attributes(
     handle: Handle,
     fsp: Fsp,

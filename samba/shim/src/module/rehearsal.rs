@@ -29,7 +29,8 @@ use crate::abi::{Opaque, errno, version};
 use crate::connection::{self, client};
 use crate::self_fence;
 
-/// How often the process asks whether the sidecar has got the response to its NEGOTIATE.
+/// How often this process asks the sidecar whether rehearsals can begin. The sidecar connects as an SMB
+/// client, and is ready once it has received the NEGOTIATE response.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// FILE_READ_DATA, and FILE_WRITE_DATA with FILE_APPEND_DATA (MS-SMB2 2.2.13.1.1).
@@ -51,8 +52,8 @@ const NOT_ADMITTED: &str =
 /// The caller must meet the requirements of libtevent's function of the same name.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn _tevent_loop_wait(events: Events, location: *const c_char) -> c_int {
-    // Comparing the port is enough here. The sidecar compares the full address before it hands out a
-    // rehearsal.
+    // Recognise the sidecar's SMB connection by its port. A false match is harmless, because the sidecar
+    // compares the full address before it hands out a rehearsal.
     let may_be_sidecar =
         |port| self_fence::page().is_some_and(|page| page.rehearsal_port() == u32::from(port));
     if client::local_port().is_some_and(may_be_sidecar) && version::known().is_some() {
@@ -74,7 +75,8 @@ fn run() {
             }
             _ => return,
         };
-        // The frame is dropped after the report, because libgfapi takes seconds to disconnect.
+        // Keep the talloc frame until the result has been sent to the sidecar. Dropping the frame disconnects
+        // from the share, which takes seconds with libgfapi.
         let frame = Frame::new();
         let began_ns = cpu_ns();
         let mut result = Rehearsed::default();
@@ -211,7 +213,7 @@ fn describe_root(conn: Conn, result: &mut Rehearsed) -> Result<(), c_int> {
         result.root.extend(format!("\na limit of {} bytes for a file (`ulimit -f`)", size.rlim_cur).bytes());
     }
     result.is_restricted = is_read_only;
-    // Read three entries, because two of them may be `.` and `..`.
+    // To find out whether the share's root is empty, read three entries, because two may be `.` and `..`.
     result.is_empty = moved_file::entries(conn, "".as_ref(), 3)?.is_empty();
     Ok(())
 }

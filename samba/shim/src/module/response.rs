@@ -28,8 +28,8 @@ const SET_INFO: &CStr = c"struct smbd_smb2_setinfo_state";
 const ABOUT_DATA: [&CStr; 3] = [c"struct smbd_smb2_write_state", IOCTL, c"struct smbd_smb2_close_state"];
 
 thread_local! {
-    /// The client handle of Samba's most recent fstat. Samba calls fstat at the start of a SET_INFO, so this
-    /// identifies the handle that the request targets.
+    /// The client handle on which Samba most recently called fstat. Samba calls fstat at the start of a
+    /// SET_INFO, so this identifies the handle that the request targets.
     static EXAMINED: Cell<Option<Fsp<'static>>> = const { Cell::new(None) };
 }
 
@@ -50,8 +50,8 @@ pub(super) unsafe extern "C" fn fstat(handle: Handle, fsp: Fsp, stat: *mut Stat)
     result
 }
 
-/// Syncs what a request has changed, and reports what it has set on handles. If the storage reports an error,
-/// a request about data fails ([`durability::sync_owed`]).
+/// Runs when Samba completes a request. Syncs the request's changes, and reports any new handle state to the
+/// cluster. If the sync fails, a WRITE, IOCTL or CLOSE fails too ([`durability::sync_owed`]).
 ///
 /// # Safety
 ///
@@ -112,8 +112,8 @@ unsafe extern "C" fn _tevent_req_nterror(
     unsafe { tevent::_tevent_req_nterror(request, refusal.unwrap_or(status), location) }
 }
 
-/// Tells `without_module` that a tree connect or an IOCTL has ended. An IOCTL matters because a DFS referral
-/// also enters a share.
+/// Tells the module `without_module` that a tree connect or an IOCTL has ended. IOCTLs are included because
+/// Samba connects to a share temporarily to answer the IOCTL that asks for a DFS referral.
 fn end_without_module(kind: &CStr, has_succeeded: bool) {
     if kind == IOCTL {
         tree_connect::forget_refusal();
@@ -131,16 +131,17 @@ struct AffectedOpen {
     state: HandleState,
 }
 
-/// Syncs the changes of a SET_INFO, and commits them at the same time. For a dirty open, the sync and the
-/// commit may be postponed.
+/// Finishes a SET_INFO by syncing its changes to the storage while they are committed to the cluster. For a
+/// dirty open, both the sync and the commit may be postponed.
 fn end_set_info() {
     let affected = affected_opens();
     let mut changed_files = Vec::from_iter(files::RENAMED.take());
     let mut after_sync = Vec::new();
     for open in affected.iter().filter(|open| open.state != open.before) {
         let file = open.fsp.file_id();
-        // If the client has removed a mark for deletion, report that at once. After a failover, the file
-        // would otherwise be deleted, even if the open was dirty.
+        // Never postpone the report if the handle had delete-on-close set, because the client may just have
+        // cleared it. Until the cluster knows that, a failover would delete the file, even if the open is
+        // dirty.
         let is_postponed = !open.before.has_marked_file
             && !sticky_time::must_be_reported(open.fsp)
             && files::only_open(file).is_some()

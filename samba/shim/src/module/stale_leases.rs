@@ -75,7 +75,8 @@ pub(super) fn around_open(conn: Conn, name: Name, has_lease: bool, open: impl Fn
 
 fn report_refusal(conn: Conn, name: Name) -> Option<Reply> {
     tree_connect::protection(conn)?;
-    // Skip a file with hard links, because the name in the lease may still be valid.
+    // Do not report the lease as stale if the file has several hard links, because the path in the lease
+    // record may be another valid name of the file.
     let stat = Some(name.stat()).filter(|stat| stat.nlink == 1)?;
     let file = conn.file_id(&stat).key();
     let lease = FIRST_READ.get()?;

@@ -20,7 +20,8 @@ use crate::abi::{errno, vfs};
 /// change time is updated too, and the two times differ by at most this much.
 const CLOCK_TICK_MAX_NS: u64 = 10_000_000;
 
-/// The longest expected delay between the change time of a write and its arrival at the OSDs of CephFS.
+/// On CephFS, the longest expected delay from the moment a write sets the file's change time until its data
+/// reach the storage daemons (OSDs).
 const WRITE_BACK_MAX_NS: i64 = 2_000_000_000;
 
 /// The current metadata of a file.
@@ -34,8 +35,8 @@ pub(super) fn nanoseconds(seconds: i64, nanoseconds: i64) -> i64 {
     seconds.saturating_mul(1_000_000_000).saturating_add(nanoseconds)
 }
 
-/// Whether the announcement expires before the file's synced change time. If so, the announcing node's clock
-/// is behind the clock that set that change time.
+/// Whether the node that announced a change to this file has a slower clock than the node that changed the
+/// file before. This shows as an announcement that expires before the file's last synced change time.
 pub(super) fn is_announced_behind(known: &FileState) -> bool {
     (1..known.synced.change_time_ns).contains(&known.changing_until_ns)
 }
@@ -66,10 +67,10 @@ impl Found {
         Self::of(fsp)
     }
 
-    /// Whether the storage itself has replaced the write time. After an eviction, the MDS of CephFS raises
-    /// the write time to the time of the last write, and keeps the change time. A program's write could keep
-    /// the change time only by falling within the same clock tick, and the write time would then equal the
-    /// change time.
+    /// Whether the file's write time differs from `synced` only because the storage itself changed it. After
+    /// evicting a client, the CephFS metadata server raises the write time to the time of the last write, but
+    /// leaves the change time alone. A real write looks different: it either advances the change time or,
+    /// within the same clock tick, makes the two times equal.
     pub(super) fn has_lost_write_time(&self, synced: FileStamp) -> bool {
         let FileStamp { size, write_time_ns, change_time_ns } = self.stamp;
         (size, change_time_ns) == (synced.size, synced.change_time_ns)
@@ -84,10 +85,10 @@ impl Found {
         let synced = known.synced;
         let until_ns = known.changing_until_ns;
         let has_same_data = (found.size, found.write_time_ns) == (synced.size, synced.write_time_ns);
-        // If the announcing node's clock is behind, the file may still show a time from the clock that is
-        // ahead. GlusterFS never lowers a change time, and on CephFS an eviction can bring the higher time
-        // back. A time is attributed to the clock that is ahead if it is closer to the synced time than to
-        // the announcement.
+        // Allow for clock skew. After a node with a slow clock has changed the file, the file may still show
+        // a change time from a node with a faster clock: GlusterFS never lowers a change time, and a CephFS
+        // eviction can bring the higher time back. We attribute a time to the faster clock if it is closer to
+        // the synced change time than to the announcement's expiry.
         let of_other_clock = until_ns.midpoint(synced.change_time_ns)..=synced.change_time_ns;
         let is_of_other_clock = of_other_clock.contains(&found.change_time_ns);
         if is_announced_behind(known) && (found.change_time_ns <= until_ns || is_of_other_clock) {

@@ -31,8 +31,8 @@ pub(super) fn before_write(fsp: Fsp) {
         return;
     }
     let Some((time_ns, _)) = write_time(fsp) else {
-        // This handle is not sticky, so the write legitimately changes the write time. The old time must not
-        // be restored.
+        // The client has not fixed the write time on this handle, so the coming write is meant to change it.
+        // Forget the old time, so that it is not restored afterwards.
         files::with(fsp.file_id(), |known| known.write_time_ns = None);
         return;
     };
@@ -59,7 +59,7 @@ fn may_be_lost(fsp: Fsp) -> bool {
     fsp.has(Flag::WriteTimeForced) && fsp.may_be_on_cephfs()
 }
 
-/// Reports a write time that [`must_be_reported`].
+/// Reports the file's write time to the cluster. Call this if [`must_be_reported`] returns true.
 pub(super) fn report(fsp: Fsp) {
     if may_be_lost(fsp) {
         durability::settle_now(fsp);
@@ -67,7 +67,8 @@ pub(super) fn report(fsp: Fsp) {
     before_write(fsp);
 }
 
-/// Sets the reported write time again, if a write or the storage has replaced it since.
+/// Sets the file's write time back to `reported_ns` if it has since been replaced, either by a write through
+/// a handle with a sticky write time or, as `by_storage` indicates, by the storage itself.
 pub(super) fn restore(fsp: Fsp, reported_ns: i64, by_storage: bool) {
     if !by_storage
         && !write_time(fsp).is_some_and(|(time_ns, is_of_write)| is_of_write && time_ns != reported_ns)

@@ -16,7 +16,8 @@ use crate::abi::smbd::FileId;
 
 const NS_PER_S: i64 = 1_000_000_000;
 
-/// How long a reading stays valid. After that, the next change of a file is used to read the clock again.
+/// How long a measurement of the storage's clock stays valid. Once it has expired, the clock is measured
+/// again the next time that a file is changed.
 const READING_LASTS_NS: u64 = 1_000_000_000;
 
 /// How far file times may lag behind the time of day. The kernel takes them from a coarse clock, which falls
@@ -32,7 +33,7 @@ struct Reading {
 }
 
 thread_local! {
-    /// The latest reading for each device.
+    /// The latest measurement of the storage's clock, for each device.
     static READINGS: ManuallyDrop<RefCell<BTreeMap<u64, Reading>>> =
         const { ManuallyDrop::new(RefCell::new(BTreeMap::new())) };
 }
@@ -84,7 +85,8 @@ pub(super) fn now_ns(file: FileId) -> i64 {
     time_of_day_ns().saturating_add(reading(file).lead_ns)
 }
 
-/// Whether the next change of a file should be used to [`read`] the clock.
+/// Whether the last measurement of the storage's clock has expired. If so, the caller should call [`read`]
+/// after its next change to the file.
 pub(super) fn is_due(file: FileId) -> bool {
     page::now_ns() >= reading(file).expires_ns
 }

@@ -21,10 +21,11 @@ use crate::{connection, self_fence};
 /// The file system types that a CephFS mount has in `mountinfo`.
 const CEPH_MOUNTS: [&str; 2] = ["ceph", "fuse.ceph-fuse"];
 
-/// The placeholder device for a VFS module, which uses one session for all files of a share.
+/// A placeholder device number for shares that use a Ceph VFS module. Such a module has one CephFS session
+/// for the whole share, so the real device does not matter.
 const ANY_DEVICE: libc::dev_t = libc::dev_t::MAX;
 
-/// A device that is reached through the share with this number.
+/// Identifies a device within a share. `share` is the number that Samba has given the share.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct ShareDevice {
     share: libc::c_int,
@@ -32,7 +33,7 @@ struct ShareDevice {
 }
 
 thread_local! {
-    /// The devices whose sessions have been examined since their share was last connected.
+    /// The devices that have already been checked for a CephFS session since their share was last connected.
     static EXAMINED: ManuallyDrop<RefCell<BTreeSet<ShareDevice>>> =
         const { ManuallyDrop::new(RefCell::new(BTreeSet::new())) };
 }
@@ -41,15 +42,16 @@ fn is_wanted() -> bool {
     self_fence::page().is_some_and(|page| page.storage().has_sessions) && !self_fence::is_passive()
 }
 
-/// Forgets what was examined for a share that is being connected. Its modules may start a new session, and a
-/// new mount may reuse an old device number.
+/// Forgets which devices of a share have been checked for CephFS sessions. This is needed whenever the share
+/// is connected, because its VFS modules may start a new session, and a new mount may reuse an old device
+/// number.
 pub(super) fn forget(conn: Conn) {
     EXAMINED.with(|examined| examined.borrow_mut().retain(|known| known.share != conn.share_number()));
 }
 
-/// Reports the session of a Ceph VFS module, and returns false after an error. Call this as soon as the
-/// module has connected. Even resolving the share's path gives the session capabilities, for which other
-/// CephFS clients would wait if this node died.
+/// Reports the CephFS session of the share's VFS module to the cluster, and returns false on error. Call this
+/// as soon as the module has connected, so that a fence can evict the session. Merely resolving the share's
+/// path acquires CephFS capabilities, which would block other CephFS clients if this node died.
 pub(super) fn examine_module(conn: Conn) -> bool {
     if !is_wanted() || !(conn.has_module(c"ceph") || conn.has_module(c"ceph_new")) {
         return true;
@@ -106,9 +108,9 @@ fn report(fsp: Fsp, mount_point: &str, ends_with_process: bool) -> Option<()> {
     connection::ask(&Request::UsesStorage { share, is_home: conn.is_home(), session }).map(drop)
 }
 
-/// Reads an extended attribute. The result is empty if the CephFS client does not have the attribute. Any
-/// other error returns `None`, and the caller reports nothing. Otherwise a mount that has just died would be
-/// reported again without its id, which would make the storage fence fail.
+/// Reads one of the extended attributes that identify a CephFS session. Returns an empty value if the CephFS
+/// client does not support the attribute. Any other error returns `None`, so that the caller skips its
+/// report: reporting a dead mount without its session id would make the storage fence fail.
 fn attribute(fsp: Fsp, name: &CStr) -> Option<Vec<u8>> {
     let mut value = [0_u8; 64];
     let buffer = value.as_mut_ptr().cast();
@@ -129,8 +131,8 @@ fn attribute(fsp: Fsp, name: &CStr) -> Option<Vec<u8>> {
     }
 }
 
-/// Whether the session belongs to the proxy daemon libcephfsd. With `proxy = auto`, that depends on what is
-/// installed.
+/// Whether the share reaches CephFS through the proxy daemon libcephfsd. With `ceph_new:proxy = auto` this
+/// depends on what is installed, so we also check that the proxy library is loaded.
 fn uses_proxy(conn: Conn) -> bool {
     let option = conn.option_of(c"ceph_new", c"proxy").to_string_lossy().to_lowercase();
     // SAFETY: the function takes a C string, and loads nothing.

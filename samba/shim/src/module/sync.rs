@@ -31,8 +31,8 @@ use crate::self_fence::without_signals;
 /// The result of a sync; an error is an `errno`.
 pub(super) type Synced = Result<(), c_int>;
 
-/// The error of a sync that this module could not start in full, for example for lack of descriptors. The
-/// storage has reported no error, so the client gets none. No `errno` has this value.
+/// A pseudo `errno` for a sync that could not be fully started, for example because the process ran out of
+/// descriptors. It is not passed on to the client, because the storage itself has not failed.
 pub(super) const NOT_STARTED: c_int = -1;
 
 /// The state of an asynchronous operation of this module.
@@ -74,7 +74,8 @@ impl Waiter {
         }
     }
 
-    /// Completes an operation whose request has not been returned to Samba yet.
+    /// Completes the operation later, from the event loop. Use this if the tevent request has not been
+    /// returned to Samba yet, and so has no callback.
     pub(super) fn finish_in(self, events: Events) {
         self.request.post(events);
     }
@@ -93,7 +94,7 @@ impl Waiter {
 /// The files and directories that one sync covers.
 #[derive(Default)]
 pub(super) struct Plan {
-    /// The handles to sync that belong to clients.
+    /// The clients' own handles that are to be synced.
     pub(super) handles: Vec<Fsp<'static>>,
     /// Handles that were opened for this sync.
     opened: Vec<Fsp<'static>>,
@@ -168,7 +169,8 @@ impl Plan {
         const FINDER_INFO: &[u8] = b":AFP_AfpInfo";
         let start = stream.name().stream().and_then(|name| name.to_bytes().get(..FINDER_INFO.len()));
         if !start.is_some_and(|start| start.eq_ignore_ascii_case(FINDER_INFO)) && !needs_main_loop(stream) {
-            // SAFETY: as in `of_file`.
+            // SAFETY: the plan is run or started before the current callback returns, and `start` makes any
+            // CLOSE of the stream wait for the sync.
             let stream = unsafe { stream.kept() };
             self.handles.push(stream);
         } else if let Some(Err(error)) = stream.duplicate().map(|file| file.sync_all()) {
@@ -193,8 +195,9 @@ impl Plan {
     pub(super) fn start(self, parent: Opaque, events: Events, done: impl FnOnce(Synced) + 'static) {
         let all: Vec<_> = self.handles.iter().chain(&self.opened).copied().collect();
         let request = Request::new(parent, 0_u8);
-        // Make a CLOSE wait for the sync. Skip handles that are already closing: their CLOSE waits for the
-        // operation that caused this sync, and Samba panics if it finds another request afterwards.
+        // Register the sync with each handle, so that a CLOSE of the handle waits for it. Skip handles that
+        // are already closing. Their CLOSE is waiting for the operation that caused this sync, and Samba
+        // would panic if another request were still registered when that operation ends.
         for (fsp, request) in
             self.handles.iter().filter(|fsp| !fsp.has(Flag::Closing)).zip(request.iter().cycle())
         {
@@ -266,12 +269,13 @@ thread_local! {
     static BOUND: ManuallyDrop<RefCell<Vec<Conn<'static>>>> = ManuallyDrop::default();
 }
 
-/// Forgets any earlier connection at the same address. Call this for each new connection.
+/// Removes `conn` from `BOUND`. Call this for each new connection, because it may have the same memory
+/// address as an earlier connection that Samba has freed.
 pub(super) fn forget(conn: Conn) {
     BOUND.with(|bound| bound.borrow_mut().retain(|known| *known != conn));
 }
 
-/// Whether the sync that Samba begins now is this module's own, and not a client's FLUSH.
+/// Whether the fsync in progress was started by the shim itself, as opposed to a client's FLUSH.
 pub(super) fn is_own() -> bool {
     IS_BLOCKING.get()
 }
@@ -292,9 +296,9 @@ fn sync_through_modules(fsp: Fsp<'static>) -> Synced {
     synced.map_err(|error| if [libc::EMFILE, libc::ENFILE].contains(&error) { NOT_STARTED } else { error })
 }
 
-/// Makes sure that the first asynchronous call of `ceph_new` uses the main event loop. That module completes
-/// all later reads and writes in the loop of its first call, which therefore must not be the temporary loop
-/// of Samba's blocking sync.
+/// Ties the VFS module `ceph_new` to Samba's main event loop, by starting an fsync of the share's root in
+/// that loop. The module completes all reads and writes in whichever loop its first asynchronous call used.
+/// Without this step, that could be the temporary loop of Samba's blocking sync.
 fn bind_to_main_loop(conn: Conn<'static>) -> Synced {
     if BOUND.with(|bound| bound.borrow().contains(&conn)) || !conn.has_module(c"ceph_new") {
         return Ok(());
@@ -419,7 +423,7 @@ impl Job {
     fn finish_if_last(self: Rc<Self>) {
         let Some(Self { plan, request, error, done }) = Rc::into_inner(self) else { return };
         if let Some(request) = request {
-            // SAFETY: all parts have ended.
+            // SAFETY: all fsync requests that are talloc children of this request have ended.
             unsafe { request.free() };
         }
         plan.opened.into_iter().for_each(close);
@@ -509,7 +513,8 @@ fn errno_of(status: Status) -> c_int {
     }
 }
 
-/// Opens `name` in a directory. The new handle is called `path`.
+/// Opens `name` relative to the directory `directory_fsp`. Samba records `path` as the new handle's file
+/// name.
 fn open_at<'a>(
     conn: Conn<'a>,
     directory_fsp: Fsp,
@@ -530,8 +535,9 @@ fn open_at<'a>(
             return Err(error);
         }
         smbd::fsp_set_fd(fsp, fd);
-        // Fetch the inode number, which `kernel_descriptor` needs to recognise a descriptor of the kernel.
-        // For a directory, the lookup has already done that.
+        // Call fstat to fill in the handle's inode number. `kernel_descriptor` needs it to tell a real kernel
+        // descriptor from one that a VFS module made up. A directory already got its inode number when it was
+        // looked up.
         if flags & libc::O_DIRECTORY == 0 {
             vfs::smb_vfs_call_fstat(conn.top().next(), fsp, fsp.name().stat_at().cast_mut().cast());
         }
@@ -539,7 +545,7 @@ fn open_at<'a>(
     }
 }
 
-/// Closes a result of [`open`].
+/// Closes and frees a handle that [`open`] returned.
 pub(super) fn close(fsp: Fsp) {
     // SAFETY: no other code has this handle.
     unsafe {

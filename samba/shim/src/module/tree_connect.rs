@@ -10,8 +10,9 @@
 //!
 //! So the sidecar never hears of a client that Samba's checks refuse. Printers have no VFS modules.
 //!
-//! In observe mode, no share is protected, and the sidecar knows no tree connect. When protection begins,
-//! each process enters its shares again. If another node serves one of them, the client is reset.
+//! In observe mode, no share is protected, and tree connects are not reported to the sidecar. When protection
+//! begins, each process asks the sidecar about the shares that its client is already using. If another node
+//! serves one of those shares, the client's connection is reset.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -58,13 +59,14 @@ enum Gate {
     Entered(Protected),
 }
 
-/// A client's tree connect to a file share. Samba drops it with its connection.
+/// A client's tree connect to a file share. It is dropped when Samba frees the corresponding
+/// `connection_struct`.
 struct TreeConnect {
     tree_id: u32,
     share: Vec<u8>,
     gate: Cell<Gate>,
-    /// The incarnation under which the sidecar learned of this tree connect. `None` if this process was
-    /// passive.
+    /// The incarnation that was current when this tree connect was reported to the sidecar. `None` if it has
+    /// not been reported, for example because the node was in observe mode.
     known_to: Cell<Option<u64>>,
     /// Whether the client has opened or renamed a file. A reclaim does not count.
     has_opened: Cell<bool>,
@@ -87,7 +89,7 @@ impl TreeConnect {
         }
     }
 
-    /// Tells the sidecar of the tree connect, and waits for the storage.
+    /// Reports the tree connect to the sidecar, which replies once the share's storage is available.
     fn announce(&self, conn: Conn) -> Result<(), Unavailable> {
         let tree_id = self.tree_id;
         let share = self.share.clone();
@@ -167,7 +169,8 @@ pub(super) fn any_protected() -> bool {
     TREE_CONNECTS.with(|all| all.borrow().values().any(|conn| protection(*conn).is_some()))
 }
 
-/// The share of a connection, if it is protected and the client has entered it.
+/// Returns the protection settings of the connection's share. Returns `None` if the share is unprotected, or
+/// if the sidecar has not admitted the client to it yet.
 pub(super) fn protection(conn: Conn) -> Option<Protected> {
     match gate_of(conn)?.get() {
         Gate::Entered(share) => Some(share),
@@ -191,12 +194,14 @@ fn examine_module(conn: Conn) {
     }
 }
 
-/// Notes that the client has named a previous session (MS-SMB2 3.3.5.5.3).
+/// Notes that the client is reconnecting, because its session setup named a previous session (MS-SMB2
+/// 3.3.5.5.3).
 pub(super) fn client_reconnects() {
     IS_RECONNECTING.set(true);
 }
 
-/// Notes the sidecar's reply to the tree connect in progress, for [`failed`].
+/// Remembers why the sidecar refused the current tree connect, so that [`failed`] can decide how to tell the
+/// client.
 pub(super) fn note_refusal(reply: Option<&Reply>) {
     REFUSAL.set(Some(Unavailable::of(reply)));
 }
@@ -216,7 +221,8 @@ pub(super) fn failed(has_other_shares: bool) -> Option<Status> {
     Some(SHARE_UNAVAILABLE)
 }
 
-/// The gate of a connection. Returns `None` unless it is a client's tree connect to a file share.
+/// Returns the cell that tracks how far the connection's tree connect has progressed. Returns `None` if the
+/// connection is not a client's tree connect to a file share.
 fn gate_of(conn: Conn<'_>) -> Option<&Cell<Gate>> {
     tree_connect_of(conn).map(|connect| &connect.gate)
 }
@@ -235,8 +241,9 @@ fn begin_following() {
     }
 }
 
-/// Passes the gate again for each tree connect that the current incarnation does not know. Runs after each
-/// change of the incarnation, so that it also covers idle clients.
+/// Asks the sidecar to admit each tree connect that has not been reported under the current incarnation, and
+/// resets the client's connection if one is refused. The event loop calls this whenever the incarnation
+/// changes, so that idle clients are covered too.
 fn follow_incarnation() {
     self_fence::changes::acknowledge();
     let all = TREE_CONNECTS.with(|all| all.borrow().clone());
@@ -260,9 +267,10 @@ pub(super) fn note_open(conn: Conn) -> Option<Vec<u8>> {
     (!connect.has_opened.replace(true)).then(|| connect.share.clone())
 }
 
-/// Returns the share of a connection if it is protected. A tree connect normally passes the gate in Samba's
-/// second `realpath` call. If it has not, it passes the gate here. Every CREATE calls this function, so no
-/// open can bypass the gate.
+/// Makes sure that the sidecar has admitted the client to the connection's share, and returns the share's
+/// settings if it is protected. Admission normally happens during the tree connect, in Samba's second
+/// `realpath` call; otherwise it is requested here. Every CREATE calls this function, so no open can bypass
+/// the check.
 pub(super) fn entered(conn: Conn) -> Result<Option<Protected>, Status> {
     let Some(connect) = tree_connect_of(conn).filter(|_| !self_fence::is_passive()) else { return Ok(None) };
     let gate = &connect.gate;
@@ -390,7 +398,8 @@ fn enter(conn: Conn, gate: &Cell<Gate>, directory: &CStr) -> Result<Protected, U
             refusal => return Err(Unavailable::of(refusal.as_ref())),
         }
     };
-    // An unknown value counts as `strict`, which is safe. `holdfast status` reports such a value.
+    // Treat any unknown value of `holdfast:durability` as `strict`, the safe mode. `holdfast status` reports
+    // such a value.
     let is_relaxed = conn.option(c"durability").to_bytes().eq_ignore_ascii_case(b"relaxed")
         && connection::ask(&Request::Relaxed { tree_id: conn.tree_id() }) == Some(Reply::Proceed);
     let share = Protected { is_relaxed, is_persistent: false, root_device };
@@ -398,7 +407,7 @@ fn enter(conn: Conn, gate: &Cell<Gate>, directory: &CStr) -> Result<Protected, U
     Ok(share)
 }
 
-/// The device of a directory, as in the file ids of a connection.
+/// Returns the device number of a directory, in the form that Samba uses in this connection's file ids.
 pub(super) fn device_of(conn: Conn, directory: &CStr) -> Option<u64> {
     let frame = Frame::new();
     let name = Name::new(&frame, directory)?;

@@ -22,12 +22,13 @@ use crate::abi::smbd::{FileId, Flag, Fsp};
 use crate::abi::tevent::Events;
 use crate::{connection, self_fence};
 
-/// The safety margin that is subtracted from the reported time. Another program's change may get its time
-/// from a clock that is coarse or slightly behind.
+/// When a file is reported as unchanged up to now, this safety margin is subtracted from the current time. It
+/// is needed because another program's later change may get its timestamp from a clock that is coarse or
+/// slightly behind.
 const MARGIN_NS: i64 = 250_000_000;
 
-/// The pause between two reports is the file's idle time divided by this number, but at least `PAUSE_MIN_NS`.
-/// So a file that stays open for a day costs about 40 commits.
+/// An idle file is reported as unchanged at growing intervals. Each pause is the file's idle time divided by
+/// this number, but at least `PAUSE_MIN_NS`. So a file that stays open for a day costs about 40 commits.
 const PAUSE_DIVISOR: u64 = 4;
 const PAUSE_MIN_NS: u64 = 5_000_000_000;
 
@@ -50,7 +51,8 @@ pub(super) fn examine(fsp: Fsp) -> Option<(FileStamp, i64)> {
     Some((stamp, if matters { until_ns } else { 0 }))
 }
 
-/// Makes sure that the files of this process are examined, for as long as it has any.
+/// On CephFS, schedules the next check for unchanged files. Does nothing if a check is already scheduled, or
+/// if this process has no durable opens.
 pub(super) fn poll_later() {
     if is_on_cephfs() && !IS_POLLING.get() && files::all(|files| !files.is_empty()) {
         IS_POLLING.set(Events::main().is_some_and(|events| events.after(POLL_INTERVAL, report_due)));
@@ -83,8 +85,8 @@ fn report(file: FileId, fsp: Fsp) {
     if let Some((stamp, until_ns @ 1..)) = examine(fsp)
         && files::with(file, |known| known.reported == stamp) == Some(true)
     {
-        // List no opens, because the sidecar would otherwise extend the announcement until the death of this
-        // process.
+        // Send an empty list of opens, so that the announcement ends at `until_ns`. If it named any opens and
+        // this process died, the sidecar would extend the announcement to the time of death.
         let opens = Vec::new();
         connection::ask(&Request::Changing {
             file: file.key(),

@@ -16,8 +16,8 @@ use shim_protocol::page::{key_hash, now_ns};
 
 use crate::abi::smbd::FileId;
 
-/// The table has 2 MiB, of which only the used pages take memory. With 50 changed files a second, the false
-/// positive rate is one in a thousand.
+/// The number of slots in the table. The table is 2 MiB in size, but only the pages in use take memory. If 50
+/// files are changed per second, about one file in a thousand wrongly counts as unsynced.
 const SLOTS: usize = 1 << 18;
 
 /// After this time, the kernel's writeback is assumed to have synced a change. It is ten times the default of
@@ -28,7 +28,7 @@ const WRITEBACK_DELAY_MAX_US: u64 = 300_000_000;
 /// which wraps around.
 const TAG_BITS: u32 = 24;
 
-/// The tag of a slot after a collision. It matches every file.
+/// The tag that a slot gets when two different files hash to it. This tag matches every file.
 const ALL_FILES: u64 = 1;
 
 static TABLE: OnceLock<&[AtomicU64]> = OnceLock::new();
@@ -50,7 +50,8 @@ pub(super) struct Changes {
     value: Option<u64>,
 }
 
-/// Creates the table, before the first fork. Without it, every file counts as unsynced.
+/// Creates the shared table of unsynced files. This must be called before the first fork. If the table cannot
+/// be created, every file counts as unsynced.
 pub(super) fn start() {
     if let Some(table) = shared_table(SLOTS) {
         let _ = TABLE.set(table);
@@ -68,7 +69,7 @@ pub(super) fn shared_table(len: usize) -> Option<&'static [AtomicU64]> {
     }
 }
 
-/// Notes a change.
+/// Records in the shared table that this part of the file has an unsynced change.
 pub(super) fn note(file: FileId, part: Part) {
     let Some((slot, tag)) = slot_of(file, part) else { return };
     let _ = slot.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |before| {

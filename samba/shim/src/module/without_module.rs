@@ -1,5 +1,5 @@
-//! The gate for a Samba whose structures are unknown. Such a Samba still serves clients, but their handles
-//! are not protected.
+//! Controls access to shares on a Samba version whose structures the shim does not know. Such a Samba still
+//! serves clients, but their handles are not protected.
 //!
 //! No VFS module is registered, and no record is read. The self-fence works as usual, and one node at a time
 //! serves the protected shares, without durable handles. This needs only Samba's functions that return the
@@ -24,10 +24,11 @@ use crate::abi::{smbd, version};
 use crate::connection::{self, client};
 use crate::self_fence::{self, instance};
 
-/// How often an idle process checks whether protection has begun.
+/// How often an idle process checks whether the node has left observe mode and begun to protect its shares.
 const MODE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A list of `vfs objects` with which a tree connect fails, because no such module exists.
+/// The `vfs objects` list that we give Samba in order to refuse a tree connect. It names a module that does
+/// not exist, so the tree connect fails.
 const REFUSING: &[*const c_char] = &[c"holdfast_refuses_this_tree_connect".as_ptr(), ptr::null()];
 
 /// A share that the client of this process has entered.
@@ -36,7 +37,8 @@ struct Share {
     name: Vec<u8>,
     is_home: bool,
     is_protected: bool,
-    /// The incarnation under which the sidecar has let the client in. `None` if this process was passive.
+    /// The incarnation that was current when the sidecar admitted the client to this share. `None` if the
+    /// sidecar was not asked, for example in observe mode.
     known_to: Option<u64>,
 }
 
@@ -49,7 +51,8 @@ thread_local! {
     static IS_POLLING: Cell<bool> = const { Cell::new(false) };
 }
 
-/// The `vfs objects` of a share, once the sidecar has let the client in.
+/// Asks the sidecar to admit the client to a share, and returns the share's `vfs objects`. If the sidecar
+/// refuses, returns a list that makes the tree connect fail.
 ///
 /// # Safety
 ///
@@ -100,8 +103,9 @@ pub(super) fn has_shares() -> bool {
     SHARES.with(|shares| shares.borrow().iter().any(|share| !share.name.eq_ignore_ascii_case(b"IPC$")))
 }
 
-/// Turns `durable handles` off for the protected shares of an unknown Samba. The cluster would not know such
-/// a handle, so after a disconnect the handle would not keep another node from serving its file.
+/// Turns `durable handles` off for protected shares if the Samba version is unknown. The shim could not
+/// replicate such handles, so after a disconnect another node could serve the file while the handle still
+/// exists here.
 #[unsafe(no_mangle)]
 extern "C" fn lp_durable_handles(number: c_int) -> bool {
     let is_protected = || {
@@ -151,7 +155,8 @@ impl Share {
     }
 }
 
-/// Enters the shares again when protection begins. If another node serves them, the client is reset.
+/// Periodically asks the sidecar to admit the client to any shares that it entered before protection began.
+/// If the sidecar refuses, for example because another node serves a share, the client's connection is reset.
 fn poll_mode() {
     if SHARES.with(|shares| shares.borrow().iter().any(Share::is_unknown)) {
         let mut shares = SHARES.with(|shares| shares.borrow().clone());

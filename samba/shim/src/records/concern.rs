@@ -1,5 +1,6 @@
-//! Decides which calls concern the cluster. These are pure functions of the call and the page. They run in
-//! every database call of `smbd`, and cost a few memory loads and no system call.
+//! Decides which libtdb calls concern the cluster. The decisions depend only on the call's arguments and on
+//! the page that is shared with the sidecar. They are made for every database call of `smbd`, and cost a few
+//! memory loads and no system call.
 
 use shim_protocol::page::IN_USE_RECORD_MAX;
 use shim_protocol::{CtdbFlags, Database, DatabaseFile, PageReader, Prelude};
@@ -9,7 +10,7 @@ use shim_protocol::{CtdbFlags, Database, DatabaseFile, PageReader, Prelude};
 pub(crate) enum TdbWrite {
     /// The record gets a value of this length.
     Store {
-        /// In bytes.
+        /// The length of the new value, in bytes.
         value_len: usize,
     },
     /// The record is deleted.
@@ -23,8 +24,8 @@ pub(crate) enum TdbWrite {
 pub(crate) fn must_ask(page: Option<&PageReader>, database: Database, key: &[u8], change: TdbWrite) -> bool {
     let Some(page) = page else { return true };
     match database {
-        // A key of another length does not belong to an open: newer versions of Samba keep their replay cache
-        // in the same database.
+        // Only four-byte keys belong to opens, and `global_id` rejects all other keys. Newer versions of
+        // Samba also keep their replay cache in this database.
         Database::OpenGlobal => global_id(key).is_some_and(|persistent_id| {
             let may_be_durable = match change {
                 TdbWrite::Store { value_len } => value_len >= page.open_global_durable_min_len(),
@@ -83,8 +84,9 @@ pub(crate) fn must_report_break(page: Option<&PageReader>, message: &[u8]) -> bo
     page.zip(message.get(..FILE_KEY_LEN)).is_some_and(|(page, file)| page.may_track_file(file))
 }
 
-/// Whether two values of `locking.tdb` describe the same opens. A missing record counts as an empty value. So
-/// does a value with only zeros after the prelude, because the zeros encode empty lists.
+/// Whether two values of `locking.tdb` describe the same opens. The prelude, which lists the record's
+/// watchers and lock holders, is ignored. A value with only zeros after the prelude has no opens, and so
+/// equals a missing record, which is passed as an empty slice.
 pub(crate) fn describes_same_opens(prelude: Prelude, stored: &[u8], new: &[u8]) -> bool {
     let [stored, new] = [stored, new].map(|value| prelude.rest_of(value));
     let is_nothing = |rest: &[u8]| rest.iter().all(|byte| *byte == 0);
@@ -113,13 +115,13 @@ pub(crate) fn changed_locks<'a>(lock_len: usize, stored: &'a [u8], new: &'a [u8]
 /// of its open.
 pub(crate) fn may_track_locks(page: &PageReader, lock_len: usize, locks: &[u8]) -> bool {
     locks.chunks(lock_len).any(|lock| {
-        // The low half of the persistent id is the key of the open.
+        // Read only the low 32 bits of the persistent id, because opens are tracked by those bits.
         lock.first_chunk().is_none_or(|id| page.may_track_id(u32::from_ne_bytes(*id)))
     })
 }
 
-/// The fake record that keeps Samba's allocator from using the persistent id `key`, because the id belongs to
-/// another node's slot or to a tracked open. Returns `None` if this node may use the id.
+/// Returns a fake record that keeps Samba from allocating the persistent id `key`, if that id is reserved for
+/// another node or belongs to a tracked open. Returns `None` if this node may use the id.
 ///
 /// Samba 4.17 draws random 32-bit ids until it finds one without a record. With this record, two nodes never
 /// use the same id, although each sees only its own database.
@@ -138,7 +140,8 @@ pub(crate) fn in_use_record<'a>(
     copy.get(..length)
 }
 
-/// The key of an open in `smbXsrv_open_global.tdb`, which is the low half of its persistent id.
+/// Decodes a key of `smbXsrv_open_global.tdb` into the low 32 bits of an open's persistent id. Returns `None`
+/// if the key is not four bytes long.
 pub(crate) fn global_id(key: &[u8]) -> Option<u32> {
     key.try_into().ok().map(u32::from_be_bytes)
 }

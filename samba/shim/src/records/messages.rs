@@ -22,7 +22,8 @@ use crate::{connection, self_fence};
 /// `MSG_SMB_BREAK_REQUEST` (Samba's `messaging.idl`).
 const BREAK_REQUEST: u32 = 0x0306;
 
-/// Reports a break before the message is sent.
+/// Sends a message to another Samba process. An oplock or lease break for a tracked file is reported to the
+/// sidecar first.
 ///
 /// # Safety
 ///
@@ -45,16 +46,18 @@ unsafe extern "C" fn messaging_send(
     let status = unsafe { smbd::messaging_send(msg_ctx, server, msg_type, data) };
     let is_clustered = databases::context_of(Database::Locking).is_some_and(|(_, file)| file.is_clustered);
     if is_break && is_clustered && !self_fence::is_passive() {
-        // Wait until the break has arrived, by asking whether the receiver exists. This query follows the
-        // message through the same ordered channel, and has no timeout.
+        // Wait until the break message has reached the receiver's node. We do that by asking whether the
+        // receiver exists: the query travels behind the message on the same ordered channel, and has no
+        // timeout.
         // SAFETY: the function only reads the id.
         keeping_errno(|| unsafe { smbd::serverid_exists(&server) });
     }
     status
 }
 
-/// Reports a break to the sidecar. If the receiver is disconnected, the sidecar may name another open of the
-/// same lease. The result is then that open's process and the message to send to it.
+/// Reports an oplock or lease break to the sidecar. If the break is addressed to a disconnected open, the
+/// sidecar may redirect it to another open with the same lease. In that case, returns the new receiver and
+/// the message to send to it.
 fn report_break(receiver: ServerId, message: &[u8]) -> Option<(ServerId, Vec<u8>)> {
     /// The bytes of a break message that identify the open. They follow the file's id.
     const SHARE_FILE_ID: std::ops::Range<usize> = 24..32;
@@ -62,7 +65,8 @@ fn report_break(receiver: ServerId, message: &[u8]) -> Option<(ServerId, Vec<u8>
         return None;
     }
     keeping_errno(|| {
-        // A refusal is ignored: `smbd` would change the file in any case.
+        // If the sidecar replies with a refusal, the break is sent all the same, because `smbd` is going to
+        // change the file either way.
         let reply =
             connection::ask(&Request::Break { receiver: receiver.bytes(), message: copy_of(message)? })?;
         let Reply::Redirect { receiver, share_file_id } = reply else { return None };

@@ -23,14 +23,15 @@ const NO_NODE: u32 = u32::MAX;
 const DMASTER: std::ops::Range<usize> = 8..12;
 
 thread_local! {
-    /// The sequence number that each database had before its last read. It is cleared when Samba asks for the
-    /// current number.
+    /// For each database, its sequence number just before Samba last read a record from it. `tdb_get_seqnum`
+    /// consumes the value to detect a change since that read.
     static BEFORE_READ: [Cell<Option<c_int>>; Database::ALL.len()] = const { [const { Cell::new(None) }; _] };
-    /// The offset that turns a real sequence number into a fake one, about 2^31 changes away. It grows with
-    /// each use, so that the fake numbers differ.
+    /// The offset that is added to a database's sequence number to make Samba discard its cache. It puts the
+    /// fake number about 2^31 changes away from the real number, and grows with each use so that the fake
+    /// numbers differ.
     static OFFSET: Cell<c_int> = const { Cell::new(c_int::MIN) };
-    /// The pid of this process, while `clusterd` may be holding records for it. A flag would not do, because
-    /// a forked child inherits the value but not the holds.
+    /// Set to this process's pid while `clusterd` may be keeping records on this node for it. A boolean would
+    /// not be enough, because a forked child would inherit it although no records are kept for the child.
     static HOLDER: Cell<Option<u32>> = const { Cell::new(None) };
 }
 
@@ -46,7 +47,7 @@ fn clustered(tdb: *mut Context) -> Option<Database> {
 /// Notes that Samba is about to read a record without keeping it locked.
 pub(super) fn before_read(tdb: *mut Context) {
     if let Some(database @ (Database::Brlock | Database::Leases)) = clustered(tdb) {
-        // SAFETY: the table holds open contexts only.
+        // SAFETY: `clustered` recognises only open databases, so `tdb` is valid.
         BEFORE_READ.with(|all| all[database as usize].set(Some(unsafe { libtdb::tdb_get_seqnum(tdb) })));
     }
 }
@@ -64,16 +65,17 @@ unsafe extern "C" fn tdb_get_seqnum(tdb: *mut Context) -> c_int {
     }
 }
 
-/// Checks a record that Samba has fetched under its chain lock. If another node owns the record, Samba will
-/// request it next, and `clusterd` will hold it for this process.
+/// Notes whether the record that Samba has just fetched is owned by another node. If so, Samba will next ask
+/// for the record to be migrated, and `clusterd` will keep it on this node until this process releases it.
 pub(super) fn after_fetch(tdb: *mut Context, stored: &[u8]) {
     if clustered(tdb).is_some() && stored.get(DMASTER) == Some(&NO_NODE.to_ne_bytes()) {
         HOLDER.set(Some(std::process::id()));
     }
 }
 
-/// Releases the holds of this process before it sleeps. Interposing `epoll_wait` covers every event loop,
-/// including the temporary loop in which Samba waits for a g_lock.
+/// Before this process sleeps, tells `clusterd` that the records it was keeping here for the process may
+/// migrate again. Interposing `epoll_wait` covers every event loop, including the temporary loop in which
+/// Samba waits for a g_lock.
 ///
 /// # Safety
 ///
@@ -83,8 +85,8 @@ unsafe extern "C" fn wait_for_events(epoll: c_int, events: Opaque, max: c_int, t
     // SAFETY: the message has no data, and the arguments of `epoll_wait` are passed through.
     unsafe {
         if HOLDER.take().is_some_and(|pid| pid == std::process::id()) {
-            // `clusterd` releases the holds when it gets any packet from this process, so send an empty
-            // message to no node.
+            // Any packet from this process makes `clusterd` release the records that it holds for the
+            // process, so send an empty message that is addressed to no node.
             messaging_ctdb_send(NO_NODE, 0, ptr::dangling(), 0);
         }
         epoll_wait(epoll, events, max, timeout)

@@ -14,8 +14,8 @@ thread_local! {
     static LOCKED_FILE: Cell<Option<[u8; 24]>> = const { Cell::new(None) };
 }
 
-/// Remembers the key of a record that is about to be stored, or that a new open uses. Ignores a key of
-/// another length, such as Samba's migration marker.
+/// Remembers the key of a record that is about to be stored, or that a new open uses. A key that does not
+/// have the usual length for its database, such as Samba's migration marker, is ignored.
 pub(crate) fn note(database: Database, key: &[u8]) {
     match database {
         Database::Locking => FILE.set(key.try_into().ok().or(FILE.get())),
@@ -37,8 +37,8 @@ pub(crate) fn keys() -> Vec<RecordKey> {
     file.into_iter().chain(lease).collect()
 }
 
-/// Returns the key of the byte-range locks for the file whose share modes were stored last. Returns `None`
-/// unless this process has changed those locks since the previous call.
+/// Returns the `brlock.tdb` key of the file whose share modes were stored most recently, provided that this
+/// process has changed that file's byte-range locks since the previous call.
 pub(crate) fn take_locks() -> Option<RecordKey> {
     let key = LOCKED_FILE.take().filter(|key| FILE.get() == Some(*key))?;
     Some(RecordKey { database: Database::Brlock, key: key.to_vec() })

@@ -4,10 +4,10 @@
 use std::os::fd::RawFd;
 use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
 
-/// An eventfd(2), or -1.
+/// The eventfd(2) that wakes `smbd`'s event loop, or -1 if it has not been created yet.
 static DESCRIPTOR: AtomicI32 = AtomicI32::new(-1);
 
-/// The value that [`note`] has last signalled.
+/// The arguments of [`note`] when it last signalled a change, packed into one word.
 static KNOWN: AtomicU64 = AtomicU64::new(0);
 
 /// In a forked process, forgets the parent's descriptor, which the child may have closed.
@@ -15,8 +15,8 @@ pub(super) fn begin() {
     DESCRIPTOR.store(-1, Ordering::Relaxed);
 }
 
-/// Returns a descriptor that becomes readable at each change, and stays readable until [`acknowledge`] is
-/// called. Call this only once in each process.
+/// Returns a descriptor that becomes readable whenever the incarnation changes, and stays readable until
+/// [`acknowledge`] is called. Call this only once in each process.
 pub(crate) fn watch() -> Option<RawFd> {
     // SAFETY: the call takes no pointers.
     let descriptor = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC | libc::EFD_NONBLOCK) };
@@ -30,8 +30,8 @@ pub(crate) fn acknowledge() {
     unsafe { libc::eventfd_read(DESCRIPTOR.load(Ordering::Relaxed), &mut 0) };
 }
 
-/// Signals a change of the incarnation, or of whether the storage has sessions. Neither blocks nor allocates
-/// memory.
+/// Wakes `smbd`'s event loop if either argument has changed since the last wake-up. `has_sessions` says
+/// whether the storage has CephFS sessions to report. This function neither blocks nor allocates memory.
 pub(super) fn note(incarnation: Option<u64>, has_sessions: bool) {
     let descriptor = DESCRIPTOR.load(Ordering::Relaxed);
     let value = incarnation.unwrap_or(0) << 1 | u64::from(has_sessions);

@@ -21,10 +21,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::priority;
 use crate::abi::{keeping_errno, smbd};
 
-/// Initialises a process of the instance.
+/// The function that sets up the shim's per-process state. It is saved here so that forked children can run
+/// it.
 static BEGIN: OnceLock<fn()> = OnceLock::new();
 
-/// Whether this process is a forked child that has not been adopted yet.
+/// Whether this process is a forked child in which `adopt` has not yet set up the shim.
 static IS_NEW: AtomicBool = AtomicBool::new(false);
 
 /// Runs `begin` now, and in each child that is [adopted](adopt). `disinherit` runs in every child directly
@@ -42,8 +43,9 @@ pub(super) fn start(begin: fn(), disinherit: extern "C" fn()) {
     BEGIN.get_or_init(|| begin)();
 }
 
-/// Makes a new child a process of the instance. Kills it if the lease has ended. In any other process, this
-/// costs one memory load. Returns whether the child was new.
+/// Gives a newly forked child its own kill timer, self-fence thread and connection to the sidecar, or kills
+/// it if the service lease has ended. Returns whether this process was such a child. In any other process,
+/// the call costs one memory load.
 pub(crate) fn adopt() -> bool {
     let is_new = IS_NEW.load(Ordering::Relaxed);
     if is_new && let Some(begin) = BEGIN.get() {
@@ -53,8 +55,8 @@ pub(crate) fn adopt() -> bool {
     is_new
 }
 
-/// Interposes the C library's `recvmsg`, to adopt a child that is about to receive a file descriptor. A call
-/// can receive a descriptor only if the message has room for control data.
+/// Interposes the C library's `recvmsg`, to set up the self-fence in a forked child before it receives a file
+/// descriptor. A call can receive a descriptor only if the message has room for control data.
 ///
 /// # Safety
 ///
@@ -63,8 +65,8 @@ pub(crate) fn adopt() -> bool {
 unsafe extern "C" fn recvmsg(socket: c_int, message: *mut libc::msghdr, flags: c_int) -> isize {
     // SAFETY: the message is readable, or null.
     let takes_descriptors = unsafe { message.as_ref() }.is_some_and(|message| message.msg_controllen != 0);
-    // Kill a child whose timer could not be created. This kind of child never asks the sidecar, so no later
-    // check would notice the missing timer.
+    // Kill the child if its self-fence could not be set up. A helper that receives descriptors, such as those
+    // of `vfs_aio_fork`, never sends a request to the sidecar, so no later check would notice the problem.
     if takes_descriptors && adopt() && !super::is_armed() && super::is_bound() {
         super::end_process();
     }

@@ -16,7 +16,7 @@ impl Event {
         Self { times: AtomicU32::new(0) }
     }
 
-    /// The number of events so far. It wraps around.
+    /// Returns how many times the event has been signalled. The count wraps around.
     pub(crate) fn times(&self) -> u32 {
         self.times.load(Ordering::Acquire)
     }
@@ -35,7 +35,7 @@ impl Event {
     fn futex(&self, operation: libc::c_int, value: u32, timeout: Option<&libc::timespec>) {
         let operation = operation | libc::FUTEX_PRIVATE_FLAG;
         let timeout = timeout.map_or(ptr::null(), ptr::from_ref);
-        // SAFETY: the address and the time, if there is one, are valid for as long as this call lasts.
+        // SAFETY: the futex word and the optional timeout remain valid for the duration of the call.
         unsafe { libc::syscall(libc::SYS_futex, self.times.as_ptr(), operation, value, timeout) };
     }
 }

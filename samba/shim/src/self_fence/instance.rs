@@ -1,4 +1,5 @@
-//! The instance: the main process of `smbd`, and the children that it [adopts](super::child).
+//! Identifies one run of `smbd`, called an instance. An instance consists of the main process and the
+//! children that it [adopts](super::child).
 //!
 //! Only the daemon `smbd` becomes an instance, once it has locked its PID file. In any other program that
 //! loads this library, all calls pass through: in `smbstatus`, in a second `smbd` that is about to exit, or
@@ -37,13 +38,15 @@ pub(crate) struct Process {
     pub(crate) socket: libc::sockaddr_un,
     /// The user of the main process. This user has access to the sidecar's private directory.
     user: libc::uid_t,
-    /// The absolute path of its `smb.conf`. Empty if it is unknown.
+    /// The absolute path of the `smb.conf` that this `smbd` uses, or empty if the path is unknown.
     pub(crate) smb_conf: Vec<u8>,
-    /// The interposed functions that Samba's calls bypass.
+    /// The names of the functions that the shim has failed to interpose, so that Samba's calls do not reach
+    /// it.
     pub(crate) unbound_hooks: Vec<u8>,
     /// The path of [`shim_protocol::OBSERVE_LINK`].
     observe_link: CString,
-    /// The run directory. The observe link counts only if it points here.
+    /// The sidecar's run directory. The symbolic link at `observe_link` enables observe mode only if it
+    /// points to this directory.
     run_dir: PathBuf,
 }
 
@@ -52,7 +55,8 @@ static PROCESS: OnceLock<Process> = OnceLock::new();
 /// Whether this process is the daemon `smbd`, or was forked by it.
 static IS_SMBD: AtomicBool = AtomicBool::new(false);
 
-/// Detects the daemon `smbd`. Samba's real function exits if another `smbd` has locked the PID file.
+/// Interposes the creation of the PID file, to detect whether this program is the `smbd` daemon. A second
+/// `smbd` is not mistaken for the daemon, because Samba's function exits if the PID file is already locked.
 ///
 /// # Safety
 ///
@@ -61,7 +65,8 @@ static IS_SMBD: AtomicBool = AtomicBool::new(false);
 unsafe extern "C" fn pidfile_create(directory: *const c_char, name: *const c_char) {
     // SAFETY: the caller's arguments are passed through. The name is a C string.
     unsafe {
-        // The program that replaces `smbd` in tests does not have this function.
+        // Call Samba's `pidfile_create` only if it exists. The program that stands in for `smbd` in tests
+        // lacks it.
         if smbd::pidfile_create::SYMBOL.exists() {
             smbd::pidfile_create(directory, name);
         }
@@ -69,7 +74,8 @@ unsafe extern "C" fn pidfile_create(directory: *const c_char, name: *const c_cha
     }
 }
 
-/// The instance of this process; `None` until it has opened one of the databases with a usable run directory.
+/// Returns the `smbd` instance to which this process belongs. Returns `None` before `smbd` has opened its
+/// first watched database, or if it has no usable run directory.
 pub(crate) fn current() -> Option<&'static Process> {
     PROCESS.get()
 }
@@ -127,8 +133,8 @@ fn clean_environment() {
     }
 }
 
-/// A value of `LD_PRELOAD` without one library. Only file names are compared, because the loader may have
-/// searched for the library.
+/// Removes `library` from `preloaded`, which is a value of `LD_PRELOAD`. Only file names are compared,
+/// because the variable may name the library without its directory.
 fn without_library(preloaded: &[u8], library: &Path) -> Vec<u8> {
     let is_other = |path: &&[u8]| {
         !path.is_empty() && Path::new(OsStr::from_bytes(path)).file_name() != library.file_name()
@@ -142,7 +148,8 @@ impl Process {
             let path = [run_dir.to_bytes(), b"/", name.as_bytes()].concat();
             CString::new(path).map_err(|_| Problem::RunDir)
         };
-        // A relative path would name another directory after a process has changed its working directory.
+        // Reject a relative path, because its meaning would change whenever `smbd` changes its working
+        // directory.
         if !run_dir.to_bytes().starts_with(b"/") {
             return Err(Problem::RunDir);
         }
@@ -167,7 +174,8 @@ impl Process {
         })
     }
 
-    /// Whether the observe link exists and points to this run directory. Does not allocate memory.
+    /// Whether the symbolic link that enables observe mode exists and points to this instance's run
+    /// directory. Does not allocate memory.
     pub(super) fn has_observe_link(&self) -> bool {
         let mut target = [0_u8; 256];
         // SAFETY: the function takes a C string, and a buffer that is writable for its length.

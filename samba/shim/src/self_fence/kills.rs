@@ -25,15 +25,16 @@ const SLOTS: usize = 1 << 16;
 /// The number of slots that are searched for the entry of one process.
 const CANDIDATES: usize = 32;
 
-/// The width of a process id on Linux. The other 42 bits of an entry hold the deadline in milliseconds, which
-/// is enough for 139 years.
+/// The number of bits in a table entry that hold the process id; Linux needs at most 22. The other 42 bits
+/// hold the deadline in milliseconds, which is enough for 139 years.
 const PID_BITS: u32 = 22;
 
-/// The special deadline that marks an entry as killed, until the kill has been reported.
+/// A special deadline value, which means that the process was killed by its timer and that the sidecar has
+/// not been told yet.
 const KILLED_MS: u64 = u64::MAX >> PID_BITS;
 
-/// How long after its deadline an entry may be reused. Entries are left behind when a process is reaped by a
-/// parent outside the instance.
+/// How long after its deadline a table entry counts as abandoned, so that its slot may be reused. An entry is
+/// left behind if its process is reaped by a parent other than `smbd`, such as init.
 const ABANDONED_AFTER_MS: u64 = 600_000;
 
 const NS_PER_MS: u64 = 1_000_000;
@@ -150,8 +151,8 @@ impl Table {
         })
     }
 
-    /// The slots that may hold the entry of a process. They are far apart, because the adjacent slots are
-    /// taken by processes with consecutive ids.
+    /// Returns the slots that may hold the entry for `pid`. They are spread across the table, because
+    /// neighbouring slots are likely to be taken by processes with consecutive ids.
     fn candidates(&self, pid: u32) -> impl Iterator<Item = &AtomicU64> {
         const STRIDE: usize = SLOTS / CANDIDATES;
         self.slots.iter().skip(pid as usize % STRIDE).step_by(STRIDE)

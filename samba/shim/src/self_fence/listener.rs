@@ -30,7 +30,8 @@ pub(crate) fn listens() -> bool {
     is_main
 }
 
-/// How long after the end of the lease the timer of this process may fire.
+/// How long after the service lease expires this process's kill timer fires. Only the listening process gets
+/// a delay.
 pub(super) fn timer_delay_ns() -> u64 {
     if ONLY_LISTENS.load(Ordering::Relaxed) { TIMER_DELAY_NS } else { 0 }
 }

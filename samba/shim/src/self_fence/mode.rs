@@ -29,7 +29,9 @@ pub(super) fn current(page: Option<&PageReader>) -> Mode {
     }
 }
 
-/// Updates the fallback mode from the page, or else from the observe link. Does not allocate memory.
+/// Updates `IS_LINKED`, which decides the mode while the shared page specifies none. The value comes from the
+/// page if possible, and otherwise from the symbolic link that enables observe mode. Does not allocate
+/// memory.
 pub(super) fn refresh(page: Option<&PageReader>) {
     if let Some(process) = super::instance::current() {
         let is_linked = match page.and_then(PageReader::mode) {

@@ -1,4 +1,4 @@
-//! A fake sidecar that a test controls, and a program under the shim.
+//! Test helpers: a fake sidecar that the test controls, and a program that runs with the shim preloaded.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::fd::AsRawFd;
@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use shim_protocol::{BoundService, Database, FilterKey, FrameBuffer, Limits, PageWriter, Reply, Request};
 
-/// How often the programs check the self-fence.
+/// How often the self-fence thread of a test program checks its service lease.
 pub(crate) const SELF_FENCE_TICK: Duration = Duration::from_millis(20);
 
 /// The minimum length of a durable open's record.
@@ -22,7 +22,7 @@ pub(crate) const DURABLE_LEN: u32 = 64;
 /// shim send a request.
 pub(crate) const TRACKED: Database = Database::Brlock;
 
-/// The directory of a test, with a fake sidecar.
+/// The fixture for one test: a temporary directory and a fake sidecar that listens in it.
 pub(crate) struct Rig {
     pub(crate) sidecar: FakeSidecar,
     directory: tempfile::TempDir,
@@ -35,14 +35,15 @@ impl Rig {
         Self { sidecar: FakeSidecar::start(directory.path()), directory }
     }
 
-    /// A program under the shim, with all five databases open.
+    /// Starts the test program with the shim preloaded, and makes it open all five databases.
     pub(crate) fn program(&self) -> Program {
         let mut program = Program::start(self.path());
         self.open_databases(&mut program);
         program
     }
 
-    /// A program without the shim, with all five databases open. It sees what is really stored.
+    /// Starts the test program without the shim, and makes it open all five databases. Tests use it to see
+    /// what is really stored.
     pub(crate) fn observer(&self) -> Program {
         let mut observer = Program::spawn(Command::new(program_path()));
         self.open_databases(&mut observer);
@@ -70,12 +71,13 @@ impl Rig {
         (rig, program)
     }
 
-    /// A program under the shim whose instance may serve for `lease`, and its connection.
+    /// Starts the test program with the shim, and grants it a service lease of length `lease`. Returns the
+    /// program and its connection to the fake sidecar.
     pub(crate) fn bound_program(&mut self, lease: Duration) -> (Program, Connection) {
         let mut program = self.program();
         let connection = self.sidecar.bind(lease);
-        // Make one request. The shim checks the page when it gets the reply, so the program is bound when
-        // this call returns.
+        // Make one request. The shim reads the shared page when it gets the reply, so the program is sure to
+        // have seen its service lease when this call returns.
         self.sidecar.proceed(&mut program, &store(TRACKED, "00000001", "aa"));
         (program, connection)
     }
@@ -126,7 +128,7 @@ pub(crate) struct FakeSidecar {
     open: Arc<Mutex<Vec<UnixStream>>>,
 }
 
-/// A request and its connection.
+/// A request that the fake sidecar has received, with the connection on which to reply.
 pub(crate) struct Asked {
     pub(crate) connection: Connection,
     pub(crate) request_id: u32,
@@ -139,7 +141,7 @@ impl Asked {
         self.connection.reply(self.request_id, reply);
     }
 
-    /// Lets the call proceed, and asserts that it succeeds.
+    /// Replies with `Proceed`, and asserts that the program's pending libtdb call succeeds.
     #[track_caller]
     pub(crate) fn succeed(&self, program: &mut Program) {
         self.reply(Reply::Proceed);
@@ -207,7 +209,7 @@ impl FakeSidecar {
         while self.asked.try_recv().is_ok() {}
     }
 
-    /// Listens (again).
+    /// Starts accepting connections on the sidecar's socket. This can be called again after `stop`.
     pub(crate) fn listen(&self) {
         let listener = UnixListener::bind(&self.socket).expect("socket");
         let sender = self.sender.clone();
@@ -223,7 +225,7 @@ impl FakeSidecar {
         });
     }
 
-    /// The next request of any process.
+    /// Waits for the next request from any connected process.
     pub(crate) fn next(&self) -> Asked {
         self.asked.recv_timeout(wait::LIMIT).expect("a request arrives")
     }
@@ -235,14 +237,15 @@ impl FakeSidecar {
         asked
     }
 
-    /// Welcomes the next hello.
+    /// Waits for the next request, which must be a `Hello`, and replies with `Welcome`.
     pub(crate) fn welcome(&self) -> Asked {
         let asked = self.hello();
         asked.reply(Reply::Welcome);
         asked
     }
 
-    /// Welcomes the next hello, and lets its instance serve.
+    /// Waits for a `Hello`, grants the sender's instance a service lease of length `lease`, and replies with
+    /// `Welcome`.
     pub(crate) fn bind(&mut self, lease: Duration) -> Connection {
         let asked = self.hello();
         let Request::Hello { instance, .. } = asked.request else { unreachable!("checked in hello") };
@@ -251,25 +254,26 @@ impl FakeSidecar {
         asked.connection
     }
 
-    /// Extends the lease of the bound instance.
+    /// Makes the current service lease expire after `lease`, counted from now.
     pub(crate) fn extend_lease(&mut self, lease: Duration) {
         self.page.lease().extend(nanos_from_now(lease));
     }
 
-    /// Starts a call, and returns the request that it causes.
+    /// Makes the program start `call`, and returns the request that the shim sends for it.
     pub(crate) fn request_of(&self, program: &mut Program, call: &str) -> Asked {
         program.begin(call);
         self.next()
     }
 
-    /// Makes a call, lets it proceed, and asserts that it succeeds.
+    /// Makes the program run `call`, answers the shim's request with `Proceed`, and asserts that the call
+    /// succeeds.
     #[track_caller]
     pub(crate) fn proceed(&self, program: &mut Program, call: &str) {
         self.request_of(program, call).succeed(program);
     }
 }
 
-/// A service with this instance. The other fields do not matter.
+/// Returns a `BoundService` for this instance id, with dummy values in the other fields.
 pub(crate) fn service(instance: [u8; 16]) -> BoundService {
     BoundService { instance, incarnation: 1, main_process: 0, main_process_started_at: 0 }
 }
@@ -353,7 +357,7 @@ impl Program {
         self.answer()
     }
 
-    /// Starts a call.
+    /// Sends a command line to the program, without waiting for the result.
     pub(crate) fn begin(&mut self, line: &str) {
         writeln!(self.input, "{line}").expect("the program reads");
     }
@@ -387,7 +391,8 @@ impl Drop for Program {
     }
 }
 
-/// Cargo builds the examples of a package before it runs the tests, in a directory beside that of the tests.
+/// Returns the path of the example program `tdb_calls`. Cargo builds it before running the tests, and puts it
+/// in a sibling of the directory that contains the test executable.
 fn program_path() -> PathBuf {
     let test = std::env::current_exe().expect("path of this test");
     let program = test.parent().and_then(Path::parent).expect("target directory").join("examples/tdb_calls");

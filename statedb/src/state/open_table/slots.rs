@@ -13,11 +13,12 @@ use crate::state::Open;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Slot(NonZeroU32);
 
-/// The opens in their slots.
+/// The storage for all opens. Each open occupies one slot, and slots are allocated in chunks.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Slots {
     chunks: Vec<Chunk>,
-    /// The links of each open in its chains. Not stored with the opens, because copies do not need them.
+    /// For each slot, its neighbours in the linked lists of the indexes. They are kept apart from the opens,
+    /// because a `CopiedOpens` does not need them.
     links: Vec<Box<[Links]>>,
     unused: Vec<Slot>,
 }
@@ -33,23 +34,25 @@ pub struct CopiedOpens(Vec<Chunk>);
 /// [`CHUNK_LEN`] slots, each with an open or empty.
 type Chunk = Arc<[Option<Open>]>;
 
-/// The links of an open in all chains.
+/// An open's neighbours in the linked list of each index.
 type Links = [Link; INDEXES];
 
 /// The number of slots in a chunk. A chunk takes about 30 KiB.
 const CHUNK_LEN: usize = 64;
 
-/// The panic message for an empty slot. Chains and the table of ids refer only to slots that are in use.
+/// The panic message for a slot that is unexpectedly empty. This would be a bug, because the indexes refer
+/// only to occupied slots.
 const IN_USE: &str = "a slot in use has an open";
 
-/// The neighbours of an open in one chain.
+/// The previous and next open in a chain, which is a linked list of the opens with the same index key.
 #[derive(Clone, Copy, Debug, Default)]
 struct Link {
     before: Option<Slot>,
     after: Option<Slot>,
 }
 
-/// The indexes that have chains. Each open has a link for each of them.
+/// The indexes that keep opens with the same key in a linked list (a chain). Each open has one `Link` per
+/// index.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Index {
     File,
@@ -91,7 +94,7 @@ impl Slots {
         self.chunks.iter().flat_map(|chunk| chunk.iter().flatten())
     }
 
-    /// The first open of each chain.
+    /// The opens that have no predecessor in their linked list of `index`.
     pub(super) fn heads(&self, index: Index) -> impl Iterator<Item = &Open> {
         let places = self.chunks.iter().flat_map(|chunk| chunk.iter());
         let links = self.links.iter().flat_map(|chunk| chunk.iter());
@@ -125,7 +128,7 @@ impl Slots {
         CopiedOpens(self.chunks.clone())
     }
 
-    /// Puts an open at the head of the chain of a key.
+    /// Adds the open in `slot` to `index`, at the head of the linked list for `key`.
     pub(super) fn chain<K: Eq + Hash>(
         &mut self,
         heads: &mut UnorderedMap<K, Slot>,
@@ -140,7 +143,7 @@ impl Slots {
         }
     }
 
-    /// Removes an open from the chain of a key.
+    /// Removes the open in `slot` from the linked list that `index` has for `key`.
     pub(super) fn unchain<K: Eq + Hash>(
         &mut self,
         heads: &mut UnorderedMap<K, Slot>,
@@ -159,13 +162,13 @@ impl Slots {
         }
     }
 
-    /// The opens of a chain, in the order of their links.
+    /// The opens in the linked list that starts at `head`, in list order.
     pub(super) fn linked(&self, head: Option<&Slot>, index: Index) -> impl Iterator<Item = &Open> + use<'_> {
         let chain = std::iter::successors(head.copied(), move |slot| self.neighbours(*slot, index).after);
         chain.map(|slot| self.get(slot))
     }
 
-    /// The opens of a chain, by id.
+    /// The opens in the linked list that starts at `head`, sorted by id.
     pub(super) fn sorted(&self, head: Option<&Slot>, index: Index) -> impl Iterator<Item = &Open> + use<'_> {
         let mut opens: Vec<_> = self.linked(head, index).collect();
         opens.sort_unstable_by_key(|open| open.description.durable_file_id);

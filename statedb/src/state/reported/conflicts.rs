@@ -2,9 +2,9 @@
 //! file.
 //!
 //! Between separate SMB servers, conflicts should not occur, because a share has only one serving node. A
-//! conflict therefore means that the files are reachable by a second path, for example through two shares.
-//! The reported open is refused. Reports of SMB servers that agree among themselves are trusted, and always
-//! recorded.
+//! conflict therefore means that the files are reachable by a second path, for example through two shares,
+//! and the reported open is refused. The servers of a Samba cluster resolve conflicts among themselves, so
+//! their reports are trusted and always recorded.
 
 use crate::state::share_mode;
 use crate::state::{
@@ -33,8 +33,9 @@ impl State {
         Err(Rejection::SharingViolation { with })
     }
 
-    /// Emits an event for each open that contradicts the reported open. If the report comes from a separate
-    /// SMB server, contradicting orphans are closed, because their clients' caches are stale.
+    /// Emits an event for each existing open that is incompatible with the reported open. Unless the
+    /// reporting server is part of a Samba cluster, also closes any incompatible orphans, because their
+    /// clients' caches are now stale.
     pub(crate) fn record_contradictions(
         &mut self,
         owner: Owner,
@@ -55,9 +56,10 @@ impl State {
         }
     }
 
-    /// Whether the report adds no access or caching to a known open, and so cannot cause a conflict. This
-    /// matters while Samba closes an open: it first removes the open from its lease, after which the open
-    /// would appear to conflict with the lease's other opens.
+    /// Whether `reported` updates an existing open without adding access rights or caching. Such an update
+    /// cannot cause a conflict, so callers skip their checks. This avoids a false alarm when Samba closes an
+    /// open: Samba first detaches the open from its lease, after which the open would appear to conflict with
+    /// the lease's other opens.
     fn gains_nothing(&self, reported: &OpenDescription) -> bool {
         self.opens.get(reported.durable_file_id).is_some_and(|Open { description: before, .. }| {
             let cached = before.oplock.caching();
@@ -80,8 +82,8 @@ fn contradicts(reported: &OpenDescription, open: &Open) -> bool {
         (other.granted_access, other.share_access),
     );
     let is_own_lease = other.lease_id().is_some() && other.lease_id() == reported.lease_id();
-    // An open with access only to attributes may hold any oplock or lease beside other opens, because its
-    // client caches no data.
+    // Write caching causes a conflict only if both opens can access the file's data. An open with access only
+    // to attributes caches no data, whatever oplock or lease it holds.
     let both_reach_data =
         reported.granted_access.breaks(other.oplock) && other.granted_access.breaks(reported.oplock);
     let caches_writes = |open: &OpenDescription| open.oplock.caching().has_write_caching();

@@ -16,8 +16,8 @@ use crate::state::{
 };
 
 impl FileState {
-    /// Carries this state over to an updated description. Clears `is_stale` if the open no longer caches
-    /// reads.
+    /// Returns the file state to keep when an open's description is replaced with `open`. It is unchanged,
+    /// except that `is_stale` is cleared if the client no longer caches reads.
     pub(super) fn kept_for(self, open: &OpenDescription) -> Self {
         Self { is_stale: self.is_stale && open.oplock.caching().has_read_caching(), ..self }
     }
@@ -43,10 +43,11 @@ enum Relation {
     /// or it used to serve this open. The second case occurs if a killed process's last request is committed
     /// after its opens are disconnected.
     SameClient,
-    /// The open belongs to another client, but the process's SMB server knows it, and has already decided
-    /// whether to break its oplock or lease.
+    /// The open belongs to another client, but is visible to the SMB server that makes the change. That
+    /// server has already decided whether to break the open's oplock or lease.
     Known,
-    /// The open is an orphan, or belongs to a separate SMB server.
+    /// The SMB server that makes the change cannot see the open, which is an orphan or belongs to a separate
+    /// server.
     Unknown,
 }
 
@@ -95,14 +96,16 @@ impl State {
         Outcome::Updated
     }
 
-    /// Whether these opens may be marked as dirty without waiting for a quorum to sync the log entry.
+    /// Whether all these opens use relaxed durability (false if there are none). If so, they may be marked as
+    /// dirty without waiting for a quorum to sync the log entry.
     #[must_use]
     pub fn are_relaxed(&self, opens: &[DurableFileId]) -> bool {
         !opens.is_empty() && opens.iter().all(|id| self.open(*id).is_some_and(is_relaxed))
     }
 
-    /// Marks every relaxed open as dirty, because the entry that marked it may have been lost. Disconnected
-    /// opens are included, because the entry with their reclaim may have been lost too.
+    /// Marks every open with relaxed durability as dirty. Called when the log may have lost entries, any of
+    /// which could have marked an open as dirty. Disconnected opens are included, because the lost entries
+    /// may also contain their reclaim.
     pub(crate) fn assume_lost_dirty_marks(&mut self) {
         let relaxed = self.opens().filter(|open| is_relaxed(open));
         for id in Vec::from_iter(relaxed.map(|open| open.description.durable_file_id)) {
@@ -110,8 +113,8 @@ impl State {
         }
     }
 
-    /// The opens of a file, each with its relation to the changing process. That process belongs to `owner`,
-    /// and serves the opens `own`.
+    /// Returns each open of `file`, with its relation to the process that is changing the file. `owner` is
+    /// the SMB server of that process, and `own` lists the opens that the process serves.
     fn relations(
         &self,
         owner: Owner,

@@ -5,7 +5,8 @@ use super::*;
 const TABLE: Table = Table::new(1);
 const OTHER: Table = Table::new(2);
 
-/// The environment variable with the directory for a child process, which runs this test binary again.
+/// The environment variable that passes the data directory to a child process. The child is another run of
+/// this test binary.
 const CHILD_DIR: &str = "HOLDFAST_TEST_APPLIED_DIR";
 
 /// The environment variable that overrides the number of the child's first checkpoint.
@@ -21,7 +22,7 @@ fn open(dir: &Path) -> (AppliedStore, Option<Applied>) {
     (store, applied)
 }
 
-/// The state of checkpoint `n`.
+/// Generates the test data for checkpoint number `n`.
 fn state_after(n: u64) -> Applied {
     let small = (0..20).map(|key| record(TABLE, key, &n.to_be_bytes()));
     let large = (n..2 * n).map(|key| record(OTHER, key, &[n as u8; 1500]));
@@ -67,7 +68,7 @@ fn a_lost_or_foreign_record_is_noticed() {
         |tree| drop(tree.remove(TABLE.key(&3_u64.to_be_bytes()))),
         |tree| drop(tree.insert(TABLE.key(&999_u64.to_be_bytes()), b"foreign")),
         |tree| {
-            // A valid value, but under the key of another one.
+            // Copy an intact value to the key of a different record.
             let other = tree.get(TABLE.key(&4_u64.to_be_bytes())).expect("readable").expect("there");
             drop(tree.insert(TABLE.key(&5_u64.to_be_bytes()), other));
         },
@@ -83,8 +84,8 @@ fn a_lost_or_foreign_record_is_noticed() {
     }
 }
 
-/// sled rolls back if it finds damage, so the result may be an empty state. The node notices that later if
-/// its log has been purged.
+/// A damaged checkpoint must never load as a wrong state. It may load as empty, however, because sled rolls
+/// back when it finds damage. A real node would notice that loss later if its log had been purged.
 #[test]
 fn a_damaged_byte_leads_to_no_other_state() {
     // The distance between damaged bytes. It is a prime, so that the damage hits different parts of the
@@ -110,8 +111,8 @@ fn a_damaged_byte_leads_to_no_other_state() {
     assert!(damaged > 0, "none of the bytes counts");
 }
 
-/// Not a test: [`sigkill_leaves_an_earlier_state`] and [`a_full_disk_is_an_error`] run it in a process of its
-/// own.
+/// This is a helper, not a test. [`sigkill_leaves_an_earlier_state`] and [`a_full_disk_is_an_error`] run it
+/// as a child process, which writes checkpoints until it fails or is killed.
 #[test]
 #[ignore = "run by other tests"]
 fn child_that_writes_until_it_cannot() {

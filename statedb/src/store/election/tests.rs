@@ -12,7 +12,7 @@ fn vote(term: u64) -> Vote {
     Vote { term, committed: false, voted_for: 3 }
 }
 
-/// A log that has some entries, and the vote of this term.
+/// Returns the state of a non-empty log whose newest vote is in `term`.
 fn log(term: u64) -> LogState {
     let last = Some(LogId { term: 1, index: 9 });
     LogState { vote: Some(vote(term)), last, ..LogState::default() }
@@ -32,7 +32,8 @@ fn a_killed_process_has_forgotten_nothing() {
     store.peer_started(2, start(5)).expect("written");
     store.peer_started(2, start(4)).expect("written");
     drop(store);
-    // The process was killed before the vote reached the log.
+    // Reopen with a log that is still at term 4, as if the process had been killed before the new vote
+    // reached the log.
     let store = open(dir.path(), BOOT, &log(4)).expect("opens");
     assert_eq!((store.vote(), store.forgotten()), (Some(vote(7)), LostState::Nothing));
     assert_eq!((store.start(), store.start_of(2), store.start_of(3)), (start(2), start(5), Start::default()));
@@ -43,7 +44,7 @@ fn after_a_crash_of_the_machine_votes_are_given_beyond_every_lost_one() {
     let dir = tempfile::tempdir().expect("a directory");
     let store = open(dir.path(), BOOT, &log(4)).expect("opens");
     let synced = std::fs::read(dir.path().join("vote")).expect("readable");
-    // Vote in more terms than one reservation covers.
+    // Vote in so many terms that the store has to reserve new terms several times.
     let lost: Vec<_> = (5..5 + 3 * TERMS_AHEAD).map(vote).collect();
     for vote in &lost {
         store.save_vote(*vote).expect("written");

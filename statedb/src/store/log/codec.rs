@@ -1,9 +1,9 @@
 //! The encodings of positions, votes and payloads in the write-ahead log.
 //!
 //! Every encoding begins with its own tag letter and contains a crc32, and no length is used before it is
-//! checked. So a damaged byte fails a checksum or tag check before anything past the end of the file is read,
-//! even if the damage changes the type of a record. Only an incomplete record ends too early. `log.rs`
-//! explains why that matters.
+//! checked. A damaged byte therefore fails a checksum or tag check before the decoder reaches the end of the
+//! file, even if the damage changes the type of a record. So an unexpected end of file always means an
+//! incomplete write, and never damage. `log.rs` explains why that matters.
 
 use std::io;
 use std::sync::Arc;
@@ -60,8 +60,8 @@ fn encode_checked<W: io::Write>(mut writer: W, letter: u8, fields: &[&[u8]]) -> 
     Ok(len + checksum.len())
 }
 
-/// Reads `N` bytes of fields between their letter and their crc32. The letter is checked before anything
-/// after it is read.
+/// Reads a value that `encode_checked` wrote: a tag letter, `N` bytes of fields and a crc32. Returns the
+/// fields. The tag is checked before anything else is read.
 fn decode_checked<const N: usize, R: io::Read>(mut reader: R, letter: u8) -> io::Result<[u8; N]> {
     let mut found = [0];
     reader.read_exact(&mut found)?;
@@ -88,7 +88,7 @@ fn invalid(what: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
 
-/// A fixed-width field of a decoded value.
+/// Reads the little-endian `u64` at `offset`.
 fn u64_at(fields: &[u8], offset: usize) -> u64 {
     u64::from_le_bytes(fields[offset..offset + 8].try_into().expect("the slice has eight bytes"))
 }
@@ -144,8 +144,10 @@ impl Encode for Payload {
     /// Writes the length and a crc32 of the length, followed by the payload in a [`format`](mod@format)
     /// frame.
     ///
-    /// The length and its crc32 take eight bytes, like the checksum that `raft-log` adds to every record. So
-    /// if a damaged record is wrongly decoded as having a payload, this check fails before EOF is reached.
+    /// The length and its crc32 take eight bytes, the same as the checksum that `raft-log` appends to every
+    /// record. If damage makes a record without a payload appear to have one, there are thus still eight
+    /// bytes to read. The decoder then reports a bad crc32 instead of EOF, which would be mistaken for an
+    /// incomplete write.
     fn encode<W: io::Write>(&self, mut writer: W) -> io::Result<usize> {
         let framed = format::seal(Kind::LogEntry, &[], &self.0);
         let len = u32::try_from(framed.len()).map_err(|_| invalid(format!("{} bytes", framed.len())))?;

@@ -13,7 +13,8 @@ const SMALL_CHUNK: usize = 512;
 /// How long a test waits for the disk at most.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The environment variable with the directory for a child process, which runs this test binary again.
+/// The environment variable that passes the log directory to a child process. The child is another run of
+/// this test binary.
 const CHILD_DIR: &str = "HOLDFAST_TEST_LOG_DIR";
 
 fn entry(term: u64, index: u64) -> Entry {
@@ -45,7 +46,7 @@ fn indexes(log: &LogStore) -> Vec<u64> {
     entries.iter().map(|entry| entry.position.index).collect()
 }
 
-/// A log with every type of record in several chunks.
+/// Writes a log that spans several chunks and contains every type of record.
 fn write_varied_log(dir: &Path) {
     let log = LogStore::open_with_chunk_size(dir, SMALL_CHUNK).expect("opens");
     let vote = Vote { term: 1, committed: false, voted_for: 2 };
@@ -146,7 +147,7 @@ fn a_missing_file_is_noticed_unless_it_is_the_newest() {
 
 #[test]
 fn a_torn_tail_is_cut_off_and_the_rest_kept() {
-    // A crash in the middle of the last write leaves any number of its bytes, or zeros in their place.
+    // A crash during the last write can leave any prefix of the record, or zeros in its place. Try each case.
     let dir = tempfile::tempdir().expect("a directory");
     write_varied_log(dir.path());
     let sound_len =
@@ -214,8 +215,9 @@ fn entries_that_nobody_waits_for_share_a_sync_until_somebody_waits() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let log = LogStore::open(dir.path()).expect("opened");
     append(&log, [entry(1, 0)]).expect("appended");
-    // The sync thread is now pausing between two syncs, or is about to. Each callback reports how many
-    // entries have been appended so far. Callbacks that report the same number are counted as one sync.
+    // The sync thread is now in its pause between two syncs, or about to enter it. To estimate the number of
+    // syncs, each callback reports how many entries had been appended when it ran. Callbacks that report the
+    // same number are assumed to belong to the same sync.
     let appended = Arc::new(AtomicUsize::new(0));
     let (synced, found) = mpsc::channel();
     for index in 1..=100 {
@@ -283,8 +285,9 @@ fn a_purge_beyond_the_end_leaves_nothing_of_an_earlier_term() {
     assert_eq!(indexes(&log), [8]);
 }
 
-/// Not a test: [`sigkill_loses_nothing_that_was_acknowledged`] and
-/// [`a_full_disk_is_an_error_and_stops_the_log`] run it in a process of its own.
+/// This is a helper, not a test. [`sigkill_loses_nothing_that_was_acknowledged`] and
+/// [`a_full_disk_is_an_error_and_stops_the_log`] run it as a child process, which appends entries until it
+/// fails or is killed.
 #[test]
 #[ignore = "run by other tests"]
 fn child_that_appends_until_it_cannot() {
@@ -318,7 +321,8 @@ fn child_that_appends_until_it_cannot() {
     }
 }
 
-/// Starts the child on `dir`. Its files are limited to `blocks` of 512 or 1024 bytes, depending on the shell.
+/// Starts a child process that appends to the log in `dir`. If given, `blocks` limits the size of its files,
+/// in units of 512 or 1024 bytes, depending on the shell.
 fn start_child(dir: &Path, blocks: Option<u32>) -> Child {
     let limit = blocks.map_or(String::new(), |blocks| format!("trap '' XFSZ; ulimit -f {blocks};"));
     let test = "store::log::tests::child_that_appends_until_it_cannot";

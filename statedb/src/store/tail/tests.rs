@@ -72,8 +72,8 @@ fn changes(choices: &[(u8, u8)]) -> Vec<Change> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 50, ..ProptestConfig::default() })]
 
-    /// The process is killed when only some of the changes have reached its log. The tail may begin at any
-    /// change up to that point.
+    /// Simulates a process that is killed when only some of its changes have reached the log. The tail starts
+    /// at or before the first missing change, so restoring from it must yield the complete log.
     #[test]
     fn a_tail_restores_the_log(choices in prop::collection::vec(any::<(u8, u8)>(), 1..60), cut: (u8, u8)) {
         let changes = changes(&choices);
@@ -135,7 +135,7 @@ fn only_a_complete_tail_of_the_same_process_counts() {
     for other in [Writer { boot: 2, ..WRITER }, Writer { nonce: 9, ..WRITER }] {
         assert!(!left.restore(other, &log).expect("readable"), "{other:?}");
     }
-    // The process was killed while it wrote the last change.
+    // Cut off the last byte of the tail, as if the process had been killed while writing the last change.
     let path = dir.path().join(FILES[1]);
     let written = fs::read(&path).expect("readable");
     fs::write(&path, &written[..written.len() - 1]).expect("writable");

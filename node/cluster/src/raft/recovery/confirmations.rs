@@ -68,7 +68,8 @@ impl Confirmations {
             if is_recovering { None } else { self.proposals.as_leader(Command::Barrier).await.ok() };
         let last = self.store.last_position();
         if committed.is_none() {
-            // Sync before reporting `last`: the peer may wait for a candidate that has this entry.
+            // Sync the log before reporting `last` as our newest entry. The peer will refuse candidates that
+            // lack this entry, so we must not lose it in a crash.
             self.store.sync_log().await.map_err(|error| Status::internal(error.to_string()))?;
         }
         Ok(pb::ConfirmResponse {

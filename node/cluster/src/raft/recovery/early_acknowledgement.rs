@@ -46,7 +46,8 @@ impl EarlyAcknowledgement {
             if let Err(error) = self.voting.write(|store| store.acknowledge_early(true)).await {
                 break warn!(%error, "failed to enable early acknowledgement; entries wait for the disk");
             }
-            // Also check the flag on disk, because appending a membership entry clears it.
+            // Keep early acknowledgement on only while the election store records it as on. The log storage
+            // clears that record when it appends a membership entry.
             while self.can_be_early() && self.voting.store().acknowledges_early() {
                 self.store.acknowledgements.set_early(true);
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -56,7 +57,8 @@ impl EarlyAcknowledgement {
                 break warn!(%error, "failed to sync the log");
             }
         }
-        // Entries wait for the disk from now on. If the log has failed, `Health::failed` reports the cause.
+        // After an error, early acknowledgement stays off for good. Keep this task alive, so that
+        // `Health::failed` can report the real cause if the log has failed.
         std::future::pending().await
     }
 
@@ -71,7 +73,7 @@ impl EarlyAcknowledgement {
         }
     }
 
-    /// Whether any entry could be acknowledged early.
+    /// Whether the conditions for acknowledging entries before they are synced currently hold.
     fn can_be_early(&self) -> bool {
         self.store.acknowledgements.has_tail()
             && !self.store.status.has_persistent()

@@ -64,7 +64,8 @@ impl Elections {
         let response = if may_elect && self.liveness.may_vote(vote.leader_id.term) {
             self.openraft.vote(vote_request(vote, last)).await.map_err(stopped)?
         } else {
-            // A node that must not vote refuses, and does not change its own vote.
+            // This node may not vote for the candidate, so refuse without calling openraft. Our own vote and
+            // term stay unchanged.
             VoteResponse::<TypeConfig>::new(self.watched.vote(), None, false)
         };
         Ok(pb::VoteResponse {
@@ -101,7 +102,9 @@ impl Elections {
         }
     }
 
-    /// If no up-to-date candidate is elected in time, lets this node vote for older logs too. Never returns.
+    /// Ends an election deadlock after a crash. A recovered node votes only for candidates that have the
+    /// newest entry reported by its peers. If no such candidate is elected within `EXCLUDE_AFTER`, this task
+    /// lifts the restriction. Never returns.
     pub(in crate::raft) async fn end_stalled_elections(self: Arc<Self>) {
         let mut since = Instant::now();
         loop {

@@ -60,8 +60,8 @@ impl Formation {
             && self.watched.status().last_log_index.is_none_or(|index| index == 0)
     }
 
-    /// Tells the forming node whether this node is new. Once all nodes are known to be new, this node may
-    /// vote.
+    /// Responds to the node that is trying to form a cluster, and tells it whether this node is new. If the
+    /// request says that all nodes are new, this node also becomes eligible to vote.
     pub(in crate::raft) async fn respond_to_form(
         &self,
         request: pb::FormRequest,
@@ -94,7 +94,7 @@ impl Formation {
                         tokio::time::timeout(FIRST_LEADER_TIMEOUT, self.watched.until_leader(|_| true)).await;
                     continue;
                 }
-                // The wait may take days, so a reason is logged only when it changes.
+                // Waiting for the other nodes may take days, so log the reason only when it changes.
                 Err(why) if why != logged => {
                     info!(why, "waiting for all nodes of a new cluster");
                     logged = why;

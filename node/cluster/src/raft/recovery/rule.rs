@@ -32,8 +32,9 @@ use std::time::Duration;
 
 use super::{LogId, LostState};
 
-/// How long a quorum waits for an unreachable peer, or for an up-to-date candidate. The value is the default
-/// timeout of a durable open: most clients have stopped reconnecting by then.
+/// How long recovery waits for an unreachable peer, or for a candidate with the newest log, before it
+/// continues without them. The value equals the default timeout of a durable handle, after which most clients
+/// have stopped trying to reconnect.
 pub(crate) const EXCLUDE_AFTER: Duration = Duration::from_secs(60);
 
 /// The state of the recovering node itself.
@@ -65,7 +66,8 @@ pub(crate) enum Response {
         /// Whether the peer must be rebuilt by a leader before it can vote.
         needs_leader: bool,
     },
-    /// No response. `by_all` is false if the heartbeats show that some node reaches the peer.
+    /// The peer did not respond. `by_all` is true if, according to the heartbeats, no other node can reach it
+    /// either.
     Unreachable { by_all: bool },
 }
 
@@ -74,12 +76,14 @@ pub(crate) enum Response {
 pub(crate) enum Decision {
     /// The round is inconclusive, and must be retried.
     Wait,
-    /// The round is valid, but a second round must confirm it.
+    /// The responses would allow the node to resume, but a second round must confirm that no peer has
+    /// restarted meanwhile.
     Confirm,
     /// Install a snapshot of `leader`, if [`check_snapshot`] accepts it, and participate.
     Rebuild { leader: u64, barrier: LogId },
-    /// Resume without a leader: exclude the peers in `exclude`, skip all reserved terms, and from then on
-    /// refuse candidates whose log ends before `oldest_log` (see [`Own::oldest_log`]).
+    /// Resume without a leader. The node gives up on the peers in `exclude`, and skips all terms in which it
+    /// may have voted. From then on it refuses candidates whose log ends before `oldest_log` (see
+    /// [`Own::oldest_log`]).
     Resume { exclude: Vec<u64>, oldest_log: Option<LogId> },
 }
 
@@ -119,8 +123,9 @@ impl Recovery {
         let mut may_exclude_all = true;
         for (&peer, response) in round {
             match *response {
-                // This node has applied entries that the cluster has since discarded. Wait until a barrier is
-                // beyond them; each retry commits another barrier.
+                // The barrier is not beyond our applied index, so this node has applied entries that the
+                // cluster has since discarded. Retry until the leader's log has grown past them, which it
+                // will because each retry commits another barrier.
                 Response::Barrier(barrier) if applied >= Some(barrier.index) => return Decision::Wait,
                 Response::Barrier(barrier) => return Decision::Rebuild { leader: peer, barrier },
                 Response::Report { start, last, leads, needs_leader } => {
@@ -138,8 +143,9 @@ impl Recovery {
         if own.forgotten != LostState::NewestEntries {
             return Decision::Wait;
         }
-        // An excluded peer needs a leader to rebuild it. So no peer is excluded unless a quorum can elect a
-        // leader without it.
+        // Run the timer for excluding unreachable peers only while the remaining nodes can elect a leader,
+        // because an excluded peer needs a leader to rebuild it. Restart the timer whenever the set of
+        // unreachable peers changes.
         if !form_quorum(voters, round.len()) {
             self.unreachable = None;
         } else if self.unreachable.as_ref().is_none_or(|known| known.peers != unreachable) {
@@ -164,9 +170,10 @@ fn form_quorum(voters: usize, peers: usize) -> bool {
     voters >= peers.div_ceil(2)
 }
 
-/// Whether `peer` may be excluded. If a third node still reaches the peer, this node may exclude it only if
-/// this node has the lower id, so that the two cannot exclude each other. If not all nodes vote, no peer is
-/// excluded: the peer may have been a quorum by itself, and may have synced its commits.
+/// Whether recovery may continue without the unreachable `peer`. If only the link between the two nodes is
+/// broken, just the node with the lower id may exclude the other, so that they cannot exclude each other. No
+/// peer is excluded while the set of voters is reduced, because the peer may have been the sole voter and
+/// have the only copy of committed, synced entries.
 fn may_exclude(own: &Own, peer: u64, is_unreachable_by_all: bool) -> bool {
     !own.knows_fewer_voters && (is_unreachable_by_all || own.id < peer)
 }
@@ -191,7 +198,7 @@ pub(crate) enum Unusable {
     Diverged,
 }
 
-/// Checks a snapshot that ends with the entry `last`.
+/// Checks whether the leader's snapshot, which ends with the entry `last`, can be used to rebuild this node.
 pub(crate) fn check_snapshot(
     last: Option<LogId>,
     barrier: LogId,
@@ -218,12 +225,14 @@ pub(crate) enum Peer {
     },
 }
 
-/// Detects that no up-to-date candidate is electable: the node with the newest log may have died or been
-/// excluded. Returns the peers to exclude if the stall lasts for [`EXCLUDE_AFTER`]. This node then votes for
-/// older logs too.
+/// Checks whether elections may be stalled because this node insists on a newer log than its own. The node
+/// that had the newer log may have died or been excluded. Returns `None` if the requirement is to stay.
+/// Otherwise returns the unreachable peers, which the caller excludes before it drops the requirement if the
+/// stall lasts for [`EXCLUDE_AFTER`].
 pub(crate) fn stalled_election(own: &Own, peers: &BTreeMap<u64, Peer>) -> Option<Vec<u64>> {
     let voters = peers.values().filter(|peer| **peer == Peer::Voting).count();
-    // Without a quorum, exclude no peer: the unreachable peers may have a leader, or be needed to elect one.
+    // Report no stall if this node's own log is new enough. Also report none if the reachable voters form no
+    // quorum, because the unreachable peers may then have a leader, or be needed to elect one.
     if !form_quorum(voters, peers.len()) || may_elect(own, own.last) {
         return None;
     }
@@ -237,21 +246,24 @@ pub(crate) fn stalled_election(own: &Own, peers: &BTreeMap<u64, Peer>) -> Option
 /// What a peer remembers of this node.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Recalled {
-    /// Whether the peer knows a start of this node that is missing from this data directory.
+    /// Whether the peer has seen a later start of this node than the data directory records, which means that
+    /// the directory is stale.
     pub(crate) knows_later_start: bool,
     /// The index of the newest committed entry that this node has acknowledged to the peer.
     pub(crate) acknowledged: Option<u64>,
-    /// Whether this node has excluded the peer, or knows a later start of the peer than the peer reports.
+    /// Whether the peer's own data is stale, either because this node has excluded the peer during a
+    /// recovery, or because it has seen a later start of the peer than the peer reports.
     pub(crate) is_excluded: bool,
 }
 
 /// Whether the data directory is stale, so that a leader must rebuild the node. Raft's log ends at
 /// `last_index`.
 pub(crate) fn is_stale(own: &Own, last_index: Option<u64>, recalled: &Recalled) -> bool {
-    // Ignore what an excluded peer remembers: the cluster may have discarded those entries.
+    // If the peer was excluded, ignore which entries it says we acknowledged, because the cluster may have
+    // discarded them since.
     let acknowledged = recalled.acknowledged.filter(|_| !recalled.is_excluded);
-    // Entries that a crash has lost do not make the directory stale. They are expected to be missing until
-    // the log catches up.
+    // A missing entry does not prove that the directory is stale if the node already knows that it lost the
+    // entry in a crash. Such entries stay missing until the log has caught up.
     let is_known_loss = |index| {
         own.forgotten == LostState::NewestEntries
             || (own.last < own.oldest_log && own.oldest_log.is_some_and(|oldest| index <= oldest.index))

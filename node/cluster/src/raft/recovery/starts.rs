@@ -20,7 +20,8 @@ use crate::raft::watched::Watched;
 const RECALL_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Exchanges start numbers with the peers.
+/// Exchanges start numbers with the peers. A start number identifies one run of a sidecar, so a peer that
+/// knows a later number than ours reveals that our data directory is stale.
 pub(in crate::raft) struct Starts {
     watched: Watched,
     applied: Arc<AppliedState>,
@@ -96,7 +97,8 @@ impl Starts {
         true
     }
 
-    /// Tells a peer what this node remembers of it. `known_start` is the peer's view of this node's start.
+    /// Tells a peer which of its starts and acknowledgements this node has seen. `known_start` is the newest
+    /// start number that the peer knows for this node.
     pub(in crate::raft) async fn respond_to_recall(
         &self,
         peer: u64,
@@ -104,8 +106,9 @@ impl Starts {
     ) -> Result<pb::RecallResponse, Status> {
         let store = self.voting.store();
         let start = store.start();
-        // The peer will store this node's start number, unless it knows a later one. Record that on disk
-        // before responding, so that the number is never reused.
+        // The peer will store the start number in our response, unless it knows a later one. Before
+        // responding, record on disk that the number has been given out, so that a later start never reuses
+        // it.
         if store.is_start_untold() && !start.is_superseded_by(known_start) {
             let told = self.voting.write(ElectionStore::tell_start).await;
             told.map_err(|error| Status::internal(error.to_string()))?;

@@ -19,8 +19,9 @@ pub(super) enum Fault {
     Flap { links: Vec<(u64, u64)>, times: u64, every_ms: u64 },
     /// Processes are killed, and start again later.
     Kill { nodes: Vec<u64>, data: Data, for_ms: u64 },
-    /// Processes are stopped cleanly, one after the other, and start again later in any order. The node in
-    /// `loses_power`, if any, then loses power, and may be the only voter at that time.
+    /// Processes are shut down cleanly, one after the other, and restart later in any order. After the
+    /// shutdowns, the node named in `loses_power` (if any) suffers a power failure, possibly while it is the
+    /// only voter.
     ShutDown { nodes: Vec<u64>, every_ms: u64, loses_power: Option<u64> },
     /// Machines lose power, and with it what they have not synced.
     LosePower { nodes: Vec<u64>, for_ms: u64 },
@@ -39,7 +40,7 @@ pub(super) enum Fault {
     HungDisk { node: u64, for_ms: u64 },
     /// Disks refuse to write. The processes end, and are started again and again.
     FailingDisks { nodes: Vec<u64>, failure: DiskFailure, for_ms: u64 },
-    /// The time of day of a node is set.
+    /// A node's wall clock is set so that it is off by `wrong_s` seconds.
     SetClock { node: u64, wrong_s: i64 },
     /// Nothing happens for a while.
     None,
@@ -76,7 +77,8 @@ impl Fault {
     /// they exclude it.
     const AWAY_FOR_MS: u64 = 80_000;
 
-    /// The maximum duration of the other faults. Faults that take long to detect may last twice as long.
+    /// The maximum duration of a randomly chosen fault. Faults that take long to detect may last twice as
+    /// long.
     const FOR_MAX_MS: u64 = 4000;
 
     /// One in this many faults is [`Self::ShutDown`].

@@ -30,12 +30,13 @@ pub(in crate::simulation) const SLOW_ELECTION_SEED: u64 = GRAY_SEEDS.start - 1;
 /// The longest sync in `run_slow_election`: four times the `disk_sync_max` of the `fast` profile.
 const SLOW_SYNC_MAX_MS: u64 = 400;
 
-/// How long `holdfast status` may take to notice a gray fault, in addition to the cluster's timeout. This
-/// covers the pause between two canaries, the second by which `stalled_after` exceeds the timeout, and a
-/// margin for messages and slow clocks.
+/// How long `holdfast status` may take to notice a gray fault, in addition to `node_down_after`. This allows
+/// for the interval between two test commits (canaries), for the extra second before a commit counts as
+/// stalled, and for message delays and slow clocks.
 const NOTICED_WITHIN_MS: u64 = 2400;
 
-/// For how long the verdicts are watched, and how often.
+/// For how long, and at what interval, the simulator polls the nodes to see whether any of them claims that
+/// the cluster can survive a failure.
 const WATCHED_FOR_MS: u64 = 2000;
 const WATCH_INTERVAL_MS: u64 = 10;
 
@@ -52,7 +53,8 @@ const FOR_MS: u64 = 100_000;
 /// A kind of gray fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Gray {
-    /// No fault. This is the control case, in which the verdict must report that a node may fail.
+    /// No fault. In this control case, the status must report that the cluster can survive the failure of a
+    /// node.
     None,
     LeaderSendsNoLargePackets,
     LeaderGetsNoLargePackets,
@@ -115,9 +117,10 @@ impl World {
         self.end(kinds.len() as u64)
     }
 
-    /// Kills the leader while all disks are slow. The election may wait until the new leader's first entry is
-    /// synced, but must not wait until votes are synced. Even so it outlasts the service leases, so the
-    /// surviving nodes need interim leases.
+    /// Kills the leader while the other nodes' disks are slow, and checks that a new leader commits an entry
+    /// in time. The time limit allows for syncing that entry, but not for syncing the votes as well. The
+    /// election still takes longer than a service lease, so the surviving nodes must extend each other's
+    /// leases (interim leases).
     pub(super) fn run_slow_election(&mut self) -> Result<Summary, Violation> {
         self.begin()?;
         self.run_for(ACKNOWLEDGED_EARLY_AFTER_MS)?;
@@ -181,8 +184,8 @@ impl World {
         (0..millis).try_for_each(|_| self.step(false))
     }
 
-    /// Runs until a node says that one more node may fail, and returns that node. Returns `None` if no node
-    /// does.
+    /// Runs until some node reports that the cluster can survive a node failure, and returns the reporting
+    /// node. Returns `None` if that does not happen within `WATCHED_FOR_MS`.
     fn until_green(&mut self) -> Result<Option<u64>, Violation> {
         for _ in 0..WATCHED_FOR_MS / WATCH_INTERVAL_MS {
             let is_green = |node: &&Node| self.failure_tolerance(node).is_some_and(|tolerance| tolerance > 0);

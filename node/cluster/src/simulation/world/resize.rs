@@ -16,13 +16,15 @@ use crate::simulation::clients::Violation;
 use crate::simulation::network;
 use crate::simulation::os::{Disk, Machine};
 
-/// The seeds that `cargo test` runs. All greater seeds change the membership, too.
+/// The seeds with membership changes that `cargo test` runs. Any seed above this range also simulates
+/// membership changes.
 pub(in crate::simulation) const RESIZE_SEEDS: Range<u64> = 2_000_000..2_000_001;
 
-/// How many nodes are added or removed. There are always three to five nodes.
+/// The number of membership changes in one run. Each adds or removes one node, and the cluster always has
+/// three to five nodes.
 const CHANGES: u64 = 4;
 
-/// How often the operator repeats a request.
+/// How often the simulator repeats its request to add or remove a node, until the change is complete.
 const REQUEST_INTERVAL_MS: u64 = 100;
 
 impl World {

@@ -52,7 +52,8 @@ impl EventService {
     async fn tell(&self, first: u64, is_smb_server: bool, responses: &Responses) -> Status {
         let say = async |told| {
             let response = pb::WatchResponse { now_ms: self.raft.read(State::now).0, response: Some(told) };
-            // The send fails only if the stream is closed, which ends `serve`.
+            // The send fails only if the caller has closed the stream. We can ignore that here, because
+            // `serve` notices it too and cancels this function.
             let _ = responses.send(Ok(response)).await;
         };
         let mut events = self.raft.applied.events().subscribe(first);

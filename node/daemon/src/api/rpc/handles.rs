@@ -33,8 +33,9 @@ use super::share_listing;
 /// Maximum message size in bytes: the largest command plus framing. A larger message ends the stream.
 const MESSAGE_LEN_MAX: usize = COMMAND_LEN_MAX + 64 * 1024;
 
-/// Capacity of the response queue of an SMB server. While the queue is full, completed requests keep their
-/// permits, so the sidecar eventually stops reading new requests.
+/// The maximum number of responses that are queued for an SMB server. While the queue is full, completed
+/// requests still count towards the limit of requests in flight, so the sidecar eventually stops reading new
+/// requests.
 const RESPONSES_LEN: usize = 256;
 
 /// The service for SMB servers. Cheap to clone.
@@ -66,7 +67,8 @@ impl HandleService {
             };
             let begun = match next {
                 Ok(Some(request)) => self.begin(request, &under_way, &responses).await,
-                // Half-close: the server sends no more requests, but still waits for responses.
+                // The SMB server has closed its sending side. Stop reading, but still answer the requests
+                // that are in progress.
                 Ok(None) => break,
                 Err(status) => Err(status),
             };
@@ -79,7 +81,8 @@ impl HandleService {
                 }
                 Ok(None) => {}
                 Err(status) => {
-                    // This ends the stream. Dropping `running` ends the requests in progress.
+                    // Sending an error status ends the gRPC stream. Returning then drops `running`, which
+                    // aborts the requests in progress.
                     let _ = responses.send(Err(status)).await;
                     return;
                 }
@@ -92,7 +95,8 @@ impl HandleService {
         }
     }
 
-    /// Waits for a permit, and admits the request. Returns `None` after refusing an invalid request.
+    /// Decodes a request, and waits until the limit on requests in flight allows it to start. If the request
+    /// is invalid, sends a refusal and returns `None`.
     ///
     /// # Errors
     ///
@@ -145,7 +149,8 @@ impl HandleService {
             Err(error @ RequestError::AnswerLost) => Err(Status::unavailable(error.to_string())),
             Err(RequestError::Ended | RequestError::ShuttingDown) => Err(self.point.gone()),
         };
-        // Free the request id before responding. Release the permit only after the response is queued.
+        // Free the request id first, because the SMB server may reuse it as soon as it has the response. Hold
+        // the permit (`room`) until the response is queued, so that a full queue holds back new requests.
         drop(entry);
         let _ = responses.send(said).await;
         drop(room);

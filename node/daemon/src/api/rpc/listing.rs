@@ -140,7 +140,7 @@ async fn list(
             // End the stream with an error, so that the caller does not mistake the listing for a complete
             // one.
             let why = format!("the listing is incomplete: it was not read for {read_within:?}");
-            // The caller may have disconnected.
+            // Ignore a failure to send, which only means that the caller has disconnected.
             let _ = messages.send(Err(Status::aborted(why))).await;
             return;
         };
@@ -150,7 +150,7 @@ async fn list(
     }
 }
 
-/// A copy of an open without its image, which is the largest part.
+/// Copies an open, but leaves out the saved Samba records (`image`), which account for most of its size.
 pub(super) fn without_image(open: &Open) -> Open {
     let mut open = open.clone();
     open.description.image = Arc::default();

@@ -33,8 +33,9 @@ use super::REQUEST_LEN_MAX;
 use super::listing::{Listings, READ_TIMEOUT, without_image};
 use crate::api::parts::Parts;
 
-/// Maximum number of events and of reclaim attempts that `holdfast handles explain` gets. The limit is needed
-/// because any client can cause events and attempts for any open.
+/// The maximum number of events, and likewise of reclaim attempts, that are returned to
+/// `holdfast handles explain`. Without a limit, any SMB client could inflate the response by repeatedly
+/// trying to reclaim the handle.
 const EXPLAINED_MAX: usize = 100;
 
 /// The service for operators.
@@ -70,8 +71,8 @@ impl OpsService {
         let Some(settings) = state.settings() else { return Vec::new() };
         let cluster = &self.parts.config.cluster;
         let here = Values {
-            // Values that the file omits are not compared, because their defaults may have changed since the
-            // cluster was created.
+            // For each setting that the configuration file omits, use the cluster's value so that no
+            // difference is reported. The built-in default may have changed since the cluster was created.
             timing: cluster.timing.or(settings.timing.into()),
             limits: cluster.limits.or(settings.limits.into()),
             observe: cluster.observe.unwrap_or(settings.mode == statedb::Mode::Observe).into(),
@@ -176,7 +177,7 @@ fn newest<T>(entries: Vec<T>) -> impl Iterator<Item = T> {
     entries.into_iter().skip(surplus)
 }
 
-/// A response that tells the audit log what was changed.
+/// Wraps `message` in a gRPC response, and attaches `changed`, which describes the change for the audit log.
 fn audited<T>(message: T, changed: String) -> Response<T> {
     let mut response = Response::new(message);
     response.extensions_mut().insert(Changed(changed));

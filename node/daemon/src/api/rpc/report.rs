@@ -80,7 +80,8 @@ impl Parts {
     /// Builds this node's report without blocking. `known_facts` is the version of the facts that the
     /// requester already has. The facts are omitted if that version is current, or is `None`.
     pub(crate) fn report(&self, known_facts: Option<u64>) -> NodeReport {
-        // Read the age before the facts, so that the facts are never older than the report claims.
+        // Get the age of our copy of `smb.conf` before getting the facts that are derived from it. If the
+        // file is reread in between, the facts are then newer than the report claims, which is harmless.
         let smb_conf_age = self.smbd.survey.input_age(Topic::SmbConf).unwrap_or_default();
         let (facts_version, facts) =
             self.smbd.survey.facts(|now| known_facts.is_some_and(|known| known != now));
@@ -215,8 +216,9 @@ impl Parts {
                 unknown.id
             ));
         }
-        // Without a cluster id, the listed nodes form a new cluster if none of them has any data. Removed
-        // nodes may have no data, so warn unless the list includes a majority of the current members.
+        // If no cluster id is configured and all listed nodes have empty data directories, they form a new
+        // cluster. That could happen with nodes that have since been removed, so warn unless the list
+        // includes a majority of the current members.
         let listed = cluster.nodes.iter().filter(|node| members.get(node.id).is_some()).count();
         (cluster.id.is_none() && listed <= members.regular().len() / 2).then(|| {
             format!(
@@ -237,8 +239,8 @@ impl Parts {
         })
     }
 
-    /// The opens of this node's `smbd` that are not durable. Their number includes the opens that have lost
-    /// their protection. Returns `None` if they are unknown.
+    /// Lists the non-durable opens of this node's `smbd`, or returns `None` if they cannot be determined. The
+    /// total in `number` also counts the opens that Holdfast has stopped protecting.
     pub(crate) async fn non_durable_opens(&self) -> Option<NonDurableOpens> {
         let service = Arc::clone(self.smb_service.get()?);
         let search = ONE_SEARCH_AT_A_TIME.acquire().await;
@@ -252,7 +254,8 @@ impl Parts {
     }
 }
 
-/// The first [`FINDINGS_MAX`] findings of each kind and cost.
+/// Keeps the first [`FINDINGS_MAX`] findings for each combination of id and severity, and replaces the rest
+/// with one finding that refers to the log.
 fn bounded(mut findings: Vec<Finding>) -> Vec<Finding> {
     let mut counts = BTreeMap::<_, usize>::new();
     findings.retain_mut(|finding| {

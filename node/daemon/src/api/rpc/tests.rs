@@ -327,7 +327,8 @@ async fn a_server_attaches_again_and_keeps_its_incarnation() {
     server.grant(1).await;
     let SmbServer { incarnation, ref mut client, .. } = server;
 
-    // The old stream is still open, as if only the server had noticed the disconnect.
+    // Attach again while the old stream is still open. This simulates a disconnect that the SMB server has
+    // noticed, but the sidecar has not.
     let (again, stream) = attach(client, 1).await.expect("it is the same");
     assert_eq!(again, incarnation);
     while let Ok(Some(event)) = within(server.stream.message()).await {
@@ -343,8 +344,8 @@ async fn a_server_attaches_again_and_keeps_its_incarnation() {
     drop(stream);
 }
 
-/// The sidecar may have extended the service lease just before its restart, so the SMB server may still be
-/// serving clients.
+/// A restarted sidecar that loses the connection to its SMB server must wait before declaring it down. The
+/// server may still be serving clients under a lease that was extended just before the restart.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_that_is_lost_right_after_a_restart_is_not_declared_down_at_once() {
     let sidecar = Sidecar::start(Limits::DEFAULT).await;
@@ -356,7 +357,8 @@ async fn a_server_that_is_lost_right_after_a_restart_is_not_declared_down_at_onc
     let stream = restarted.attach(Instance([1; 16]), None).expect("the place is free");
     wait::until!(restarted.attached(server.incarnation).is_ok(), "the attach");
     drop(stream);
-    // This wait is much longer than it takes to declare a node down, and much shorter than a service lease.
+    // Wait long enough that a premature `NodeDown` would have been committed, but not so long that the
+    // service lease expires.
     wait::let_pass("the time of a declaration", Duration::from_millis(20 * TIMING.heartbeat_interval_ms))
         .await;
     assert!(sidecar.raft.read(|state| state.is_up(server.owner)));
@@ -435,7 +437,7 @@ async fn a_listing_reads_opens_when_the_caller_needs_them() {
     assert_eq!(ids.collect::<Vec<_>>(), expected[10..15]);
     assert!(within(messages.recv()).await.is_none());
 
-    // Viewers cannot keep an operator from listing the opens.
+    // Let viewers start as many listings as they can, and check that an operator can still start one.
     let of_viewers: Vec<_> =
         std::iter::repeat_with(|| listings.begin(true, all())).map_while(Result::ok).collect();
     assert!(!of_viewers.is_empty());
@@ -453,8 +455,8 @@ async fn a_listing_reads_opens_when_the_caller_needs_them() {
     assert_eq!(error.code(), tonic::Code::Aborted);
 }
 
-/// This case is realistic: a database application can hold thousands of byte-range locks in each of its
-/// files.
+/// Lists opens that each hold the maximum number of byte-range locks. This is realistic, because a database
+/// application can hold thousands of locks in each of its files.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn opens_with_many_locks_are_listed_in_messages_that_clients_accept() {
     const OPENS: u64 = 12;

@@ -14,8 +14,9 @@ use support::error_chain::chain;
 use support::health_warning::{Kind, Topic, finding};
 use support::survey::Found;
 
-/// Machine passwords are compared by when and where they were set. Unlike a hash, this gives an attacker
-/// nothing to test guesses against, and it shows which node has the newer password.
+/// Describes how the nodes compare their machine passwords. They exchange only when and where each password
+/// was set. Unlike a hash, this does not help an attacker to guess the password, and it shows which node has
+/// the newer password.
 const MACHINE_PASSWORD: Kind = Kind {
     topic: Topic::Winbindd,
     what: "the machine password of",
@@ -37,7 +38,8 @@ const ADMINISTRATOR: u32 = 500;
 
 pub(super) struct Member {
     tools: Tools,
-    /// With DFS, each server may have a name and a machine account of its own.
+    /// Whether DFS directs the clients to the nodes. If so, each server may have its own name and machine
+    /// account.
     has_dfs: bool,
     /// The cached SID of the domain. It is read again after winbindd has failed, because the machine may have
     /// joined another domain.
@@ -156,8 +158,8 @@ fn logon(tools: &Tools) -> Option<Finding> {
     Some(finding(cost, text))
 }
 
-/// Checks that NSS can resolve an account that winbindd knows by `uid` or `gid`. If it cannot, returns the
-/// value for `Proof.faults` and a message.
+/// Checks that NSS can resolve a `uid` or `gid` that winbindd has returned. On failure, returns a fault count
+/// and a message. The count is 1 if logons would fail, and 0 if the check itself could not run.
 ///
 /// Nothing is checked if both ids are `None`, as they are while winbindd is failing.
 fn nss_problem(uid: Option<u32>, gid: Option<u32>) -> Option<(u32, String)> {

@@ -72,8 +72,8 @@ pub(super) fn start(samba: &SambaConfig, shares: &Arc<Shares>, context: &Context
         if matches!(users, Users::Missing) {
             findings.push(lack(Topic::Users, "no user can log on: add one with `smbpasswd -a`"));
         }
-        // An `include` may define shares that only certain clients see. The sidecar cannot list such shares,
-        // so it reports nothing while the cluster has any opens.
+        // Warn if there is no protected share, but only if the cluster has no opens either. Opens may belong
+        // to shares that the sidecar cannot see, because they are defined in a per-client `include` file.
         if protected.is_empty() && replica.read(State::opens_len) == 0 {
             let text = "it has no protected share: add one, or remove one from [samba] unprotected_shares";
             findings.push(lack(Topic::ShareOptions, text));

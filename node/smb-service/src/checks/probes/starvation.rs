@@ -18,15 +18,16 @@ use support::health_warning::finding;
 
 use crate::context::Context;
 
-/// Once the self-fence thread of the main process has stalled for this long, an exit of that process is
-/// attributed to the kill timer. Three seconds are subtracted to allow for the interval between probes.
+/// If the main `smbd` process exits after its self-fence thread has not run for this long, we assume that the
+/// self-fence timer killed it. The value is three seconds less than the timer's delay, because the probe
+/// samples the thread only periodically.
 const FATAL_STALL: Duration = shim_protocol::LISTENER_TIMER_DELAY.saturating_sub(Duration::from_secs(3));
 
 /// The state of the probe.
 #[derive(Default)]
 pub(super) struct Starvation {
-    /// Tracks the main process, in order to detect when its timer has killed it. The shim reports such kills
-    /// only for child processes.
+    /// Tracks the main `smbd` process, so that we can tell whether the self-fence timer has killed it. The
+    /// shim reports such kills only for child processes.
     listener: Option<Progress>,
 }
 
@@ -64,7 +65,7 @@ impl Starvation {
             self.listener = Some(Progress { pid, sleeps, since, stalled_for: since.elapsed() });
         }
         let cores = sched_getaffinity(Pid::from_raw(pid.cast_signed())).map_or(u32::MAX, |set| set.count());
-        // A CPU quota that covers all available cores never throttles the process.
+        // Ignore a CPU quota that covers all available cores, because it never throttles the process.
         let limit = || cgroup::cpu_limit(pid).filter(|limit| *limit < f64::from(cores));
         judge(Priority::parse(&fs::read_to_string(thread.join("stat")).ok()?)?, limit)
     }
@@ -79,7 +80,8 @@ impl Priority {
         Some(match stat.rsplit(") ").next()?.split(' ').nth(FIELDS_AFTER_NAME)?.parse::<i32>().ok()? {
             ..0 => Self::RealTime,
             0 => Self::Raised,
-            // Any other niceness was inherited, and gives the thread no advantage over the rest of `smbd`.
+            // The thread has failed to set its niceness to -20, so it has the same priority as the rest of
+            // `smbd`.
             _ => Self::Ordinary,
         })
     }

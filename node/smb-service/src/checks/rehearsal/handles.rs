@@ -37,8 +37,8 @@ const FAILED_OF_USER_MAX: usize = 2;
 /// How long a successful rehearsal is remembered for a user who no longer has any handles.
 const PROOF_KEPT_FOR: Duration = Duration::from_secs(60);
 
-/// How long to wait for the node that holds a failed handle to rehearse it too. The timeout is needed because
-/// older releases never rehearse their own handles.
+/// When the rehearsal of a handle fails here, the node that owns the handle repeats it for comparison. We
+/// wait at most this long for its result, because a node with an older release never sends one.
 const OWNER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// FILE_WRITE_DATA and FILE_APPEND_DATA (MS-SMB2 2.2.13.1.1).
@@ -72,8 +72,8 @@ struct Candidate {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     was_tried: bool,
-    /// Files that are being changed are avoided, because on a cluster file system, examining a file slows
-    /// down its writer.
+    /// Whether the file may currently be written to. Such files are tried later, because on a cluster file
+    /// system, examining a file slows down its writer.
     is_changing: bool,
     random: u64,
 }
@@ -87,8 +87,9 @@ struct HandleJob {
 }
 
 impl HandleJob {
-    /// Updates the job from the current state of its open. If the open has been closed, the job only tries
-    /// the user's access to the share. This way, users with only short-lived handles are covered too.
+    /// Updates the job's path and expected file state from `open`. If the handle has been closed (`None`),
+    /// the job tests only whether the user can access the share, so that users with short-lived handles are
+    /// still covered.
     fn follow(&mut self, open: Option<&OpenDescription>) {
         let Job { rehearsal, urgency, last, .. } = &mut self.job;
         let path = open.map_or("", |open| &open.path).as_bytes();
@@ -121,7 +122,7 @@ pub(super) struct HandleJobs {
     candidates: BTreeMap<User, Candidate>,
     /// All users with handles on other nodes, as of the last scan.
     users: BTreeSet<User>,
-    /// When each user was last tried with success.
+    /// The time of the last successful rehearsal for each user.
     proved_at: BTreeMap<User, Instant>,
     tried: HashSet<DurableFileId>,
     /// The shares that have handles on any node.
@@ -224,7 +225,8 @@ impl HandleJobs {
         new.chain(proved.map(|user| (user.clone(), Urgency::Routine))).collect()
     }
 
-    /// The candidates whose user has no job waiting and has not reached [`FAILED_OF_USER_MAX`].
+    /// Returns the candidate handles that may get a new job. A user is skipped if one of their jobs is still
+    /// waiting to run, or if [`FAILED_OF_USER_MAX`] of their handles have already failed.
     fn eligible(&self) -> impl Iterator<Item = (&User, &Candidate)> {
         let mut taken = BTreeMap::<_, usize>::new();
         for handle in self.jobs.values().filter(|handle| !handle.is_own) {
@@ -258,8 +260,8 @@ impl HandleJobs {
             if handle.job.failure().is_some() && !is_unsupported {
                 if handle.failing_since.is_none() {
                     handle.failing_since = Some(Instant::now());
-                    // Try another handle of this user soon, to find out whether all of the user's handles
-                    // fail.
+                    // Forget this user's last success, so that another of their handles is rehearsed soon.
+                    // That shows whether the failure affects all of their handles.
                     self.proved_at.remove(&handle.user);
                 }
             } else if handle.job.last.is_some() && !handle.is_own {
@@ -286,8 +288,8 @@ impl HandleJobs {
         tried.map(|(id, handle)| (id.0, handle.job.failure().is_none())).collect()
     }
 
-    /// Returns a share in which some user has no conclusive rehearsal yet. `of_owners` combines the
-    /// `own_handles` from the other nodes' reports.
+    /// Returns a share in which some user has no conclusive rehearsal yet. `of_owners` maps a handle's id to
+    /// whether its rehearsal succeeded on the node that owns the handle.
     pub(super) fn untried(&self, of_owners: &BTreeMap<u64, bool>) -> Option<&ShareName> {
         let urgent = self.jobs.values().filter(|handle| !handle.is_own && handle.job.is_urgent());
         let undecided = self.failed().filter(|(id, handle)| cause(**id, handle, of_owners) == Cause::Unknown);
@@ -320,8 +322,8 @@ impl HandleJobs {
                 .push(finding_with(format!("the handle {id} of share {}{more}: {why}", handle.user.share)));
         };
         describe(Cause::Node, &|what| finding(Cost::Protection, format!("it could not give back {what}")));
-        // If several users fail and none succeeds, the cause is a general one rather than the individual
-        // handles.
+        // If the rehearsals fail for several users and succeed for none, reclaims are probably broken in
+        // general. Report that with a higher severity than the failure of individual handles.
         let failed_users = BTreeSet::from_iter(failed.iter().map(|(_, handle)| &handle.user.sid));
         let do_all_fail = failed_users.len() > 1 && self.proved_at.is_empty();
         let (topic, cost) =
@@ -341,7 +343,8 @@ fn cause(id: DurableFileId, handle: &HandleJob, of_owners: &BTreeMap<u64, bool>)
     }
 }
 
-/// The node whose death would make the client reclaim an open.
+/// Returns the node to which the open's client is connected. Returns `None` for opens that are not rehearsed,
+/// because they are disconnected or marked delete-on-close.
 fn node_of(open: &Open) -> Option<NodeId> {
     open.connected_through().filter(|_| !open.description.delete_on_close).map(|owner| owner.node)
 }

@@ -8,7 +8,8 @@ use shim_protocol::{Rehearsal, Rehearsed};
 pub(super) enum Attempt {
     Answered(Rehearsed),
     Died,
-    /// The process has not answered. The hang is excused if its cause may lie outside this node.
+    /// The `smbd` process has not answered. `is_excused` means that the cause may lie elsewhere, so the hang
+    /// does not count as a fault of this node.
     Hangs {
         is_excused: bool,
     },
@@ -40,8 +41,8 @@ pub(super) enum Urgency {
 pub(super) struct Job {
     pub(super) rehearsal: Rehearsal,
     pub(super) urgency: Urgency,
-    /// The last conclusive attempt, which excludes an unconfirmed first failure. It is kept while a retry is
-    /// pending, so that a known failure stays visible.
+    /// The outcome of the last attempt. A new failure other than a hang is stored only after a second attempt
+    /// has confirmed it. The value is kept while a retry is pending, so that a known failure stays visible.
     pub(super) last: Option<Attempt>,
     /// When the last attempt began, or was last seen to hang. Initially, it is the time at which the job was
     /// created.
@@ -87,7 +88,8 @@ impl Job {
         self.last = Some(attempt);
     }
 
-    /// Records that the attempt is still hanging. The hang is not excused if the job was already failing.
+    /// Records that the attempt is still hanging. If `may_wait` is true, the hang does not count as a fault
+    /// of this node, unless the job already had a failure that counted.
     pub(super) fn note_hang(&mut self, may_wait: bool) {
         let has_counted =
             self.failure().is_some() && !matches!(self.last, Some(Attempt::Hangs { is_excused: true }));

@@ -27,16 +27,17 @@ use super::{INTERVAL, POLL_INTERVAL, Site};
 use crate::context::{Context, Untried};
 use crate::lifecycle::incarnation::Incarnation;
 
-/// The pause between two scans is this duration times the number of opens, which limits scanning to 0.25 % of
-/// a core.
+/// The opens are scanned periodically for users to rehearse. The pause between scans is this duration times
+/// the number of opens, which limits scanning to 0.25 % of a core.
 const SCAN_PAUSE_PER_OPEN: Duration = Duration::from_micros(400);
 
 /// The shorter pause that applies when the number of opens has changed, because there may be a new user. It
 /// limits scans to 2 % of a core.
 const SHORT_SCAN_PAUSE_PER_OPEN: Duration = Duration::from_micros(50);
 
-/// Identifies a job. Shares sort before handles so that they run first: to rehearse a handle, the process
-/// loads the configuration for that handle's client, and keeps it afterwards.
+/// Identifies a rehearsal job. Share jobs sort first, because they must run before handle jobs. A handle job
+/// makes the `smbd` process load the configuration for that handle's client, which would affect later share
+/// jobs.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Key {
     Share(ShareName),
@@ -285,8 +286,8 @@ impl<'a> Plan<'a> {
         all
     }
 
-    /// Publishes the results of a round. The arguments are additional findings for the share step and the
-    /// reclaim step.
+    /// Publishes the results of a rehearsal round. `about_shares` and `about_handles` are extra findings to
+    /// publish along with the results for shares and for handles, respectively.
     pub(super) async fn publish(&mut self, about_shares: Option<Finding>, about_handles: Option<Finding>) {
         let Context { survey, checks, hooks, rehearsals, .. } = self.context;
         let shares = &self.smbd.opens.smbd.shares;
@@ -326,13 +327,14 @@ impl<'a> Plan<'a> {
         if self.shares.roots != roots_before {
             let file = self.site.roots.clone();
             let text = serde_json::to_vec(&self.shares.roots).unwrap_or_default();
-            // Errors are ignored. At worst, this node has no saved roots to compare if it restarts as a
-            // standby.
+            // Save the identities of the shares' root directories, and ignore errors. At worst, this node
+            // cannot compare them with other nodes if it later restarts without the storage.
             let _ = timeout(POLL_INTERVAL, os::run_blocking(move || fs::write(file, text))).await;
         }
     }
 
-    /// Whether a share's failure cannot be judged until `smb.conf` has been read again.
+    /// Whether we are waiting for `smb.conf` to be reread, to find out if a share has failed its rehearsal
+    /// only because its configuration was edited.
     pub(super) fn awaits_reading(&self) -> bool {
         self.shares.all.values().any(|share| share.standing == Standing::MayBeEdited)
     }

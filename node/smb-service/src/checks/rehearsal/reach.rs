@@ -152,7 +152,7 @@ impl Reach {
         })
     }
 
-    /// Whether the last attempt was for these public addresses.
+    /// Whether the list of public addresses is unchanged since the last attempt to connect to `smbd`.
     pub(super) fn has_tried(&self, public: &[PublicAddressConfig]) -> bool {
         *self.public == *public
     }
@@ -222,7 +222,8 @@ pub(super) async fn negotiate(stream: &mut TcpStream, to: SocketAddr) -> Result<
     let closed = |_| Unreached::Closed(to);
     stream.write_all(&request(0)).await.map_err(closed)?;
     let len = stream.read_u32().await.map_err(closed)?;
-    // `smbd` sends a negative session response (RFC 1002, 4.3.4) to a host that it does not admit.
+    // An implausible length means that this is not an SMB2 message. We take it for the negative session
+    // response (RFC 1002, 4.3.4) that `smbd` sends to a host that it does not admit.
     if !(64..1 << 16).contains(&len) {
         return Err(Unreached::Denied(to));
     }
@@ -256,7 +257,7 @@ fn request(padding: usize) -> Vec<u8> {
         // The offset and the number of the contexts; then the dialects. Each context is aligned to 8 bytes.
         &[112, 0, 3, 0],
         &[0x202, 0x210, 0x300, 0x302, 0x311, 0],
-        // Preauthentication integrity, encryption and signing.
+        // The three negotiate contexts follow: preauthentication integrity, encryption and signing.
         &[1, 8, 0, 0, 1, 2, 1, rand::random()],
         &[2, 10, 0, 0, 4, 2, 1, 4, 3, 0, 0, 0],
         &[8, 8, 0, 0, 3, 2, 1, 0],

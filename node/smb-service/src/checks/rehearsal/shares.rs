@@ -32,8 +32,8 @@ const ROOT: Kind = Kind {
 
 pub(super) const HOME: &str = "/home";
 
-/// A share's changed root is accepted as correct after this time, unless another node reports a different
-/// root.
+/// If a different directory appears at a share's path, it is accepted as the share's new root after this
+/// time, provided that the nodes agree on the root.
 const ADOPTED_AFTER: Duration = Duration::from_secs(15);
 
 /// The maximum number of shares that a finding lists by name.
@@ -46,13 +46,13 @@ const FAULTS_MAX: usize = 8;
 /// A share that gets its first client is tried at once, unless it was already tried within this time.
 const NEW_FOR: Duration = Duration::from_secs(5);
 
-/// A share's failure is reported only after `smb.conf` has been read again, or after this timeout. The
-/// timeout is needed because `smb.conf` may itself be on the failed storage.
+/// Before we report that a share fails, we wait up to this long for `smb.conf` to be reread, in case the
+/// share was just edited. The wait is limited because `smb.conf` may itself be on the failed storage.
 const READING_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Remembers the identity of each share's root directory from the last time that it contained files. Storage
-/// that moves between nodes is never mounted on two of them at once, so a standby reports the remembered root
-/// for comparison.
+/// The identity of each share's root directory, as of the last time that the directory contained files. The
+/// nodes compare these identities to check that they serve the same storage. A standby that does not have the
+/// storage mounted reports the value that is remembered here.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Roots(BTreeMap<String, KnownRoot>);
 
@@ -60,7 +60,7 @@ pub(super) struct Roots(BTreeMap<String, KnownRoot>);
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(from = "(u32, String)", into = "(u32, String)")]
 struct KnownRoot {
-    /// The root is valid only while the share's options have this checksum.
+    /// The checksum of the share's options when this entry was made. The entry is ignored if they change.
     options_checksum: u32,
     root: String,
 }
@@ -84,7 +84,7 @@ impl Roots {
     }
 }
 
-/// The state of this node that is needed to interpret the results.
+/// The information about this node that is needed to interpret the results of share rehearsals.
 pub(super) struct Circumstances<'a> {
     pub(super) storage_moves: bool,
     /// Whether the hooks of a drain may have unmounted the storage.
@@ -115,8 +115,8 @@ impl Circumstances<'_> {
 pub(super) struct ShareJobs {
     pub(super) all: BTreeMap<ShareName, ShareJob>,
     pub(super) roots: Roots,
-    /// Whether a handle has shown that the home directories are on a local disk under [`HOME`]. If so, that
-    /// directory is rehearsed as the root of a `[homes]` share that has no path.
+    /// Whether an open handle has revealed that the home directories are on a local disk under [`HOME`]. If
+    /// so, and `[homes]` has no fixed path, the rehearsal of `[homes]` tests that directory.
     pub(super) has_local_homes: bool,
 }
 
@@ -130,7 +130,8 @@ pub(super) struct ShareJob {
     mount: Option<Mount>,
     /// Whether the share has clients, or is suspected of a fault, on any node.
     is_wanted: bool,
-    /// The root that the share had when it last worked with its current options.
+    /// The identity of the share's root directory at the last successful rehearsal. It is reset when the
+    /// share's options change.
     worked_as: Option<Root>,
     /// When the current series of failed attempts began.
     failing_since: Option<Instant>,
@@ -368,8 +369,8 @@ impl ShareJob {
         } else {
             self.failing_since = None;
         }
-        // Do not remember the root while a retry is pending. If the mounts have changed, the last result
-        // describes a different file system.
+        // Remember the root directory of a working share. Skip this while a retry is pending, because the
+        // mounts may have changed, in which case the last result describes a different file system.
         if self.standing == Standing::Works
             && !self.job.is_urgent()
             && let Some(result) = self.job.answer()
@@ -405,8 +406,8 @@ impl ShareJob {
             (Standing::Untried | Standing::MayBeEdited, _) => CheckResult::Unspecified,
             (Standing::Works, _) => CheckResult::Works,
             (Standing::Absent, _) => CheckResult::Standby,
-            // `smbd` has tried a newly configured path. Connected clients still use the old path, and may be
-            // fine.
+            // The rehearsal failed on a newly configured path. Connected clients still use the share's old
+            // path and may be fine, so the result is inconclusive.
             _ if self.details().is_some_and(|details| details.has_other_path) => CheckResult::Unspecified,
             (Standing::Displaced, _) => CheckResult::Fails,
             (Standing::Fails, Some(Attempt::Hangs { is_excused: true })) => CheckResult::Unspecified,
@@ -416,8 +417,8 @@ impl ShareJob {
                     CheckResult::Overloaded
                 }
                 Some(_) => CheckResult::Fails,
-                // A VFS module fails to load or connect. Connected clients are not affected, because their
-                // processes have already set up their modules.
+                // A failure without an errno means that a VFS module could not load or connect. This affects
+                // only new clients, because existing processes have already set up their modules.
                 None => CheckResult::RefusesNewcomers,
             },
             (Standing::Fails, Some(Attempt::Died) | None) => CheckResult::RefusesNewcomers,
@@ -465,7 +466,8 @@ fn root_of(result: &Rehearsed) -> String {
     String::from_utf8_lossy(&result.root).into_owned()
 }
 
-/// A checksum of a root without its device number, which may change with each mount.
+/// Computes a checksum that identifies a share's root directory, from the description that `smbd` reported.
+/// The device number is left out, because it may change with each mount.
 fn identity_of(root: &str) -> u32 {
     checksum(&String::from_iter(root.lines().filter(|line| !line.starts_with(shim_protocol::DEVICE_LINE))))
 }
@@ -474,8 +476,8 @@ fn checksum(text: &str) -> u32 {
     crc32fast::hash(text.as_bytes())
 }
 
-/// Formats the first few share names. With only one name, a share that fails on all nodes could hide a share
-/// that fails only here.
+/// Formats the first few share names for a status message. We list several, because otherwise a share that
+/// fails on all nodes could hide a share that fails only on this node.
 fn listed(shares: &[&ShareJob]) -> String {
     let names =
         Vec::from_iter(shares.iter().take(NAMED_MAX).map(|share| share.section.name.as_str())).join(", ");

@@ -45,7 +45,8 @@ impl Topology for SambaCluster {
     fn is_contradicted_by(&self, shares: &Shares) -> bool {
         match shares.error().as_deref() {
             Some(ConfigError::PartlyClustered { .. }) => true,
-            // The options enable persistent handles, but the opens are no longer shared.
+            // This error means that `smb.conf` enables persistent handles without sharing the opens between
+            // nodes, so it no longer describes this topology.
             Some(ConfigError::Wrong { .. }) => true,
             Some(ConfigError::Testparm(_)) | None => !shares.config().shares_opens(),
         }
@@ -82,8 +83,8 @@ impl Topology for SambaCluster {
     }
 
     fn may_claim_ahead(&self) -> bool {
-        // An unused claim must be returned before anyone else uses the file, but another node could use the
-        // file without asking this sidecar.
+        // Opens that were claimed in advance must be given back before anyone else uses their file. We cannot
+        // ensure that in a Samba cluster, where another node can open the file without asking this sidecar.
         false
     }
 
@@ -95,7 +96,8 @@ impl Topology for SambaCluster {
         MissingEntry::Inconclusive
     }
 
-    /// Resets the client, so that it retries. After a refusal, the client would give up its handle.
+    /// Resets the client's connection, so that it retries the reclaim. If we refused the reclaim instead, the
+    /// client would give up its handle.
     fn reply_to_timed_out_lookup(&self) -> Reply {
         Reply::SelfFence
     }
@@ -104,7 +106,8 @@ impl Topology for SambaCluster {
         if keeper_of_orphans(state) == Some(here.node) { Placer::OnlyHere } else { Placer::Elsewhere }
     }
 
-    /// Catches up with the log, because an edit drops the share-mode entries and locks of unknown opens.
+    /// Catches up with the Raft log. Editing a record drops the share-mode entries and locks of opens that
+    /// this node does not know, so an outdated replica could destroy valid entries.
     fn prepare_edit<'a>(&self, replica: &'a Replica) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             replica.caught_up().await;
@@ -127,9 +130,9 @@ impl Topology for SambaCluster {
         IfUnmounted::GiveUp
     }
 
-    /// Moves clients in batches, because the other nodes are busy with their own clients. A process is killed
-    /// only if it hangs, because a kill stalls its client: the client's new `smbd` is not notified, and keeps
-    /// waiting for the old session to end.
+    /// Moves clients in batches, because the other nodes are busy with their own clients. The long timeout
+    /// ensures that only hung processes are killed. Killing a process delays its client, because the client's
+    /// new `smbd` is not notified and keeps waiting for the old session to end.
     fn drain_rules(&self) -> DrainRules {
         DrainRules { batch_max: 50, exit_timeout: Duration::from_secs(20), kills_disconnecting: false }
     }

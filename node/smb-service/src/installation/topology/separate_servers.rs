@@ -49,7 +49,8 @@ impl Topology for SeparateServers {
     fn is_contradicted_by(&self, shares: &Shares) -> bool {
         match shares.error().as_deref() {
             Some(ConfigError::PartlyClustered { .. }) => true,
-            // The options enable persistent handles, but the opens are still not shared.
+            // This error means that `smb.conf` enables persistent handles without sharing the opens between
+            // nodes. That is a mistake, but the topology is still that of separate servers.
             Some(ConfigError::Wrong { .. }) => false,
             Some(ConfigError::Testparm(_)) | None => shares.config().shares_opens(),
         }

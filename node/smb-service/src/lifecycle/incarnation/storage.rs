@@ -24,8 +24,9 @@ const WRITERS_TIMEOUT: Duration = Duration::from_secs(45);
 const WRITERS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Incarnation {
-    /// Commits a process's CephFS session, so that a fence can evict it. If the session has no id, the
-    /// process may still serve its client, but the status reports the problem.
+    /// Records a process's CephFS session in the replicated state, so that a storage fence can evict the
+    /// session later. If the session has no id, the process may still serve its client, but the status
+    /// reports the problem.
     pub(super) async fn record_session(
         &self,
         process: u32,
@@ -52,7 +53,8 @@ impl Incarnation {
         let replica = &self.context.replica;
         let node = replica.id();
         let authenticator = replica.authenticator();
-        // Compare the tag too, so that a session is recorded again once this node has the authentication key.
+        // Skip the commit if the session is already recorded. Its authentication tag must match too, so that
+        // a session that was recorded before this node had the key is recorded again.
         let is_same = |known: &StorageSession| {
             known.id == id && *known.cluster == cluster && known.tag == known.new_tag(node, authenticator)
         };
@@ -99,8 +101,8 @@ impl Incarnation {
         connection: &mut SmbdConnection,
     ) -> Result<(), Refused> {
         let record = self.opens.share_modes_of(file, connection).await?;
-        // Never hold a process that has locked the share modes, because other processes would block behind
-        // it. It already waited here before it took the lock.
+        // Do not delay a process that has locked the share modes, because other processes would block behind
+        // it. The process already went through this wait before it took the lock.
         if record.lock_holder().is_some_and(|holder| holder.pid == u64::from(connection.pid())) {
             return Ok(());
         }
@@ -119,7 +121,8 @@ impl Incarnation {
                 warn!(%file, "opening a file although a killed smbd process may still write to it; see `holdfast status`");
             }
         }
-        // This wait needs no timeout, because every fence has its own.
+        // Also wait until every dead node that could still write to the storage is fenced. No timeout is
+        // needed here, because the fence has its own timeout.
         replica.until(|state| state.late_writers().next().is_none()).await;
         Ok(())
     }

@@ -49,8 +49,8 @@ impl Incarnation {
             let _held = self.gate.hold(process);
             reply_to(&self.bring_storage(connect, share, client).await?)
         };
-        // A restarted sidecar may already have read this tree connect from Samba's records. Remove it now,
-        // because `smbd` reports a tree disconnect only if the tree connect was answered with `Proceed`.
+        // Forget the tree connect unless the reply is `Proceed`, because `smbd` will not report its end. The
+        // gate can know such a tree connect if a restarted sidecar has read it from Samba's records.
         if reply != Reply::Proceed && self.gate.share_of(&connect).is_some() {
             self.gate.leave(&connect).await?;
         }
@@ -87,8 +87,8 @@ impl Incarnation {
         // Become the serving node before waiting for orphans, because only the serving node may close an
         // orphan that it cannot place.
         let decision = self.gate.enter(&share, root).await?;
-        // If the process died during the wait, its cleanup ran before this node had the share. Release the
-        // share now.
+        // If the process died while we were waiting for the share, its cleanup found no share to release.
+        // Release the share now, so that this node does not keep it without a client.
         if self.gate.share_of(&connect).is_none() {
             self.gate.release([share.clone()].into()).await?;
         }
@@ -101,8 +101,8 @@ impl Incarnation {
             return Ok(reply_to(&GateDecision::Undecided));
         }
         self.context.problems.note_entry(&share);
-        // An unknown version of Samba cannot complete deletions. They stay pending until a node with a known
-        // version serves the share.
+        // Retry the share's pending file deletions, unless the Samba version is unknown. Such a Samba cannot
+        // complete them, so they stay pending until a node with a known version serves the share.
         if self.opens.smbd.layout().is_ok() {
             self.deletions.note_entry(&share);
         }
@@ -125,8 +125,9 @@ impl Incarnation {
         self.reconciled.through(share, self.capture.dead_process_index()).await;
     }
 
-    /// Holds a process that looks up an open for a reclaim, until the open's record is final. Before that,
-    /// Samba would refuse the reclaim, and the client would give up its handle.
+    /// Delays the lookup at the start of a reclaim until the open's previous process or node has given it up,
+    /// and its record is in place. If Samba read the record earlier, it would refuse the reclaim, and the
+    /// client would give up its handle.
     pub(super) async fn look_up(&self, open: DurableFileId, connection: &SmbdConnection) -> Reply {
         let _waiting = self.context.waiting_clients.begin();
         let disconnected = self.capture.wait_for_previous_process(open, connection.pid(), &self.reconciled);

@@ -32,8 +32,9 @@ pub(crate) async fn before_break(
     connection: &mut SmbdConnection,
 ) -> Result<Reply, Refused> {
     let request = OplockBreak::decode(message).ok_or(Refused::Message)?;
-    // `smbd` waits for a break that leaves read caching, so nothing has to be replicated yet. The result is
-    // reported when the receiver stores it, or when `smbd` continues without an acknowledgement.
+    // If the client may keep read caching, `smbd` waits for the break to be acknowledged, so nothing has to
+    // be replicated yet. The new lease state is replicated when the receiver stores it, or when `smbd` stops
+    // waiting.
     if request.break_to.has_read_caching() {
         return Ok(Reply::Proceed);
     }
@@ -61,8 +62,9 @@ pub(crate) async fn before_break(
         }
     }
     report_break_of_others(opens, record, request, &share_modes).await?;
-    // Samba sends only one break per lease, to the lease's first entry, and disconnected entries come first.
-    // Redirect the break to a connected open, so that the client receives it.
+    // Samba sends a lease break only to the first share-mode entry with that lease, and the entries of
+    // disconnected opens come first. If the receiver is disconnected, redirect the break to a connected open
+    // with the same lease, so that the client gets it.
     let connected =
         share_modes.entries_of_lease(lease).find(|entry| entry.server_id != ServerId::DISCONNECTED);
     Ok(match connected.filter(|_| receiver == ServerId::DISCONNECTED) {

@@ -36,7 +36,8 @@ use crate::process::file_state;
 use crate::process::refused::Refused;
 
 impl Capture {
-    /// Claims a disconnected open in the cluster for a process, which is about to store `value`.
+    /// Asks the cluster to assign a disconnected open to this node, as the first step of a reclaim. `value`
+    /// is the new record that the reclaiming process is about to store.
     pub(super) async fn claim(
         &self,
         local: LocalOpen,
@@ -71,8 +72,8 @@ impl Capture {
         if is_orphan {
             opens.claim_ahead(&local.description).await?;
         }
-        // In a Samba cluster, the new process is reported right away, because other nodes use it to find the
-        // open's entry in the share modes.
+        // In a Samba cluster, replicate the id of the reclaiming process now instead of with the grant. Other
+        // nodes need that id to find the open's entry in the share modes.
         if !opens.smbd.topology.may_defer(MinorChange::NewProcess) {
             self.report_later(local, value.to_vec(), None, async {}, in_order);
         }
@@ -90,8 +91,8 @@ impl Capture {
         let (log_id, outcome) = opens.propose(Request::Claim(reclaim)).await?;
         match outcome {
             Outcome::Reclaimed => {}
-            // This is a retry after a restart of this sidecar. The first response was lost, but the
-            // open was claimed.
+            // This node already owns the open, which counts as success. The process is retrying a claim that
+            // was committed just before this sidecar restarted.
             Outcome::Rejected(Rejection::OpenConnected { owner, .. }) if owner == opens.proposer.owner() => {}
             outcome => {
                 if matches!(outcome, Outcome::Rejected(Rejection::OpenNotFound(_))) {
@@ -130,8 +131,8 @@ impl Capture {
     ) -> Result<(), Refused> {
         let open = local.description.durable_file_id;
         // The client will probably reclaim another open next, so delay reporting the grant to save Raft
-        // messages. The report is sent with the next claim or, if the opens were claimed ahead, with the next
-        // grants.
+        // messages. Normally the report is sent together with the next claim. If the client's opens were
+        // claimed in advance, no further claims follow, so several grants are sent together instead.
         let opens = Arc::clone(&self.opens);
         let delay = match &claim {
             Some(claim) if claim.is_ahead => opens.until_next_flush().left_future(),
@@ -234,8 +235,9 @@ impl Capture {
         Ok(())
     }
 
-    /// Records a failed reclaim in the failover history, if the open was already closed or claimed ahead. The
-    /// history counts rejected claims, so this method proposes a claim that is certain to be rejected.
+    /// Makes a failed reclaim appear in the failover history, if the open had already been closed or had been
+    /// claimed in advance. The history learns of such a failure only from a rejected claim in the log, so
+    /// this method proposes a claim that is certain to be rejected.
     pub(crate) fn report_late_reclaim(&self, open: DurableFileId) {
         /// A GUID that matches no open, so that the claim fails even if a new open has reused the id.
         const NO_CREATE_GUID: CreateGuid = CreateGuid([0xFF; 16]);
@@ -262,8 +264,8 @@ impl Capture {
         Ok(Some(match refusal {
             Refusal::FileChanged => CloseReason::FileChanged,
             Refusal::FileRolledBack => CloseReason::FileRolledBack,
-            // The remaining refusals depend on the share's options, so they are not final if the client used
-            // the wrong share.
+            // Keep the open if the client tried to reclaim it through the wrong share. The refusals below
+            // depend on the share's options, so a retry through the right share could still succeed.
             _ if share.as_ref() != Some(&open.share) => return Ok(None),
             Refusal::FileMissing => CloseReason::FileMissing,
             Refusal::OtherDevice => CloseReason::OtherDevice,

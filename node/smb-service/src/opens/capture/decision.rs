@@ -56,22 +56,24 @@ pub(super) fn decide(intent: Intent, standing: Standing, is_protected: bool, is_
         (Intent::Claim, Unknown) if !is_connected => Action::Proceed,
         (Intent::Claim, _) if !is_connected => Action::Skip,
         (Intent::New, Unknown) if is_protected => Action::Protect,
-        // The cluster has closed the open, but its record is still there.
+        // The client is reclaiming an open that the cluster has closed, although Samba still has its record.
         (Intent::Claim, Unknown) if is_protected => Action::Refuse,
         // The cluster has closed the open since it was claimed. Samba cannot undo a grant, so the client is
         // reset, and its next attempt is refused.
         (Intent::Grant, Unknown) if is_protected => Action::Reset,
         (_, Unknown) => Action::Proceed,
 
-        // A process repeats its request after the sidecar has restarted, so each of these arms must also
-        // match if its action has already been done. For example, a repeated claim finds the standing `Own`.
+        // A process repeats its request after the sidecar has restarted, so these arms must also accept a
+        // request that has already been carried out. For example, if a claim is repeated, the process already
+        // holds the open (`Own`).
         (Intent::New | Intent::Change, Own) => Action::Update,
         (Intent::Claim, Kept | Elsewhere | Own) => Action::Claim,
         (Intent::Grant, Own) => Action::Grant,
         (Intent::Disconnect, Own | Kept) => Action::Disconnect,
 
-        // The previous process is about to release the open, so make the client retry. Normally the lookup
-        // waits for that process, but not if the process's last request was still uncommitted.
+        // The client's previous process is about to release the open, so make the client retry. A reclaim
+        // normally waits for that process before it gets here, unless the process's last request had not been
+        // committed yet.
         (Intent::Claim, Leaving) => Action::Reset,
         (Intent::New, _) => Action::NotDurable,
         (Intent::Claim | Intent::Grant, _) => Action::Refuse,

@@ -53,7 +53,7 @@ impl Scope {
             | Request::Unreported { database, key } => of_record(*database, key),
             Request::Locks { key, .. } => of_record(Database::Brlock, key),
             Request::Changing { file, .. } => of_record(Database::Locking, file),
-            // The message begins with the key of its file.
+            // A break message begins with the file's 24-byte key in `locking.tdb`.
             Request::Break { message, .. } => of_record(Database::Locking, message.first_chunk::<24>()?),
             _ => None,
         }

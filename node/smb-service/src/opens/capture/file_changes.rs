@@ -14,7 +14,8 @@ use crate::process::refused::Refused;
 
 /// Reports changes that a process is about to make.
 pub(crate) async fn file_changing(opens: &LocalOpens, report: FileChanging) -> Result<Announcement, Refused> {
-    // The filter in the shared page has false positives, so the file may have no protected opens.
+    // Nothing has to be committed if the file has no protected opens. The shim can still ask about such a
+    // file, because the filter that it checks in the shared page has false positives.
     if !opens.key_filter.has_file(report.file) {
         return Ok(Announcement::Accepted);
     }
@@ -27,8 +28,8 @@ pub(crate) async fn file_changing(opens: &LocalOpens, report: FileChanging) -> R
     Ok(if outcome == Outcome::Updated { Announcement::Accepted } else { Announcement::NotRecorded })
 }
 
-/// Renews the announcements whose changes have not been reported as synced. If `process` is `None`, this
-/// applies to all processes.
+/// Extends the period in which the cluster expects announced file changes to happen, for all changes that are
+/// not yet reported as synced. This applies to the changes of `process`, or of all processes if it is `None`.
 pub(crate) async fn renew_announcements(opens: &LocalOpens, process: Option<u32>) {
     let renewed = opens.index().last_announced(process).into_iter().map(|(id, file, until_ns)| {
         Request::FileChanging(FileChanging {

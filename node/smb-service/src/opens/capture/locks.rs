@@ -63,7 +63,8 @@ pub(super) async fn locks_stored(
 /// Reports a change of an open's locks. If that is not possible, only this open loses its protection.
 async fn report_locks(opens: &LocalOpens, change: LocksChange) -> Result<(), Refused> {
     let open = change.open;
-    // The change is empty if the locks have only moved to another process or tree connect.
+    // Skip the commit if this node does not track the open, or if the locked ranges are unchanged. They are
+    // unchanged when the locks have only moved to another process or tree connect.
     if change.is_empty() || opens.index().get(open).is_none() {
         return Ok(());
     }

@@ -31,7 +31,8 @@ impl Capture {
     ) {
         let mut leaving = None;
         while let Some(process) = self.served_by(id).filter(|process| *process != requester) {
-            // A process that has lost its client never gets another, so one check is enough.
+            // Stop waiting if the process still has its client. Each process is checked only once, because a
+            // process that has lost its client never gets a new connection.
             if leaving != Some(process) && !self.opens.smbd.host.has_lost_client(process).await {
                 return;
             }
@@ -51,8 +52,9 @@ impl Capture {
         self.opens.index().get(id).and_then(|local| local.process)
     }
 
-    /// The log index that the reconciler must reach before an open's record is final: the applied index if
-    /// the open is closed, otherwise [`Self::dead_process_index`].
+    /// Returns the log index that the reconciler must reach before `smbd` may read an open's record. For a
+    /// closed open, whose record may have to be removed, this is the last applied index. For any other open,
+    /// it is [`Self::dead_process_index`].
     fn record_changed_at(&self, id: DurableFileId) -> u64 {
         let applied = self.opens.replica.read(|state| match state.open(id) {
             Some(_) => None,

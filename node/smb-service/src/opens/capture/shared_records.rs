@@ -14,13 +14,13 @@ use crate::opens::local_opens::{Changed, LocalOpen, LocalOpens, UNKNOWN_PROCESS,
 use crate::process::connection::SmbdConnection;
 use crate::process::refused::Refused;
 
-/// The effects of a change on the opens of this node.
+/// Describes how a change to a shared record (share modes or a lease) affects the opens of this node.
 #[derive(Debug, Default)]
 struct Effects {
     /// Opens that have changed, each with the digest of its committed image.
     changed: Vec<Changed>,
-    /// Opens whose process has changed or is gone. The change is reported with the opens' own records, which
-    /// smbd stores next. This saves one commit in each reclaim and each disconnect.
+    /// Opens for which only the serving process has changed, because of a reclaim or a disconnect. To save a
+    /// commit, this change is replicated with the open's own record, which smbd stores next.
     moved: Vec<LocalOpen>,
     /// Disconnected opens that smbd has purged because another client wanted the file.
     purged: Vec<DurableFileId>,
@@ -29,7 +29,8 @@ struct Effects {
 }
 
 impl Effects {
-    /// Records an error as the failure of this open only, so that the file's other opens stay protected.
+    /// Returns the value in `result`, or adds `open` to `failed` if there is an error. The error is not
+    /// propagated, so that the file's other opens stay protected.
     fn unless_failed<T>(&mut self, open: &OpenDescription, result: Result<T, ImageError>) -> Option<T> {
         let failure =
             |error: &ImageError| (open.durable_file_id, CloseReason::NotReplicated, chain(error).to_string());
@@ -61,8 +62,9 @@ pub(crate) async fn shared_record_changed(
                 opens.learn_processes(records);
             }
             if let Some(value) = value {
-                // Lock the file before building the reply. Locking disconnects any open that was claimed
-                // ahead, so that its lease is included in the reply.
+                // The reply lists the leases of purged opens, and considers only disconnected opens. Lock the
+                // file first, because that gives back any unused advance claim on it, so that the claimed
+                // open counts as disconnected again.
                 let _in_order = opens.lock_sharing(record, process).await;
                 reply = super::stale_leases::reply_to_store(opens, file, value)?;
             }
@@ -196,9 +198,9 @@ fn effects_of_share_modes(
         let Some(change) = effects.unless_failed(&local.description, updated) else { continue };
         match change {
             ImageChange::Same => {}
-            // The open has only lost caching rights, so leave the report to a store that is about to follow.
-            // If smbd is starting a CLOSE, it deletes the open's record next. If another client has broken
-            // the oplock, that client's process stores its own entry before it responds.
+            // The open has only lost caching rights, which needs no commit here because another request will
+            // cover it. If smbd is starting a CLOSE, it deletes the open's record next. If another client has
+            // broken the oplock, that client's process stores the share modes again before it responds.
             ImageChange::Changed
                 if topology.may_defer(loss_of_caching(&before))
                     && local.process == Some(process)
@@ -229,7 +231,8 @@ fn effects_of_share_modes(
         }
     }
     for orphan in orphans {
-        // The entry of a placed orphan always differs from its image, so only a missing entry matters.
+        // Check only whether smbd has removed the orphan's share-mode entry. Other differences mean nothing,
+        // because the entry that was written for an orphan never matches its replicated image exactly.
         let mut image = OpenImage::of(&orphan.description, opens.smbd.layout()?)?;
         if image.update_share_modes(share_modes)? == ImageChange::Gone {
             effects.purged.push(orphan.description.durable_file_id);

@@ -73,8 +73,8 @@ pub(crate) async fn remove_if_renamed(
     drop(in_order);
     let removed = attempt(opens, move |databases| {
         ids.into_iter().try_for_each(|id| databases.remove(id, file).map(drop))?;
-        // Earlier opens may have left a lease record behind. Only `smbd` can delete it safely, so update its
-        // file name instead.
+        // The lease's record may still exist, left behind by earlier opens. Only `smbd` can delete that
+        // record safely, so write the file's new name into it instead.
         databases.rename_lease(lease, file, &new_path)
     });
     Ok(removed.await.map_or(Reply::Proceed, |()| Reply::Retry))

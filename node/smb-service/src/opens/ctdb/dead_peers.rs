@@ -29,14 +29,16 @@ use tracing::{debug, info, warn};
 
 use super::POLL_INTERVAL;
 
-/// How long another node's ctdbd may take to respond through the local ctdbd; normally milliseconds. A false
-/// positive costs a recovery, but affects no client, because no `smbd` serves on that node.
+/// How long the ctdbd of a node that was declared down may take to respond. It normally takes milliseconds.
+/// Mistaking a slow ctdbd for a dead one causes a needless CTDB recovery, but disconnects no client, because
+/// no `smbd` serves on that node.
 const PEER_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// How many requests to a ctdbd must time out before it counts as dead.
 const ATTEMPTS: usize = 2;
 
-/// How long to keep closing the connections. After this time CTDB has detected the dead node itself.
+/// How long to keep trying to close ctdbd's connections to a dead node. After this time, CTDB will have
+/// detected the failure itself.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The maximum number of opens whose records are examined to find a dead node's CTDB node number.
@@ -97,8 +99,8 @@ fn nodes_of(images: &[Arc<[u8]>]) -> BTreeSet<Pnn> {
     images.map(|image| Pnn(image.open_global().server_id.vnn)).collect()
 }
 
-/// Closes the connections to the suspects that do not respond. Repeats until each suspect has responded or
-/// CTDB has disconnected it.
+/// Closes the local ctdbd's connections to each node in `suspects` whose ctdbd does not respond. Repeats
+/// until every such node has responded or been disconnected by CTDB, or until `RETRY_TIMEOUT`.
 fn disconnect_unresponsive(socket: &Path, mut suspects: BTreeSet<Pnn>) {
     let deadline = Instant::now() + RETRY_TIMEOUT;
     let mut told = BTreeSet::new();

@@ -50,7 +50,8 @@ const ORPHANS_TIMEOUT: Duration = Duration::from_secs(2);
 /// If the leader has been silent for this many heartbeat intervals, this node may have missed new opens.
 const HEARTBEATS_MISSED_MAX: u32 = 2;
 
-/// Serves requests about the records of opens, from this node's `smbd` and from other nodes.
+/// Decides when the records of an open are ready to be read for a reclaim. Both this node's `smbd` and other
+/// nodes ask for this decision.
 #[derive(Debug)]
 pub(crate) struct OpenLookup {
     replica: Replica,
@@ -65,7 +66,7 @@ pub(crate) struct OpenLookup {
 /// The running incarnation of this node's SMB service.
 #[derive(Clone, Debug)]
 struct Smbd {
-    /// The process that forked the others.
+    /// The pid of the main `smbd` process.
     main_process: u32,
     opens: Arc<LocalOpens>,
 }
@@ -120,8 +121,9 @@ impl OpenLookup {
                 _ = interval.tick() => {
                     let may_have_missed = self.may_have_missed();
                     self.key_filter.page().set_ask_before_all_reads(may_have_missed);
-                    // ctdbd recovers without waiting for the storage fence, so `smbd` has to ask before it
-                    // uses share modes until the fence has ended.
+                    // While a dead node is waiting to be fenced, make `smbd` ask this sidecar before it uses
+                    // any share modes. This is needed because ctdbd resumes service without waiting for the
+                    // storage fence.
                     if has_ctdbd {
                         let is_fencing = self.replica.read(|state| state.awaiting_fence().next().is_some());
                         self.key_filter.page().set_ask_before_share_modes(is_fencing);
@@ -163,7 +165,8 @@ impl OpenLookup {
         if record.lock_holder().is_some_and(|holder| holder.pid == u64::from(connection.pid())) {
             return Ok(());
         }
-        // This wait needs no timeout, because every fence has its own.
+        // Wait for the storage fence of every dead node that has this file open. No timeout is needed here,
+        // because the fence has its own timeout.
         let is_fenced = |state: &State| {
             state
                 .awaiting_fence()
@@ -198,8 +201,8 @@ impl OpenLookup {
         if due.is_empty() {
             return;
         }
-        // This check runs for each waiting client after every applied entry, so it stops at the first
-        // remaining file.
+        // Wait until each file is deleted or known to be in use. The condition is evaluated after every log
+        // entry for each waiting client, so it avoids building the full list again.
         let deleted = self.replica.until(|state| {
             let in_use = self.in_use.lock();
             !due.iter().any(|file| is_due(state, *file) && !in_use.contains(file))
@@ -260,7 +263,8 @@ impl OpenLookup {
         due
     }
 
-    /// Resolves when the records of an open are final.
+    /// Waits until the node responsible for an open confirms that its records are ready to be read for a
+    /// reclaim. Needs no confirmation if the open is unknown, or if this node holds it.
     pub(super) async fn wait_until_settled(&self, open: DurableFileId) {
         let mut has_caught_up = false;
         loop {
@@ -273,11 +277,11 @@ impl OpenLookup {
                 }
                 Some(FoundOpen { holder: Some(owner), .. }) if self.running() == Some(owner) => return,
                 Some(FoundOpen { holder, .. }) => {
-                    // For an orphan, ask the keeper. A keeper always exists, because at least this node is
-                    // up.
+                    // Ask the node that holds the open or, for an orphan, the node that places orphans
+                    // (`keeper`). Such a node always exists, because at least this node is up.
                     let node = holder.map(|owner| owner.node).or(keeper).unwrap_or(self.replica.id());
-                    // One heartbeat interval is enough for a live node to answer. If that node is itself
-                    // still waiting, the loop asks again.
+                    // A live node can answer within one heartbeat interval. If it needs longer to get the
+                    // records ready, the next iteration asks again.
                     let timeout = self.replica.timeouts().now().heartbeat_interval();
                     let is_settled = if node == self.replica.id() {
                         self.is_settled(open, applied).await
@@ -307,8 +311,8 @@ impl OpenLookup {
                 None => lookup.keeper == Some(self.replica.id()),
             };
             let is_kept = found.is_disconnected || found.holder.is_none();
-            // Do not confirm while the client's old process here still has the open: the other node would
-            // refuse the reclaim. The other node retries its request.
+            // Answer no while the client's previous process on this node has yet to disconnect the open,
+            // because a reclaim would be refused. The requesting node will ask again.
             let within = self.replica.timeouts().now().heartbeat_interval() / 2;
             if is_ours && timeout(within, smbd.opens.is_client_leaving(open)).await == Ok(true) {
                 return None;

@@ -111,7 +111,8 @@ fn effects(
             SharedRecord::ShareModes(_) => local.update_share_modes(&mut image, locking.share_modes())?,
             SharedRecord::Lease(lease) => {
                 match image.update_lease(&lease_record_key(lease.client_guid, lease.key), value)? {
-                    // smbd deletes a lease with its last open. The close is reported with that open's record.
+                    // Ignore a deleted lease. smbd deletes a lease when it closes the lease's last open, and
+                    // that close is replicated when the open's own record is deleted.
                     ImageChange::Gone => ImageChange::Same,
                     change => change,
                 }
@@ -137,7 +138,8 @@ fn effects(
     Ok(effects)
 }
 
-/// Closes an open that is missing from `value`, if another entry there contradicts it.
+/// Handles an open that is missing from `value`, the new contents of a shared record. The open is closed if
+/// the record now contains an open or a lock that conflicts with it.
 async fn close_if_contradicted(
     socket: &Path,
     local: &LocalOpens,
@@ -151,9 +153,10 @@ async fn close_if_contradicted(
         let locks = BrlockEntry::decode_all(local.smbd.layout()?, value)?;
         let ended = ended(socket, locks.iter().map(|lock| lock.server_id)).await;
         let locks = live_holders(local, &ended).locks_of(&locks);
-        // Treat even a lock under the open's own lease as a contradiction. Recognising such a lock would need
-        // the share modes, and reading them here could deadlock with a process that is waiting for this
-        // record. Refusing the new lock is not an option, because smbd would panic.
+        // Pass empty share modes, because reading the real ones here could deadlock with a process that is
+        // waiting for this record. As a result, even a lock taken under the missing open's own lease counts
+        // as a conflict, and the open is closed. We cannot refuse the new lock instead, because smbd would
+        // panic.
         has_contradicting_lock(&locks, &LockingRecord::default(), image, |_| true)
     } else {
         is_contradicted(socket, local, image, value, connection).await?
@@ -177,7 +180,8 @@ async fn is_contradicted(
 ) -> Result<bool, Refused> {
     let layout = local.smbd.layout()?;
     let record = LockingRecord::decode(layout, value)?;
-    // There is no need to identify the process of the open's entry, because the entry is known to be missing.
+    // `Traces` recognises the open's own entry in the share modes. It needs no information about processes
+    // here, because that entry is known to be missing.
     let traces = Traces::of_orphan(image, None, |_| false);
     let entries_of = |record: &LockingRecord| {
         record.share_modes().map_or_else(Vec::new, |share_modes| share_modes.entries.clone())

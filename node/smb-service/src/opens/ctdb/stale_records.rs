@@ -31,8 +31,8 @@ const DOUBTFUL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How often ctdbd is polled while this node has no service lease, but its records are known to be current.
 const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a ctdbd with stale records is banned. It must have time to freeze its databases. Otherwise it
-/// bans itself for `RecoveryBanPeriod`, which is five minutes by default.
+/// How long a ctdbd with stale records is banned. The ban must be long enough for ctdbd to freeze its
+/// databases. Otherwise ctdbd bans itself for `RecoveryBanPeriod`, which is five minutes by default.
 const BAN: Duration = Duration::from_secs(5);
 
 /// Checks the local ctdbd for stale records whenever the service lease has expired. Never returns.
@@ -48,7 +48,8 @@ pub(super) async fn watch(socket: PathBuf, replica: Replica, lease: Arc<ServiceL
             _ if !replica.read(statedb::State::protects) => SLOW_POLL_INTERVAL,
             _ => {
                 let membership = ban_if_stale(&socket).await;
-                // After an error the membership is unknown: ctdbd may hang, or may not be running.
+                // Keep polling quickly while the records may be stale. That includes any error, which can
+                // mean that ctdbd is hung or not running.
                 is_doubtful = !matches!(membership, Ok(Membership::Member | Membership::Outside));
                 bans = if matches!(membership, Ok(Membership::Stale)) { bans.saturating_add(1) } else { 0 };
                 match bans {

@@ -54,7 +54,7 @@ const RETURN_CONCURRENCY: usize = 64;
 
 type OrphansByClient = BTreeMap<ClientGuid, Vec<DurableFileId>>;
 
-/// The claims that no client has used yet.
+/// Tracks the opens that this node has claimed in advance, and that their clients have not asked for yet.
 #[derive(Debug, Default)]
 pub(super) struct ClaimsAhead {
     /// The unused claim for each file. An entry is added or removed only while its file is locked.
@@ -159,7 +159,8 @@ impl LocalOpens {
         unused.get(&open.file).is_some_and(|claim| claim.open == open.durable_file_id)
     }
 
-    /// Like [`Self::lock_file`], but keeps the claim of the open `id` if its client can still use it.
+    /// Locks a file for the reclaim of the open `id`. Unlike [`Self::lock_file`], this keeps an advance claim
+    /// on that open, provided that the open can still be reclaimed.
     pub(crate) async fn lock_file_to_claim(&self, file: FileKey, id: DurableFileId) -> OwnedMutexGuard<()> {
         let in_order = self.wait_for_file(file).await;
         let is_usable = self.replica.read(|state| {
@@ -172,15 +173,17 @@ impl LocalOpens {
         if is_usable { in_order } else { self.return_claim(file, in_order).await }
     }
 
-    /// Uses the claim that [`Self::lock_file_to_claim`] has kept. Returns how much of the open's timeout was
-    /// left, or `None` if the open is not claimed ahead.
+    /// Consumes the advance claim on a file's open, after [`Self::lock_file_to_claim`] has locked the file.
+    /// Returns how much of the open's timeout was left when it was claimed, or `None` if there is no such
+    /// claim.
     pub(crate) fn use_claim(&self, file: FileKey) -> Option<Millis> {
         let claim = self.claims_ahead.unused.lock().remove(&file)?;
         claim.is_client_active.store(true, Ordering::Relaxed);
         Some(claim.left)
     }
 
-    /// Disconnects the file's open if that open was claimed ahead. The caller must have locked the file.
+    /// Gives back the unused advance claim on a file's open, if there is one, by disconnecting the open in
+    /// the cluster. `in_order` is the file's lock, which is returned after the commit.
     pub(super) async fn return_claim(
         &self,
         file: FileKey,
@@ -197,7 +200,7 @@ impl LocalOpens {
             let _ = propose_and_apply(&proposer, &replica, Request::Disconnect(claim.open)).await;
             in_order
         });
-        // The task fails only while the sidecar exits.
+        // The task can fail only while the sidecar is shutting down. In that case, just wait for the exit.
         let Ok(in_order) = returning.await else { return std::future::pending().await };
         self.forget_moved([claim.open].into_iter());
         in_order

@@ -56,12 +56,13 @@ pub(crate) struct OpenIndex {
     share_modes: HashMap<DurableFileId, (ShareModeEntry, ShareModeData)>,
 }
 
-/// The maximum time by which a dead process's announcement is extended to cover writes that the storage has
-/// delayed. It is limited because changes by other programs go unnoticed during the extension.
+/// The maximum extra time that is allowed for a dead process's announced writes to reach the storage. It is
+/// limited because a reclaim cannot detect changes that other programs make during that time.
 const CHANGE_DELAY_MAX: Duration = Duration::from_secs(5);
 
 fn extend((until_ns, since): &mut (i64, Option<Instant>)) {
-    // The period that the original announcement already covers.
+    // The original announcement already allows this much time for its writes, so it is extended only by the
+    // time that has passed beyond that.
     const COVERED: Duration = Duration::from_millis(200);
     let delay = since.take().map(|it| it.elapsed().saturating_sub(COVERED).min(CHANGE_DELAY_MAX));
     *until_ns = until_ns.saturating_add(delay.unwrap_or_default().as_nanos().try_into().unwrap_or_default());
@@ -173,7 +174,8 @@ impl OpenIndex {
         }
     }
 
-    /// Extends and returns the announcements of `process`, or of all processes if it is `None`.
+    /// Extends the pending announcements of file changes to cover delayed writes, and returns the open, file
+    /// and new expiry time of each. This applies to `process`, or to all processes if it is `None`.
     pub(crate) fn last_announced(&mut self, process: Option<u32>) -> Vec<(DurableFileId, FileKey, i64)> {
         let ids = process.map_or_else(|| self.announced.keys().copied().collect(), |it| self.of_process(it));
         let take = |id| {

@@ -25,7 +25,7 @@ pub(crate) struct CrashedProcesses {
 }
 
 impl CrashedProcesses {
-    /// Adds an open.
+    /// Records that an open's process has crashed, so that the reconciler rewrites the open's records.
     pub(crate) fn add(&self, id: DurableFileId) {
         self.opens.lock().insert(id);
     }
@@ -46,7 +46,7 @@ impl CrashedProcesses {
         self.opens.lock().remove(&id);
     }
 
-    /// Whether an open is listed.
+    /// Returns whether an open is recorded as belonging to a crashed process.
     pub(crate) fn contains(&self, id: DurableFileId) -> bool {
         self.opens.lock().contains(&id)
     }

@@ -42,8 +42,8 @@ pub(crate) async fn with_databases<R: Send + 'static>(
         let databases = smbd.host.databases(&smbd.topology.location(), layout, RECORD_LOCK_TIMEOUT)?;
         let is_known = move |id| replica.read(|state| state.open(id).is_some());
         let shares = Arc::clone(&smbd.shares);
-        // Ask the key filter whether an open may exist, because a follower's state may not have a newly
-        // granted open yet. The filter gets each id before the grant.
+        // Use the key filter to decide whether an open may exist. A follower's replicated state can lack an
+        // open that was just granted, whereas the filter learns each id before the grant is proposed.
         let may_exist = move |id, path: &str| key_filter.has(id) || !shares.protect_path(path);
         let mut databases = databases.with_known_opens(is_known, may_exist);
         Ok::<_, StoreError>(work(&mut databases))
@@ -64,7 +64,7 @@ pub(super) struct Placement {
 #[derive(Debug)]
 pub(super) enum Placed {
     Here,
-    /// The orphan was closed after the plan was made.
+    /// The orphan was closed before its records could be written.
     Ended,
     Failed {
         why: String,
@@ -75,7 +75,7 @@ pub(super) enum Placed {
     NotTried,
 }
 
-/// Places the orphans with these descriptions.
+/// Writes the records of these orphans into Samba's databases, and returns the result for each orphan.
 pub(super) fn place_all(databases: &mut LocalDatabases, opens: &[OpenDescription]) -> Vec<Placement> {
     let mut placed = Vec::with_capacity(opens.len());
     let mut images = Vec::with_capacity(opens.len());

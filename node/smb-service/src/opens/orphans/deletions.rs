@@ -43,8 +43,9 @@ use crate::opens::local_opens::LocalOpens;
 use crate::process::file_state;
 use crate::process::processes::is_ending_or_killed;
 
-/// A deleter that takes longer than this for one file counts as hung. Clients no longer wait for that file,
-/// and the remaining files get another deleter.
+/// A deleter (an `smbd` process forked to complete pending deletions) counts as hung if it takes longer than
+/// this for one file. Clients then stop waiting for that file, and a new deleter is started for the remaining
+/// files.
 const DELETER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The maximum number of hung deleters. It is limited because each deleter is an `smbd` process.
@@ -60,7 +61,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How often deletions in progress are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The deletions of one incarnation.
+/// Completes the file deletions that dead `smbd` processes left pending, and that are assigned to this node.
 #[derive(Debug)]
 pub(crate) struct Deletions {
     opens: Arc<LocalOpens>,
@@ -95,7 +96,7 @@ enum Step {
         since: Instant,
     },
     NotMounted,
-    /// The commit of the result is in progress.
+    /// The attempt to delete the file is over, and its result is being committed.
     Ended,
 }
 
@@ -208,7 +209,8 @@ impl Deletions {
         }
     }
 
-    /// The next file for a deleter, or [`Reply::Proceed`] if there is none.
+    /// Assigns the next queued deletion to the process `deleter`, and returns its instructions. Returns
+    /// [`Reply::Proceed`] if no deletion is queued.
     pub(crate) async fn next(&self, deleter: u32) -> Reply {
         loop {
             let next = {
@@ -255,8 +257,8 @@ impl Deletions {
         }
     }
 
-    /// Drops a deletion that may be forged. Unlike other failures, this one must not be logged with the
-    /// advice to delete the file by hand.
+    /// Drops a pending deletion that has failed authentication. Unlike the other failures, this is logged
+    /// without the advice to delete the file by hand, because the deletion may be forged.
     async fn discard(&self, file: FileKey) {
         warn!(%file, "skipping a pending deletion that is not authenticated");
         self.work.lock().jobs.entry(file).and_modify(|job| job.step = Step::Ended);
@@ -319,8 +321,9 @@ impl Deletions {
     ) -> Result<bool, RequestError> {
         let name_of = |path: &[u8]| path.rsplit(|byte| *byte == b'/').next().map(<[u8]>::to_vec);
         let is_refused = self.opens.replica.read(|state| {
-            // The deletion applies to one name of the file. Only the last path component is compared, because
-            // the client may come through another share.
+            // A pending deletion affects only one name of the file, so ignore it if the client uses another
+            // hard link. Compare only the last path component, because the client may reach the same name
+            // through another share.
             let pending = state
                 .delete_pending(file)
                 .filter(|pending| name_of(pending.path.as_bytes()) == name_of(path));

@@ -34,9 +34,9 @@ const BATCH_BYTES_MAX: u64 = 2 * 1024 * 1024;
 enum Target {
     /// The open should be placed here as an orphan.
     Orphan {
-        /// Whether no other node can place the orphan, because a local process has crashed or because this
-        /// node is the keeper of orphans. If so, the old records are overwritten instead of being removed
-        /// first.
+        /// Whether this is the only node that can place the orphan. That is the case if the open's process
+        /// crashed on this node, or if this node places all orphans of a Samba cluster. Any old records are
+        /// then overwritten instead of being removed first.
         only_here: bool,
     },
     /// The local `smbd` manages the records. The open is connected, or is being kept for its client.
@@ -60,17 +60,17 @@ enum HeldKind {
     Orphan,
     /// A connected open. Its `smbd` process deletes the records when the open is closed.
     Connected,
-    /// An open that `smbd` keeps for its client, or an outdated orphan. The reconciler removes the records
-    /// when the open is closed, and replaces them when it becomes an orphan.
+    /// A disconnected open that `smbd` keeps for its client, or an orphan whose records are out of date. The
+    /// reconciler removes the records if the open is closed, and rewrites them if it is an orphan.
     Disconnected,
 }
 
-/// The work that the records of an open need.
+/// What the reconciler has to do to bring an open's records in line with the replicated state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Work {
     /// The open is an orphan in this share, and has yet to be placed.
     Place(ShareName),
-    /// The records do not belong here any more.
+    /// The open is closed or belongs on another node, so its records have to be removed from this node.
     Remove,
 }
 
@@ -108,8 +108,9 @@ impl Records {
         self.held.keys().copied()
     }
 
-    /// Compares an open with its records, and returns the work that they need. Also notes the changes that
-    /// `smbd` itself has made to the records.
+    /// Compares an open's replicated state with the records that this node has for it, and returns whether
+    /// they must be placed or removed. Also updates `held` for records that `smbd` has created or deleted
+    /// itself.
     pub(super) fn compare(&mut self, state: &State, id: DurableFileId) -> Option<Work> {
         self.incarnation?;
         let open = state.open(id);
@@ -149,8 +150,9 @@ impl Records {
                 (Target::Orphan { only_here }, Some(open), held) => {
                     plan.remove.extend(held.filter(|_| !only_here).map(|held| (*id, held.file)));
                     plan.place.push(open.description.clone());
-                    // A failure closes the orphan only if no other node can place it, or a client waits for
-                    // the share here. Until then, this node may simply not have mounted the storage yet.
+                    // If placing fails, close the orphan only if no other node can place it, or if a client
+                    // is waiting for its share here. In other cases keep retrying, because this node may
+                    // simply not have mounted the storage yet.
                     if only_here || awaited.contains(&open.description.share) {
                         plan.close_on_failure.insert(*id);
                     }
@@ -159,12 +161,14 @@ impl Records {
                 // open.
                 (Target::Gone, _, Some(Held { kind: HeldKind::Connected, .. })) => {}
                 (Target::Gone | Target::Elsewhere, _, Some(held)) => plan.remove.push((*id, held.file)),
-                // The open has changed since it was compared, and will be compared again.
+                // The open has changed since it was queued. Do nothing now, because that change triggers a
+                // new comparison.
                 _ => {}
             }
         }
-        // Place newer orphans first, because only the first of two conflicting orphans is placed. The older
-        // orphan is obsolete: its process was killed before its grant was committed, and smbd has purged it.
+        // Place newer orphans first, so that the newer orphan wins if two conflict. In such a conflict, the
+        // older orphan is obsolete: its process was killed before its grant was committed, and smbd had
+        // already purged it.
         let opened_at = |id| state.open(id).map(|open| open.opened_at);
         plan.place.sort_by_cached_key(|open| Reverse(opened_at(open.durable_file_id)));
         plan
@@ -219,8 +223,9 @@ impl Records {
         let is_outdated = match transition {
             TransitionKind::Claimed | TransitionKind::Reclaimed { .. } => true,
             TransitionKind::ClaimedAhead => true,
-            // An open that was claimed ahead may be disconnected and purged between two comparisons. It would
-            // then still count as connected, and its records would never be removed.
+            // The reconciler must remove the records of a purged open. `held` can still list the open as
+            // connected, if it was claimed in advance and then purged between two comparisons. Without this
+            // arm, its records would never be removed.
             TransitionKind::Closed { reason: Some(statedb::CloseReason::Purged), .. } => true,
             // smbd does not delete the records after a refused reclaim, so the reconciler has to remove them.
             TransitionKind::Closed { reason: Some(reason), .. } => reason.is_refusal(),
@@ -260,7 +265,7 @@ fn is_unchanged_orphan(state: &State, id: DurableFileId, here: Option<Owner>) ->
     serving.is_some_and(|serving| Some(serving) == here)
 }
 
-/// The opens whose records need work.
+/// The opens whose records are waiting to be written to, or removed from, Samba's databases.
 #[derive(Debug, Default)]
 pub(super) struct Queue {
     to_place: BTreeMap<ShareName, BTreeSet<DurableFileId>>,

@@ -41,7 +41,8 @@ impl Progress {
     }
 }
 
-/// The shares and orphans that clients wait for, with the number of waiting tasks. They are placed first.
+/// The shares and orphans that clients are waiting for, each with its number of waiting tasks. The reconciler
+/// gives these shares and orphans priority.
 #[derive(Debug, Default)]
 pub(super) struct Awaited {
     counts: Mutex<BTreeMap<Wanted, usize>>,
@@ -84,7 +85,7 @@ impl Awaited {
     }
 }
 
-/// Counts as one waiting task until it is dropped.
+/// A guard that counts one task as waiting for `wanted`, until the guard is dropped.
 struct WaitGuard<'a> {
     awaited: &'a Awaited,
     wanted: Wanted,

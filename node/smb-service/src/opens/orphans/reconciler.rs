@@ -36,7 +36,8 @@ use crate::context::Context;
 use crate::installation::{self, SmbdSetup, UnknownLayout};
 use crate::key_filter::KeyFilter;
 
-/// How many opens are compared in one step. A step blocks the applying of log entries for less than 1 ms.
+/// How many opens are compared with their records in one step. Log entries cannot be applied during a step,
+/// so this limit keeps it under 1 ms.
 const COMPARED_MAX: usize = 1000;
 
 /// If a share has more opens than this, they are listed from a copy of the state, so that the listing does
@@ -68,7 +69,7 @@ pub(crate) struct Reconciler {
     smbd: Arc<SmbdSetup>,
     key_filter: Arc<KeyFilter>,
     crashed_processes: Arc<CrashedProcesses>,
-    /// Makes requests for the running incarnation.
+    /// Proposes requests to the cluster on behalf of the running incarnation.
     proposer: watch::Receiver<Option<Arc<Proposer>>>,
     state_changes: broadcast::Receiver<Arc<StateChange>>,
     /// The handle with which other tasks wait for the reconciler.
@@ -220,7 +221,7 @@ impl Reconciler {
         }
     }
 
-    /// The opens found in the databases of each incarnation, before the reconciler changes anything there.
+    /// Subscribes to the opens that the reconciler finds when it first reads an incarnation's databases.
     pub(crate) fn found(&self) -> watch::Receiver<Option<FoundOpens>> {
         self.found.subscribe()
     }
@@ -284,7 +285,8 @@ impl Reconciler {
             tokio::task::yield_now().await;
             return false;
         }
-        // Wait until all opens of a crashed process are disconnected: a file's orphans are placed together.
+        // If the opens of a crashed process are still being disconnected, wait for that and compare again
+        // before placing anything. All orphans of a file have to be placed in the same batch.
         if self.current.queue.has_orphans()
             && let Some(disconnected) = self.crashed_processes.disconnecting()
             && timeout(RECORD_LOCK_TIMEOUT, disconnected).await.is_ok()
@@ -318,7 +320,8 @@ impl Reconciler {
         }
     }
 
-    /// Notes what has changed. `None` stands for missed changes: everything may have changed.
+    /// Queues the opens and shares in a state change for comparison. `None` means that notifications were
+    /// missed, so all opens have to be compared.
     fn note(&mut self, change: Option<Arc<StateChange>>) {
         let PerIncarnation { records, to_compare, .. } = &mut self.current;
         match change.as_deref() {
@@ -337,7 +340,8 @@ impl Reconciler {
         }
     }
 
-    /// Lists the opens of changed shares, or all opens.
+    /// Queues for comparison the opens in the shares in `ToCompare::shares`, or every open if
+    /// `ToCompare::all` is set.
     async fn list_opens(&mut self) {
         let replica = &self.context.replica;
         let to_compare = &mut self.current.to_compare;
@@ -370,14 +374,15 @@ impl Reconciler {
         };
         to_compare.listed.extend(os::run_blocking(list).await);
         if all {
-            // Closed opens are not in the state, so add the ids that the key filter and the records still
-            // have.
+            // Closed opens may need cleaning up too, but are no longer in the replicated state. To find them,
+            // also queue every id that is still in the key filter or has records.
             to_compare.listed.extend(self.key_filter.opens());
             to_compare.listed.extend(self.current.records.ids());
         }
     }
 
-    /// Compares the next opens with the databases, and queues their work.
+    /// Compares up to `COMPARED_MAX` opens with their records, and queues those whose records must be placed
+    /// or removed.
     fn compare_some(&mut self) {
         let replica = self.context.replica.clone();
         let progress = self.reconciled.progress.clone();
@@ -564,7 +569,9 @@ impl Reconciler {
         if !may_start {
             return all;
         }
-        // Copy the history before placing, because an open leaves its failover as soon as it is reclaimed.
+        // Copy the failover history now, to look up later which failover each placed orphan belongs to. The
+        // history drops that information when the orphan is reclaimed, which can happen as soon as it is
+        // placed.
         let history = self.context.replica.history();
         let done = if self.smbd.layout().is_ok() {
             let replica = self.context.replica.clone();
@@ -592,13 +599,14 @@ impl Reconciler {
         for (id, result) in removed {
             self.note_removal(id, result, &mut unfinished);
         }
-        // Catch up before handling a failure: the client may have reclaimed its open through another node.
+        // Placing can fail because the client has already reclaimed its open through another node. Catch up
+        // with the log, so that `note_placement` can recognise that case.
         if placed.iter().any(|placement| matches!(placement.result, Placed::Failed { .. })) {
             self.catch_up().await;
         }
         let here = placed.iter().filter(|placement| matches!(placement.result, Placed::Here));
-        // Count only the orphans that belong to a failover. Others became orphans merely because their share
-        // moved.
+        // Add the placed orphans to the statistics of their failovers. An open that became an orphan only
+        // because its share moved belongs to no failover, and is not counted.
         self.context.history.failovers.placed(here.filter_map(|placement| history.failover_of(placement.id)));
         for placement in placed {
             let may_close = close_on_failure.contains(&placement.id);

@@ -132,8 +132,9 @@ impl Gate {
         tree_connects: TreeConnects,
         policy: Box<dyn GatePolicy>,
     ) -> Self {
-        // An SMB service that starts on a drained node gets no clients at all. If only the sidecar was
-        // restarted, its clients go on working until the hooks for the drain have run.
+        // If the node is drained and smbd has no clients, refuse new clients from the start. If smbd does
+        // have clients, only the sidecar was restarted, and the gate stays open until the drain's hooks have
+        // run.
         let drain = opens.replica.read(|state| drain_of(state, opens.replica.id()));
         let emptied = drain.filter(|_| tree_connects.processes().is_empty());
         Self {
@@ -163,8 +164,8 @@ impl Gate {
         self.empties_for.store(drain, Ordering::Relaxed);
     }
 
-    /// Whether this node refuses new clients because it is drained. It admits clients until the `draining`
-    /// hooks have run, because no other node could serve them earlier.
+    /// Returns whether this node refuses new clients because it is drained. A drained node keeps admitting
+    /// clients until its `draining` hooks have run, because no other node can serve them before then.
     pub(crate) fn keeps_clients_out(&self) -> bool {
         let drain = self.replica.read(|state| drain_of(state, self.replica.id()));
         drain == Some(self.empties_for.load(Ordering::Relaxed))
@@ -201,7 +202,8 @@ impl Gate {
         self.policy.lose_storage().await;
     }
 
-    /// Counts a process as having a client while its tree connect waits for the storage.
+    /// Records that a process's tree connect is waiting for the storage. `clients` includes the process until
+    /// the returned guard is dropped.
     pub(crate) fn hold(&self, process: u32) -> HeldProcess<'_> {
         self.held.lock().insert(process);
         HeldProcess { gate: self, process }
@@ -210,8 +212,9 @@ impl Gate {
     /// Holds an admitted tree connect until the client may open the files at `root`, or is refused.
     pub(crate) async fn enter(&self, share: &ShareName, root: &Root) -> Result<GateDecision, RequestError> {
         let path = Path::new(root.directory.as_str());
-        // Find the mounts that overlap the share's path. The path `/` is not treated as containing any mount,
-        // because VFS modules use it to mean the root of their own storage.
+        // Refuse the client unless every storage mount above or below the share's path is mounted. If the
+        // path is `/`, ignore the mounts below it, because VFS modules use `/` for the root of their own
+        // storage.
         let has_files = |point: &&String| {
             path.starts_with(point) || (path.parent().is_some() && Path::new(point).starts_with(path))
         };
@@ -233,8 +236,8 @@ impl Gate {
 
     /// Reports that Samba has not granted a durable handle.
     pub(crate) fn note_not_granted(&self, connect: &TreeConnect) {
-        // Report only shares without any durable open. If a share has some, the administrator has probably
-        // excluded certain files on purpose.
+        // Report the problem only if the share has no durable opens at all. If other files in the share do
+        // get durable handles, the administrator has probably excluded this file on purpose.
         let has_none = |share: &ShareName| self.replica.read(|state| state.opens_in_share(share) == 0);
         if let Some(share) = self.share_of(connect).filter(has_none) {
             self.context.problems.note_not_granted(share);
@@ -337,7 +340,8 @@ impl Gate {
     }
 }
 
-/// The current drain of a node: its [`drained_at`](statedb::Node::drained_at).
+/// Returns the id of a node's current drain, which is its [`drained_at`](statedb::Node::drained_at), or
+/// `None` if the node is not drained.
 pub(crate) fn drain_of(state: &State, node: NodeId) -> Option<u64> {
     state.node(node).and_then(|node| node.drained_at)
 }

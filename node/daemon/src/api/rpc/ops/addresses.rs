@@ -13,7 +13,7 @@ use tonic::Status;
 
 use super::OpsService;
 
-/// How many times a change is attempted if it keeps losing against concurrent changes.
+/// How many times we try to update the address list. An attempt fails if a concurrent update commits first.
 const ATTEMPTS_MAX: usize = 8;
 
 /// How long a removal waits for the holder of the address to release it. On an unreachable node, the address

@@ -28,7 +28,7 @@ enum Mode {
 
 const BOTH: &[Mode] = &[Separate, Ctdb];
 
-/// What has become of the open.
+/// The state of the test's open in the cluster. `Here` means the node under test, and `There` another node.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Fate {
     Closed,
@@ -39,7 +39,8 @@ enum Fate {
     KeptThere,
     /// An orphan whose share no node serves.
     OrphanUnserved,
-    /// This node serves the orphan's share, or is the keeper of orphans.
+    /// An orphan that this node has to place, because it serves the share or places all orphans of a Samba
+    /// cluster.
     OrphanForHere,
     OrphanForThere,
 }
@@ -107,7 +108,7 @@ impl Cluster {
 /// `held`.
 fn scenario(mode: Mode, fate: Fate, held: Option<HeldKind>) -> (State, Records) {
     let mut cluster = Cluster::new(mode);
-    // The first node is the keeper of orphans.
+    // In a Samba cluster, `first` is the node that places all orphans.
     let [first, second, dead] = [1, 2, 3].map(|number| cluster.register(number));
     let (here, there) = if fate == OrphanForThere { (second, first) } else { (first, second) };
     let description = fixtures::description(ID.0);
@@ -147,7 +148,7 @@ fn planned(state: &State, records: &Records, awaited: &[ShareName]) -> String {
     steps.iter().flat_map(|(step, times)| vec![*step; *times]).collect::<Vec<_>>().join(" ")
 }
 
-/// Calls `check` for each combination in a row of a table.
+/// Builds a scenario for every combination of `modes`, `fates` and `held`, and calls `check` on it.
 fn for_all(
     modes: &[Mode],
     fates: &[Fate],
@@ -278,7 +279,8 @@ fn after_lost_records_orphans_are_placed_again() {
     }
 }
 
-/// Queues orphans, each given as its id, its share, and the id of the first open of its file.
+/// Builds a state and a queue with these orphans. Each tuple is (open id, share, file number), and orphans
+/// with the same file number have the same file open.
 fn queued(orphans: impl IntoIterator<Item = (u64, &'static str, u64)>) -> (State, Queue) {
     let mut cluster = Cluster::new(Ctdb);
     let mut queue = Queue::default();

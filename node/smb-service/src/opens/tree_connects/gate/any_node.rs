@@ -27,8 +27,9 @@ impl GatePolicy for AnyNode {
         state.late_writers().next().is_some() || state.awaiting_fence().any(deletes_for_client)
     }
 
-    /// Returns at once. The client's address has already moved to another node, which cannot admit the client
-    /// while an `smbd` process here is still holding it.
+    /// Returns at once, so that a drained node refuses the client without delay. The public address has
+    /// already moved to another node, which cannot admit the client while an `smbd` process here keeps it
+    /// waiting.
     fn wait_while_drained<'a>(&'a self, _: &'a Gate, _: &'a ShareName) -> BoxFuture<'a, ()> {
         Box::pin(ready(()))
     }

@@ -32,8 +32,8 @@ use crate::HELD_MAX;
 use crate::context::Context;
 use crate::hooks::HookEvent;
 
-/// How long a client waits if another node has taken the share during the wait. That is long enough for a
-/// short-lived client of that node, such as a monitoring probe, to leave.
+/// If the share that a client is waiting for moves to yet another node, the client waits this long for that
+/// node to release it. This is enough for a short-lived client there, such as a monitoring probe, to leave.
 const PASSING_CLIENT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The minimum time for which a drained node holds a tree connect.
@@ -119,7 +119,8 @@ impl GatePolicy for ServingNode {
                 if share_gate.has_storage {
                     return Ok(GateDecision::Enter);
                 }
-                // A failed hook is retried: the storage may still be leaving another machine.
+                // If a `takeover` hook has failed, retry it after a pause, for as long as the client can
+                // wait. Another machine may still have been releasing the storage.
                 let retry_at = share_gate.retry_at.filter(|retry_at| *retry_at > Instant::now());
                 if retry_at.unwrap_or_else(Instant::now) >= held.since + gate.context.held_max() {
                     warn!(%share, "refusing a tree connect: the takeover hooks did not make the storage available in time");
@@ -202,8 +203,8 @@ impl GatePolicy for ServingNode {
                 gate.opens.settled().await;
                 let share_gate = self.share_gate(&share);
                 let mut share_gate = share_gate.lock().await;
-                // Check the replicated state too, because an earlier run of this sidecar may have requested
-                // the share.
+                // Release the share only if this node serves it. `served_at` is empty after a restart of the
+                // sidecar, so check the replicated state too.
                 let is_served = |state: &State| state.serving_node(&share) == Some(owner);
                 if (!share_gate.served_at.is_empty() || gate.replica.read(is_served))
                     && !gate.tree_connects().has(&share)
@@ -260,8 +261,8 @@ impl ServingNode {
                     {
                         return Ok(GateDecision::NotMounted);
                     }
-                    // Keep the lock, so that the next client and any release of the share also wait for the
-                    // orphans.
+                    // Wait until the orphans are placed. Keep `share_gate` locked meanwhile, so that other
+                    // clients cannot enter the share and it cannot be released.
                     let placed =
                         join_all(together.iter().map(|share| gate.reconciled.through(share, log_id.index)));
                     if timeout_at(held.since + gate.context.held_max(), placed).await.is_err() {
@@ -319,8 +320,8 @@ impl ServingNode {
             }
             refusal = held.wait_for_refusal(owner, &gate.context) => {
                 warn!(%share, %used, node_id = %owner.node, "refusing a tree connect: another node serves the share, or another share with the same files");
-                // Tell the operator, because one idle client that uses another node's fixed address can lock
-                // out all other clients.
+                // Report the refusal in the status. A single idle client that is connected to the other
+                // node's fixed address keeps the share there, and can thus lock out all other clients.
                 let why = format!(
                     "node {} serves the share {used}: lead all clients of a share to one address, or drain that node; shares of virtual servers need different names",
                     owner.node
@@ -339,7 +340,7 @@ impl ServingNode {
     }
 }
 
-/// A client that waits for its share.
+/// The state of a tree connect that is waiting for this node to become the serving node of its share.
 struct Held {
     since: Instant,
     /// While this is set, the client counts as waiting, which pauses the timeouts of disconnected opens. It
@@ -349,8 +350,9 @@ struct Held {
     owner: Option<Owner>,
     /// When the client began to wait for `owner`.
     waits_for_owner_since: Instant,
-    /// Whether the share has moved to another node while the client was waiting. The client was not connected
-    /// to the new node, so there is no reason to wait for that node to be declared down.
+    /// Whether the share's serving node has changed while the client was waiting. If so, the wait is
+    /// shortened: the client has not come from the new serving node, so nothing suggests that it has
+    /// died and is about to be declared down.
     has_moved: bool,
 }
 
@@ -374,7 +376,8 @@ impl Held {
         }
     }
 
-    /// Resolves with a refusal when the client has waited long enough for `owner`.
+    /// Waits for as long as the client should wait for `owner`, the share's serving node, to release the
+    /// share. Then returns the decision with which to refuse the client.
     async fn wait_for_refusal(&mut self, owner: Owner, context: &Context) -> GateDecision {
         let Context { replica, waiting_clients, .. } = context;
         let mut waits_since = self.waits_for_owner_since;
@@ -385,7 +388,8 @@ impl Held {
                 is_drained: state.is_drained(owner.node),
                 opens: state.open_counts(owner).connected,
             });
-            // Check reachability too, because a busy cluster may be slow to declare a silent node down.
+            // Decide whether the serving node could serve this client itself. Being marked as up is not
+            // enough, because a busy cluster may be slow to declare an unreachable node down.
             let could_serve = is_up && !is_drained && replica.is_reachable(owner.node);
             self.waiting =
                 (!could_serve).then(|| self.waiting.take().unwrap_or_else(|| waiting_clients.begin()));
@@ -395,14 +399,14 @@ impl Held {
             if self.since.elapsed() >= held_max {
                 return if is_up { GateDecision::ServedBy(owner) } else { GateDecision::Undecided };
             }
-            // Keep waiting if the serving node is likely to release the share soon: because it is drained
-            // (even if the drain ends meanwhile), or because it is losing clients after its address has moved
-            // here.
+            // Restart the timeout if the serving node is likely to release the share soon. That is the case
+            // if the node is drained, or if its number of opens is falling, as happens after its address has
+            // moved here.
             if is_drained || loses_clients {
                 waits_since = Instant::now();
             }
-            // Wait as long as it takes to declare a silent node down. A client that arrives here has more
-            // likely lost its node than used a wrong address.
+            // Before refusing the client, give the cluster time to declare the serving node down. The client
+            // has probably come here because that node has died, rather than by using a wrong address.
             let declaration_within = replica.timeouts().now().declaration_within();
             let timeout = if self.has_moved { PASSING_CLIENT_TIMEOUT } else { declaration_within };
             if could_serve && waits_since.elapsed() >= timeout {
