@@ -96,7 +96,11 @@ async fn each_request_syncs_its_file_and_the_directories_that_it_has_changed() {
         }"#,
     )
     .unwrap();
-    let scene = Scene::start_with(Mode::Strict, separate().with_preload(&logging)).await;
+    // Before 4.23, Samba updates the write time 2 s after a write. On a busy machine, that change would cause
+    // one more sync in the middle of the test, so postpone it (the unit is µs).
+    let options =
+        separate().with_preload(&logging).with_share_option("smbd:writetimeupdatedelay", "600000000");
+    let scene = Scene::start_with(Mode::Strict, options).await;
     for directory in ["from", "to"] {
         make_dir(&scene.path(directory));
     }
