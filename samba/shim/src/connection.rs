@@ -488,7 +488,8 @@ impl Connection {
     }
 
     /// Waits for the sidecar's next reply to `request_id`. Replies to earlier requests are skipped. A
-    /// `SelfFence` reply terminates the process regardless of its request id, unless the process is passive.
+    /// `SelfFence` reply terminates the process regardless of its request id, unless the process is
+    /// passive.
     fn receive(&mut self, request_id: u32, wait: &Wait) -> Result<Reply, Failure> {
         let mut chunk = [0_u8; 4096];
         loop {

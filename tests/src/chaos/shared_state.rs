@@ -206,7 +206,10 @@ impl SharedState {
     /// Waits until clients are told to leave this node.
     pub(super) async fn suspected(&self, node: usize) {
         let mut suspects = self.suspects.subscribe();
-        suspects.wait_for(|suspects| suspects.contains(&node)).await.expect("the shared state keeps the sender");
+        suspects
+            .wait_for(|suspects| suspects.contains(&node))
+            .await
+            .expect("the shared state keeps the sender");
     }
 
     /// Runs `stay`, the work of one client, until the work finishes, the connection is lost, or the client is
