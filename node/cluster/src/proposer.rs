@@ -69,8 +69,8 @@ pub struct Proposer {
 }
 
 impl Proposer {
-    /// Creates the proposer for the incarnation `owner`. `first_sequence` is the sequence number of its first
-    /// request, which the cluster returned when the incarnation registered.
+    /// Creates the proposer for the incarnation `owner`. Its requests are numbered from `first_sequence`,
+    /// which the cluster returned when the incarnation registered.
     #[must_use]
     pub fn new(
         consensus: Arc<dyn Consensus>,

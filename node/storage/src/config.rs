@@ -267,8 +267,8 @@ fn mounts_with_files<'a>(root: &Path, mounts: &'a Mounts) -> Vec<&'a Mount> {
     mounts_of_share_path(root, mounts).into_iter().filter(has_files).collect()
 }
 
-/// The mount that contains a share's `path`, and the mounts below it. A variable such as `%U` matches any name,
-/// because each user's directory may be a separate mount.
+/// The mount that contains a share's `path`, and the mounts below it. A variable such as `%U` matches any
+/// name, because each user's directory may be a separate mount.
 fn mounts_of_share_path<'a>(path: &Path, mounts: &'a Mounts) -> Vec<&'a Mount> {
     let fixed = path.ancestors().find(|above| !above.to_string_lossy().contains('%')).unwrap_or(path);
     let is_on_path = |mount: &&Mount| {

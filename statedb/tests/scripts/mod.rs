@@ -1,27 +1,27 @@
 //! Golden scripts: each file in `testscripts` contains scenarios, with the answers and changes of every
 //! command.
 //!
-//! `UPDATE_GOLDENFILES=1 cargo test -p statedb --test state scripts::` rewrites the expected output,
-//! and a review checks the difference. After every command, the invariants are checked. A second replica is
-//! restored from a snapshot of itself each time, and has to stay equal.
+//! `UPDATE_GOLDENFILES=1 cargo test -p statedb --test state scripts::` rewrites the expected output. Review
+//! the diff afterwards. After each command, the test checks the invariants. It also saves a second replica to
+//! a snapshot, restores it, and checks that it equals the first. The most common commands are:
 //!
 //! ```text
 //! reset                                     a new cluster
 //! limits [bytes=N] [user_bytes=N] [open_bytes=N] [timeout=T] [shares=N] [outstanding=N] [per_entry=N]
 //!        [locks=N]
-//!                                           before anything else
+//!                                           must be the first command
 //! register-node NODE instance=NAME [arbiter=smb-server|smb-cluster]
 //! node-down OWNER
 //! expire-opens
-//! orphan-opens [open=ID]                    the next ones, or this one
+//! orphan-opens [open=ID]                    orphans the given open, or else the next batch
 //! close-open open=ID                        an operator closes it
-//! drain-node|undrain-node NODE              an operator keeps clients away from it, or does so no longer
+//! drain-node|undrain-node NODE              an operator keeps clients away from it, or lets them back
 //! change-settings after=ENTRY|none fence=T skew=T down=T [bytes=N] [locks=N]
 //!                                           the other times do not matter here
 //! settle-settings after=ENTRY
 //! move-address address=IP [from=OWNER] [to=OWNER]
 //! show                                      all nodes, shares and opens
-//! blank                                     an entry of Raft's own
+//! blank                                     a no-op entry of Raft
 //!
 //! Requests of an SMB server:
 //!
@@ -42,8 +42,8 @@
 //! OWNER        n1, the newest incarnation of node 1, or n1.2, its second one
 //! DESCRIPTION  create_guid= client_guid= user= share= file= access= oplock= oplock_state= durability=
 //!              timeout= locks=N, bytes=N of image; [delete-on-close]
-//! any command  at=T, when it was proposed (else when the one before it was); term=N
-//! a request    sequence=N (else the next), first_outstanding=N (else its own: all before it are answered)
+//! any command  at=T, when it was proposed (default: the previous command's time); term=N
+//! a request    sequence=N (default: the next number), first_outstanding=N (default: same as sequence)
 //! ```
 //!
 //! Scripts use short names in place of 16-byte ids such as GUIDs.

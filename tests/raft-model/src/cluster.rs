@@ -455,7 +455,8 @@ impl Cluster {
         Some(())
     }
 
-    /// Every view that a leader may have of the cluster: which nodes stay, and which node leaves.
+    /// Every view that a leader may have of the cluster: any set of nodes that it expects to stay up, and at
+    /// most one other node that is shutting down.
     fn views(&self) -> impl Iterator<Item = (Nodes, Option<usize>)> + use<> {
         let nodes = self.nodes;
         (0..1_usize << nodes).flat_map(move |bits| {

@@ -244,9 +244,9 @@ impl LateClient {
 
     /// Checks the connection by sending a request that accesses the share.
     ///
-    /// An ECHO would not be enough, because of a quirk in smbd 4.17. When another of its tree connects ends,
-    /// the process stays in the root directory until the next request in a share. If it loses its client in
-    /// that state, it cannot find the files that it must delete on close.
+    /// An ECHO is enough only if no file is open. After a tree disconnect, smbd 4.17 changes its working
+    /// directory to `/` until the next request in a share. If it loses its client in that state, it cannot
+    /// find the files that it must delete on close.
     async fn touch(&self, connected: &Connected) -> Result<(), Interrupted> {
         match self.opens.last() {
             // The file is empty, so END_OF_FILE is the expected answer.

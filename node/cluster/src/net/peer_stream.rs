@@ -53,7 +53,7 @@ pub(crate) const HEARTBEATS_PREFACE: Preface = *b"BEATFAST";
 /// The first bytes of a connection.
 pub(crate) type Preface = [u8; 8];
 
-/// The size in bytes of the length before each message.
+/// The size of each message's length prefix, in bytes.
 const PREFIX_LEN: usize = size_of::<u32>();
 
 /// How long the caller may take to send its hello.

@@ -57,7 +57,8 @@ fn slot_of(file: FileId) -> Option<(&'static [AtomicU64], u64)> {
 }
 
 /// Remembers a file's change time if it lies in the future, which means that another node's clock is ahead.
-/// CephFS stops showing that time once this node writes to the file, but an eviction brings it back.
+/// A write from this node replaces that time, but the file reverts to it if CephFS evicts this node. A
+/// reclaim must not mistake that for a change to the file.
 pub(super) fn note_if_future(file: FileId, change_time_ns: i64) {
     if change_time_ns > now_ns(file)
         && future_time(file) < Some(change_time_ns)

@@ -104,8 +104,8 @@ impl State {
     }
 
     /// Marks every open with relaxed durability as dirty. Called when the log may have lost entries, any of
-    /// which could have marked an open as dirty. Disconnected opens are included, because the lost entries
-    /// may also contain their reclaim.
+    /// which could have marked an open as dirty. This includes disconnected opens: a client may have
+    /// reclaimed one and written to it, and those entries may be lost too.
     pub(crate) fn assume_lost_dirty_marks(&mut self) {
         let relaxed = self.opens().filter(|open| is_relaxed(open));
         for id in Vec::from_iter(relaxed.map(|open| open.description.durable_file_id)) {
