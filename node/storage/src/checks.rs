@@ -303,7 +303,7 @@ fn undeclared(shares: &[Recognised]) -> Option<Finding> {
     ))
 }
 
-fn about_share(config: &StorageConfig, Recognised { share, kind, mount }: &Recognised) -> Option<String> {
+fn about_share(config: &StorageConfig, Recognised { share, kind, mount, .. }: &Recognised) -> Option<String> {
     let name = &share.name;
     if kind.needs_fence() && *kind != config.kind && !config.kind.covers_any_file_system() {
         return Some(format!("share {name} is not on {}: set kind = \"{kind}\" in [storage]", config.kind));
@@ -324,6 +324,11 @@ fn about_way_back(config: &StorageConfig, found: &Recognised, own: &Mounts) -> O
         let text = format!(
             "only smbd sees the mount at {point}, so the start of smbd has to replace it after a fence"
         );
+        return Some(finding(Cost::Nothing, text));
+    }
+    if found.is_from_automount_map {
+        let text =
+            format!("the automounter has to replace the mounts of share {} after a fence", found.share.name);
         return Some(finding(Cost::Nothing, text));
     }
     let text = if mount.root.as_str() != "/" {

@@ -210,24 +210,41 @@ pub struct Recognised {
     pub kind: StorageKind,
     /// The mount that holds the files. It is `None` if Samba reaches the storage through a VFS module.
     pub(crate) mount: Option<Mount>,
+    /// Whether the mount comes from an automounter's map, as home directories often do. Such a mount comes
+    /// and goes, and has no entry in `/etc/fstab`, so it cannot be listed in `[storage] mounts`.
+    pub(crate) is_from_automount_map: bool,
 }
 
 /// Recognises the storage of each share from its VFS modules, or else from the mounts at and below its path.
 /// The call blocks.
 pub fn recognise(shares: &[ShareSection], mounts: &Mounts) -> Vec<Recognised> {
     let of_share = |share: &ShareSection| {
-        let found = |kind, mount| Recognised { share: share.clone(), kind, mount };
+        let found = |kind, mount: Option<Mount>| {
+            let is_from_automount_map =
+                mount.as_ref().is_some_and(|mount| is_from_automount_map(mount, mounts));
+            Recognised { share: share.clone(), kind, mount, is_from_automount_map }
+        };
         if share.has_module("ceph") || share.has_module("ceph_new") {
             vec![found(StorageKind::Cephfs, None)]
         } else if share.has_module("glusterfs") {
             vec![found(StorageKind::Glusterfs, None)]
         } else {
             let path = resolved(&share.path, |path| mounts.at(path).and_then(kind_of).is_some());
-            let mounts = mounts_of_share_path(&path, mounts).into_iter();
+            let mounts = mounts_with_files(&path, mounts).into_iter();
             mounts.filter_map(|mount| Some(found(kind_of(mount)?, Some(mount.clone())))).collect()
         }
     };
     shares.iter().filter(|share| share.path.is_absolute()).flat_map(of_share).collect()
+}
+
+/// Whether a mount point is an entry of an autofs directory. This excludes `x-systemd.automount`, which
+/// mounts a file system from `/etc/fstab` on top of the autofs mount.
+fn is_from_automount_map(mount: &Mount, mounts: &Mounts) -> bool {
+    let parent = Path::new(mount.point.as_str()).parent();
+    mounts.of_type("autofs").any(|map| {
+        let directory = Path::new(map.point.as_str());
+        Some(directory) == parent && mounts.at(directory).is_none()
+    })
 }
 
 /// The kind of storage behind a mount, or `None` if Holdfast does not recognise it.
@@ -270,7 +287,9 @@ fn mounts_with_files<'a>(root: &Path, mounts: &'a Mounts) -> Vec<&'a Mount> {
 /// The mount that contains a share's `path`, and the mounts below it. A variable such as `%U` matches any
 /// name, because each user's directory may be a separate mount.
 fn mounts_of_share_path<'a>(path: &Path, mounts: &'a Mounts) -> Vec<&'a Mount> {
-    let fixed = path.ancestors().find(|above| !above.to_string_lossy().contains('%')).unwrap_or(path);
+    let fixed = path.ancestors().find(|above| !above.to_string_lossy().contains('%'));
+    // A path such as `/%S` would match every mount of the machine, so its variable is taken literally.
+    let fixed = fixed.filter(|fixed| fixed.parent().is_some()).unwrap_or(path);
     let is_on_path = |mount: &&Mount| {
         let mut components = Path::new(mount.point.as_str()).iter().zip(path);
         components.all(|(name, pattern)| shim_protocol::paths::component_matches(name, pattern))
@@ -308,6 +327,7 @@ pub fn decisive(shares: &[Recognised]) -> Option<&Recognised> {
 /// Returns the lines of a `[storage]` section that declares this kind and the mounts of these shares.
 pub fn section(kind: StorageKind, shares: &[Recognised]) -> Vec<String> {
     let mounts = shares.iter().filter(|share| share.kind.needs_fence() && kind.needs_fence());
+    let mounts = mounts.filter(|share| !share.is_from_automount_map);
     let mounts: BTreeSet<_> = mounts.filter_map(|share| Some(share.mount.as_ref()?.point.as_str())).collect();
     let mounts =
         (!mounts.is_empty()).then(|| format!("mounts = {}", toml::Value::from(Vec::from_iter(mounts))));
@@ -364,6 +384,20 @@ mod tests {
         let found = mounts_with_files(Path::new("/srv/of-%U/files"), &mounts);
         let file_systems = Vec::from_iter(found.iter().map(|mount| mount.file_system.as_str()));
         assert_eq!(file_systems, ["ext4", "nfs4", "ceph"]);
+        assert_eq!(mounts_with_files(Path::new("/%S"), &mounts).len(), 1);
+    }
+
+    #[test]
+    fn only_the_entries_of_an_autofs_directory_come_from_an_automount_map() {
+        let mounts = Mounts::parse(
+            b"2 1 0:2 / /home rw - autofs auto.home rw\n\
+              3 2 0:3 / /home/anna rw - nfs4 nas:/anna rw\n\
+              4 1 0:4 / /srv rw - autofs systemd-1 rw\n\
+              5 4 0:5 / /srv rw - nfs4 nas:/srv rw\n\
+              6 5 0:6 / /srv/deep rw - nfs4 nas:/deep rw",
+        );
+        let from_map = mounts.of_type("nfs4").filter(|mount| is_from_automount_map(mount, &mounts));
+        assert_eq!(Vec::from_iter(from_map.map(|mount| mount.point.as_str())), ["/home/anna"]);
     }
 
     #[test]
