@@ -57,7 +57,7 @@ const LOOK_UP_AFTER: Duration = Duration::from_millis(200);
 /// The nice value of the relays' threads, which gives them the same priority as the sidecars. With a lower
 /// priority, the busy sidecars of other tests would delay the relays for seconds, and TLS handshakes would
 /// time out.
-const NICENESS: i32 = -10;
+const NICENESS: i32 = -20;
 
 /// All relays of a cluster. Dropping it closes all connections through them.
 #[derive(Debug, Default)]

@@ -136,7 +136,7 @@ fn the_guide_updates_samba_on_separate_servers_under_a_busy_client() {
     });
 }
 
-fn with_addresses(test: impl Future<Output = ()>) {
+pub(crate) fn with_addresses(test: impl Future<Output = ()>) {
     // This thread, and everything that it starts, gets a network of its own.
     unshare(CloneFlags::CLONE_NEWNET).expect("root makes namespaces; a container needs CAP_SYS_ADMIN");
     // Add one spare address, to which the guide "Change an address" moves a machine.
@@ -296,7 +296,7 @@ fn restart_and_stop(machine: &Machine) {
 
 /// Boots the machines, and installs the package from the site's directory. `options` are added to the global
 /// section of the file servers' `smb.conf`.
-fn install(site: &SambaSite, options: &str) -> [Machine; 3] {
+pub(crate) fn install(site: &SambaSite, options: &str) -> [Machine; 3] {
     let machines = MACHINES.map(|machine| Machine::boot(machine, site.dir()));
     machines[..2].iter().for_each(|machine| machine.serve(site, options));
     for step in steps("install.md", "Install") {

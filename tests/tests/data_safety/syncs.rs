@@ -80,7 +80,8 @@ fn slow_syncs(delay: Duration) -> Preload {
 
 /// The test checks a log of the sync calls. A power cut could not reveal a missing directory sync, because
 /// ext4 and XFS commit a file's directory together with the file.
-#[test(Samba, Long)]
+/// It runs alone, because eight writes have to arrive during one sync of 200 ms.
+#[test(Samba, Long, Alone)]
 async fn each_request_syncs_its_file_and_the_directories_that_it_has_changed() {
     const WRITES: usize = 32;
     let logging = Preload::compile(

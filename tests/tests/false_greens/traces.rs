@@ -4,10 +4,14 @@ use super::damages::Site;
 use crate::prelude::*;
 
 /// Makes a node write a line to the log of `smbd` for each call of PAM, each new token and each access.
+///
+/// `pam_exec` is optional, because it reports an error if the SIGCHLD handler of `smbd` reaps its child
+/// first.
 const RECORD_LOGONS: &str = r#"
     printf '#!/bin/sh\necho "traced $1" >>%s\n' $TMP/log >$TMP/trace; chmod 755 $TMP/trace
     mkdir $TMP/pam.d; cp -rL /etc/pam.d/. $TMP/pam.d; mount --bind $TMP/pam.d /etc/pam.d
-    echo "account required pam_exec.so $TMP/trace PAM" >$TMP/pam.d/samba
+    echo "account optional pam_exec.so $TMP/trace PAM" >$TMP/pam.d/samba
+    echo "account required pam_permit.so" >>$TMP/pam.d/samba
     echo "session required pam_permit.so" >>$TMP/pam.d/samba
     global obey pam restrictions = yes
     global log nt token command = $TMP/trace %s

@@ -8,26 +8,24 @@ use std::{
 
 use node::cluster::net::{pki::Authority, tls::Tls};
 
-use crate::booted::{MACHINES, Machine, follow, in_own_network, package, steps};
+use crate::{
+    booted::{follow, package, steps},
+    installation::{install, with_addresses},
+    prelude::{SambaSite, samba},
+};
 
 const LIFETIME: Duration = Duration::from_secs(45);
 
 #[test(Manual, Samba, Networks, Systemd)]
 fn certificates_are_renewed_while_a_node_has_the_key_of_the_authority() {
-    in_own_network(async { outlive_the_certificates() });
+    with_addresses(async { outlive_the_certificates() });
 }
 
 fn outlive_the_certificates() {
-    let dir = tempfile::tempdir().unwrap();
-    package(dir.path());
-    let machines = MACHINES.map(|machine| Machine::boot_connected(machine, dir.path()));
-    for mut step in steps("install.md", "Install").into_iter().take_while(|step| !step.block.contains("smbd"))
-    {
-        step.block = step.block.replace("--observe", "--topology grpc");
-        // Do not compare the output. The guide shows it for nodes with Samba, and these nodes have none.
-        step.output.clear();
-        follow(&step, &machines);
-    }
+    let site = SambaSite::new(samba()).unwrap();
+    package(site.dir());
+    let machines = install(&site, "");
+    steps("install.md", "Protect").iter().for_each(|step| follow(step, &machines));
     let files1 = &machines[0];
     files1.until_healthy();
 
