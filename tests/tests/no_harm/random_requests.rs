@@ -148,7 +148,7 @@ impl Generator {
     fn locks(&mut self) -> Vec<LockElement> {
         let first = self.one_of(&[0, 10_000, 1 << 62]);
         let length = self.one_of(&[0, 1, 1, 1 << 61]);
-        let lock = self.one_of(&[
+        let lock = self.one_of::<fn(u64, u64) -> LockElement>(&[
             LockElement::shared,
             LockElement::shared,
             LockElement::exclusive,
