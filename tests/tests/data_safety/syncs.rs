@@ -80,18 +80,22 @@ fn slow_syncs(delay: Duration) -> Preload {
 
 /// The test checks a log of the sync calls. A power cut could not reveal a missing directory sync, because
 /// ext4 and XFS commit a file's directory together with the file.
-/// It runs alone, because eight writes have to arrive during one sync of 200 ms.
-#[test(Samba, Long, Alone)]
+#[test(Samba, Long)]
 async fn each_request_syncs_its_file_and_the_directories_that_it_has_changed() {
     const WRITES: usize = 32;
+    const CONCURRENT_SYNCS: usize = 8;
+    // The sync of a file does not end while there is a file with the same name and the suffix `.hold`.
     let logging = Preload::compile(
         r#"#include <stdio.h>
+        #include <string.h>
         #include <sys/syscall.h>
         #include <unistd.h>
         int fsync(int fd) {
             char link[32], path[4096] = "";
             sprintf(link, "/proc/self/fd/%d", fd);
-            if (readlink(link, path, sizeof path - 1) > 0) dprintf(2, "fsync %s\n", path);
+            if (readlink(link, path, sizeof path - 8) > 0) dprintf(2, "fsync %s\n", path);
+            strcat(path, ".hold");
+            while (access(path, F_OK) == 0) usleep(1000);
             if (syscall(SYS_gettid) != getpid()) usleep(200000);
             return syscall(SYS_fsync, fd);
         }"#,
@@ -117,9 +121,24 @@ async fn each_request_syncs_its_file_and_the_directories_that_it_has_changed() {
     assert_eq!(syncs(), [1, 1, 0], "CREATE");
     open.rename(r"to\file", false).await.unwrap();
     assert_eq!(syncs(), [2, 2, 1], "rename");
-    open.write_pipelined(0, &[1; WRITES * 4096], 4096, WRITES).await.unwrap();
+
+    // Send each of the first writes when the sync of the previous one has begun. If all were sent at once,
+    // Samba's thread pool would decide how many of their syncs overlap.
+    let hold = scene.path("to/file.hold");
+    fs::write(&hold, "").unwrap();
+    let syncs_of_writes = || syncs()[0] - 2;
+    let write = async |number: usize| {
+        wait::until!(syncs_of_writes() >= number.min(CONCURRENT_SYNCS), "the syncs before write {number}");
+        open.write(number as u64 * 4096, &[1; 4096]).await.unwrap();
+    };
+    let release = async {
+        wait::until!(fs::read(scene.path("to/file")).unwrap() == [1; WRITES * 4096], "all writes");
+        assert_eq!(syncs_of_writes(), CONCURRENT_SYNCS);
+        fs::remove_file(&hold).unwrap();
+    };
+    tokio::join!(futures::future::join_all((0..WRITES).map(write)), release);
+    assert!((CONCURRENT_SYNCS + 1..=WRITES / 2).contains(&syncs_of_writes()), "the other writes share syncs");
     let [of_file, ..] = syncs();
-    assert!((8..=WRITES / 2).contains(&(of_file - 2)), "eight syncs at once, then shared ones: {of_file}");
     open.flush().await.unwrap();
     assert_eq!(syncs(), [of_file, 2, 1], "FLUSH");
     open.set_end_of_file(4096).await.unwrap();
