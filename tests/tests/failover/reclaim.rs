@@ -124,8 +124,11 @@ async fn every_acknowledged_open_survives_the_kill_of_its_node() {
     }
     let elsewhere = Client::new(credentials).connect(cluster.smb_address(bystander)).await.unwrap();
     assert_refused(elsewhere.tree_connect(&cluster.share(bystander)).await, NtStatus::SHARE_UNAVAILABLE);
+    // The node may have died between committing an open and answering its CREATE. The survivor claims such an
+    // open ahead, so it counts as connected until the unused claim is returned.
+    let is_exact = |status: &StatusResponse| status.opens - status.disconnected_opens == promised as u64;
+    cluster.wait_until("only the acknowledged opens are connected", survivor, is_exact).await.unwrap();
     let status = cluster.status(survivor).await.unwrap();
-    assert_eq!(status.opens - status.disconnected_opens, promised as u64, "{status:?}");
     assert_eq!((status.contradictions, status.conflicts_refused), (0, 0), "{status:?}");
     eprintln!("{promised} durable opens were granted and reclaimed");
 }
