@@ -183,6 +183,9 @@ pub struct ShareSection {
     /// The share's root on this host, as configured. The path may contain variables. It is empty for
     /// usershares, and for `[homes]` if that section uses the users' home directories.
     pub path: PathBuf,
+    /// The same path, with the share's name in place of `%S`. In `[homes]`, `%S` stays, because it stands for
+    /// the name of each user.
+    pub path_with_name: PathBuf,
     /// The share's options that must be equal on all file servers, one per line.
     pub options: String,
     /// Whether a module of Samba generates the file ids. Then the kernel's device numbers
@@ -505,9 +508,16 @@ impl TestparmOutput {
             Vec::from_iter(self.parameter(section, "vfs objects").split([' ', '\t', ',']).map(str::to_owned));
         let volume = Some(self.parameter(section, "glusterfs:volume")).filter(|name| !name.is_empty());
         let servers = self.parameter(section, "glusterfs:volfile_server");
+        let name = ShareName::new(section);
+        let path = self.parameter(section, "path");
         ShareSection {
-            name: ShareName::new(section),
-            path: self.parameter(section, "path").into(),
+            path: path.into(),
+            path_with_name: if name.as_str() == HOMES {
+                path.into()
+            } else {
+                path.replace("%S", section).into()
+            },
+            name,
             maps_file_ids: modules.iter().any(|name| FILE_ID_MODULES.contains(&name.as_str())),
             is_available: self.parameter(section, "available") != yes_or_no(false),
             refusals: self.refusals(section),
@@ -583,6 +593,7 @@ impl TestparmOutput {
             // Leave the template's path empty, because each usershare defines its own path.
             template: ShareSection {
                 path: PathBuf::new(),
+                path_with_name: PathBuf::new(),
                 admits_guests: self.is_set(GLOBAL, "usershare allow guests"),
                 ..self.share(template)
             },

@@ -326,12 +326,17 @@ fn about_way_back(config: &StorageConfig, found: &Recognised, own: &Mounts) -> O
         );
         return Some(finding(Cost::Nothing, text));
     }
-    if found.is_from_automount_map {
-        let text =
-            format!("the automounter has to replace the mounts of share {} after a fence", found.share.name);
-        return Some(finding(Cost::Nothing, text));
-    }
-    let text = if mount.root.as_str() != "/" {
+    let text = if found.is_from_automount_map {
+        // On network file systems, a fence agent reboots the machine, so the automounter makes new mounts.
+        // After any other fence, the automounter keeps a dead mount until that mount expires.
+        if config.kind == StorageKind::FenceAgent {
+            return None;
+        }
+        format!(
+            "the automounted file systems of share {} would stay dead after a fence: mount the storage from /etc/fstab instead, and add it to [storage] mounts",
+            found.share.name
+        )
+    } else if mount.root.as_str() != "/" {
         format!("the bind mount {point} would stay dead after a fence: share its source instead")
     } else if !config.mounts.iter().any(|known| Path::new(known) == Path::new(point)) {
         format!(
@@ -356,4 +361,34 @@ async fn about_caches(kind: StorageKind, point: &str) -> Option<String> {
     (!fuse_clients(point).await.iter().all(has_all)).then(|| {
         format!("the kernel can show old states of files in {point}: add {needed} to its options in /etc/fstab, and mount it again")
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::tests::share;
+
+    /// The finding about a user's automounted home directory on CephFS, with this kind in `[storage]`.
+    fn about_automounted_home(kind: StorageKind) -> Option<Finding> {
+        let mounts = Mounts::parse(
+            b"1 0 8:1 / / rw - ext4 /dev/sda1 rw\n\
+              2 1 0:2 / /users rw - autofs auto.users rw\n\
+              3 2 0:3 / /users/anna rw - ceph :/anna rw",
+        );
+        let config: StorageConfig = toml::from_str(&format!("kind = '{kind}'")).unwrap();
+        let found = recognise(&[share("homes", "/users/%U")], &mounts);
+        about_way_back(&config, &found[0], &mounts)
+    }
+
+    #[test]
+    fn an_automounted_share_is_protected_if_the_fence_reboots_the_machine() {
+        assert_eq!(about_automounted_home(StorageKind::FenceAgent), None);
+    }
+
+    #[test]
+    fn an_automounted_share_is_not_protected_if_the_fence_leaves_its_mount_dead() {
+        let finding = about_automounted_home(StorageKind::Cephfs).unwrap();
+        assert_eq!(finding.cost(), Cost::Protection);
+        assert!(finding.text.contains("from /etc/fstab instead"), "{finding:?}");
+    }
 }

@@ -8,6 +8,7 @@ use derive_more::Display;
 use proto::pb::ops::v1::Cost;
 use samba::config::ShareSection;
 use serde::{Deserialize, Serialize};
+use shim_protocol::paths::{component_matches, fixed_part};
 use support::mounts::{Mount, Mounts};
 
 /// The upper limit for `fence_timeout_ms` and `fence_after_ms`. Few clients would wait longer.
@@ -229,7 +230,7 @@ pub fn recognise(shares: &[ShareSection], mounts: &Mounts) -> Vec<Recognised> {
         } else if share.has_module("glusterfs") {
             vec![found(StorageKind::Glusterfs, None)]
         } else {
-            let path = resolved(&share.path, |path| mounts.at(path).and_then(kind_of).is_some());
+            let path = resolved(&share.path_with_name, |path| mounts.at(path).and_then(kind_of).is_some());
             let mounts = mounts_with_files(&path, mounts).into_iter();
             mounts.filter_map(|mount| Some(found(kind_of(mount)?, Some(mount.clone())))).collect()
         }
@@ -237,14 +238,12 @@ pub fn recognise(shares: &[ShareSection], mounts: &Mounts) -> Vec<Recognised> {
     shares.iter().filter(|share| share.path.is_absolute()).flat_map(of_share).collect()
 }
 
-/// Whether a mount point is an entry of an autofs directory. This excludes `x-systemd.automount`, which
-/// mounts a file system from `/etc/fstab` on top of the autofs mount.
+/// Whether the automounter has mounted this file system from one of its direct or indirect maps.
 fn is_from_automount_map(mount: &Mount, mounts: &Mounts) -> bool {
-    let parent = Path::new(mount.point.as_str()).parent();
-    mounts.of_type("autofs").any(|map| {
-        let directory = Path::new(map.point.as_str());
-        Some(directory) == parent && mounts.at(directory).is_none()
-    })
+    // systemd uses autofs too, for `x-systemd.automount`. Those mounts have an entry in `/etc/fstab`, so they
+    // can be listed in `[storage] mounts`.
+    let mut maps = mounts.of_type("autofs").filter(|autofs| !autofs.source.starts_with("systemd-"));
+    maps.any(|map| map.point.contains(&mount.point))
 }
 
 /// The kind of storage behind a mount, or `None` if Holdfast does not recognise it.
@@ -266,7 +265,8 @@ pub(crate) fn volumes(shares: &[ShareSection], recognised: &[Recognised], mounts
     let may_hang = |path: &Path| mounts.at(path).is_some_and(|mount| !mount.is_local_disk());
     let mounted =
         shares.iter().filter(|share| share.path.is_absolute() && !with_module.contains(&share.name));
-    let of_shares = mounted.flat_map(|share| mounts_with_files(&resolved(&share.path, may_hang), mounts));
+    let roots = mounted.map(|share| resolved(&share.path_with_name, may_hang));
+    let of_shares = roots.flat_map(|root| mounts_with_files(&root, mounts));
     let known = recognised.iter().filter_map(|found| found.mount.as_ref());
     let by_point = BTreeMap::from_iter(of_shares.chain(known).map(|mount| (&mount.point, mount)));
     by_point.into_values().cloned().collect()
@@ -287,14 +287,11 @@ fn mounts_with_files<'a>(root: &Path, mounts: &'a Mounts) -> Vec<&'a Mount> {
 /// The mount that contains a share's `path`, and the mounts below it. A variable such as `%U` matches any
 /// name, because each user's directory may be a separate mount.
 fn mounts_of_share_path<'a>(path: &Path, mounts: &'a Mounts) -> Vec<&'a Mount> {
-    let fixed = path.ancestors().find(|above| !above.to_string_lossy().contains('%'));
-    // A path such as `/%S` would match every mount of the machine, so its variable is taken literally.
-    let fixed = fixed.filter(|fixed| fixed.parent().is_some()).unwrap_or(path);
     let is_on_path = |mount: &&Mount| {
         let mut components = Path::new(mount.point.as_str()).iter().zip(path);
-        components.all(|(name, pattern)| shim_protocol::paths::component_matches(name, pattern))
+        components.all(|(name, pattern)| component_matches(name, pattern))
     };
-    mounts.with_files_of(fixed).filter(is_on_path).collect()
+    mounts.with_files_of(fixed_part(path)).filter(is_on_path).collect()
 }
 
 /// Resolves the symbolic links in a path, but stops where the path enters the storage. Reading a link on the
@@ -335,10 +332,17 @@ pub fn section(kind: StorageKind, shares: &[Recognised]) -> Vec<String> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use std::os::unix::fs::symlink;
 
+    use samba::config::SambaConfig;
+
     use super::*;
+
+    pub(crate) fn share(name: &str, path: &str) -> ShareSection {
+        let printed = format!("[global]\n[{name}]\n\tpath = {path}\n");
+        SambaConfig::parse(printed, Path::new("smb.conf")).unwrap().shares.remove(0)
+    }
 
     #[test]
     fn the_fence_waits_longer_than_the_timeout_except_in_the_fast_profile() {
@@ -384,20 +388,50 @@ mod tests {
         let found = mounts_with_files(Path::new("/srv/of-%U/files"), &mounts);
         let file_systems = Vec::from_iter(found.iter().map(|mount| mount.file_system.as_str()));
         assert_eq!(file_systems, ["ext4", "nfs4", "ceph"]);
-        assert_eq!(mounts_with_files(Path::new("/%S"), &mounts).len(), 1);
     }
 
     #[test]
-    fn only_the_entries_of_an_autofs_directory_come_from_an_automount_map() {
+    fn the_name_of_a_share_selects_its_mount() {
+        let mounts = Mounts::parse(
+            b"1 0 8:1 / / rw - ext4 /dev/sda1 rw\n\
+              2 1 0:2 / /Data rw - ceph :/ rw\n\
+              3 1 0:3 / /backup rw - nfs4 nas:/backup rw",
+        );
+        let kinds = |name| {
+            let found = recognise(&[share(name, "/%S")], &mounts);
+            Vec::from_iter(found.iter().map(|found| found.kind))
+        };
+        assert_eq!(kinds("Data"), [StorageKind::Cephfs]);
+        assert_eq!(kinds("scratch"), []);
+        // In `[homes]`, `%S` is the name of any user.
+        assert_eq!(kinds("homes"), [StorageKind::Cephfs, StorageKind::FenceAgent]);
+    }
+
+    #[test]
+    fn a_read_only_mount_below_a_share_needs_no_fence() {
+        let mounts = Mounts::parse(
+            b"1 0 8:1 / / rw - ext4 /dev/sda1 rw\n\
+              2 1 0:2 / /share/archive ro - nfs4 nas:/archive ro\n\
+              3 1 0:3 / /share/current rw - nfs4 nas:/current rw",
+        );
+        let found = recognise(&[share("data", "/share")], &mounts);
+        let lines = section(StorageKind::FenceAgent, &found);
+        assert_eq!(lines.last().unwrap(), r#"mounts = ["/share/current"]"#);
+    }
+
+    #[test]
+    fn direct_and_indirect_automount_maps_are_recognised_but_not_the_mounts_of_systemd() {
         let mounts = Mounts::parse(
             b"2 1 0:2 / /home rw - autofs auto.home rw\n\
               3 2 0:3 / /home/anna rw - nfs4 nas:/anna rw\n\
               4 1 0:4 / /srv rw - autofs systemd-1 rw\n\
               5 4 0:5 / /srv rw - nfs4 nas:/srv rw\n\
-              6 5 0:6 / /srv/deep rw - nfs4 nas:/deep rw",
+              6 5 0:6 / /srv/deep rw - nfs4 nas:/deep rw\n\
+              7 1 0:7 / /direct rw - autofs /etc/auto.direct rw\n\
+              8 7 0:8 / /direct rw - nfs4 nas:/direct rw",
         );
         let from_map = mounts.of_type("nfs4").filter(|mount| is_from_automount_map(mount, &mounts));
-        assert_eq!(Vec::from_iter(from_map.map(|mount| mount.point.as_str())), ["/home/anna"]);
+        assert_eq!(Vec::from_iter(from_map.map(|mount| mount.point.as_str())), ["/home/anna", "/direct"]);
     }
 
     #[test]

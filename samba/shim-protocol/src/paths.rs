@@ -110,11 +110,17 @@ pub fn component_matches(name: &OsStr, pattern: &OsStr) -> bool {
     }
 }
 
+/// The leading components of a `path` in `smb.conf` that have no variables, such as `/srv` in `/srv/%U/mail`.
+/// It is empty if the path begins with a variable.
+#[must_use]
+pub fn fixed_part(template: &Path) -> &Path {
+    let is_fixed = |above: &&Path| !above.as_os_str().as_bytes().contains(&b'%');
+    template.ancestors().find(is_fixed).unwrap_or(Path::new(""))
+}
+
 fn matches_behind_links(root: &Path, template: &Path) -> bool {
-    let resolve = || {
-        let fixed = template.ancestors().find(|above| !above.as_os_str().as_bytes().contains(&b'%'))?;
-        Some(fixed.canonicalize().ok()?.join(template.strip_prefix(fixed).ok()?))
-    };
+    let fixed = fixed_part(template);
+    let resolve = || Some(fixed.canonicalize().ok()?.join(template.strip_prefix(fixed).ok()?));
     resolve().is_some_and(|resolved| matches(root, &resolved))
 }
 
