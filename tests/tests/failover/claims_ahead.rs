@@ -83,13 +83,27 @@ async fn unused_claims_are_returned_when_the_client_stops_reclaiming() {
 #[test(Samba, Long)]
 async fn an_operator_can_close_a_handle_once_its_unused_claim_is_returned() {
     let Returned { cluster, session: _session, share, others, .. } = Returned::start(separate()).await;
-    let opens = cluster.opens(2).await.unwrap();
-    let unused = opens.iter().find(|open| &*open.description.path == "0").unwrap();
-    let close = ["handles", "close", &unused.description.durable_file_id.to_string()];
-    let refusal = cluster.run(2, &close).await.unwrap_err().to_string();
+    // The claims are returned when the client is idle, so it keeps reclaiming until the command has ended.
+    let keep_reclaiming = async {
+        for open in &others[1..] {
+            reclaim(&share, open).await.unwrap();
+            wait::let_pass("a pause between two reclaims", Duration::from_secs(1)).await;
+        }
+    };
+    let try_to_close = async {
+        let opens = cluster.opens(2).await.unwrap();
+        let unused = opens.iter().find(|open| &*open.description.path == "0").unwrap();
+        let id = unused.description.durable_file_id.to_string();
+        let refusal = cluster.run(2, &["handles", "close", &id]).await.unwrap_err().to_string();
+        (id, refusal)
+    };
+    let (id, refusal) = tokio::select! {
+        refused = try_to_close => refused,
+        () = keep_reclaiming => panic!("the command hangs"),
+    };
     assert!(refusal.contains("Try again") && !refusal.contains("close-share"), "{refusal}");
 
-    wait::until!(cluster.run(2, &close).await.is_ok(), "the return of the unused claim");
+    wait::until!(cluster.run(2, &["handles", "close", &id]).await.is_ok(), "the return of the unused claim");
     assert_no_reclaim(&share, &others[0]).await;
 }
 
