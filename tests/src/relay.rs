@@ -22,6 +22,7 @@ use futures::{
     future::{self, BoxFuture, Shared},
 };
 use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
+use node::support::os::SIDECAR_NICENESS;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWriteExt, DuplexStream},
     net::{
@@ -53,11 +54,6 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// How old a connection must be before the relay looks up which process opened it. If a link is cut earlier,
 /// the lookup happens as soon as the connection has data to forward.
 const LOOK_UP_AFTER: Duration = Duration::from_millis(200);
-
-/// The nice value of the relays' threads, which gives them the same priority as the sidecars. With a lower
-/// priority, the busy sidecars of other tests would delay the relays for seconds, and TLS handshakes would
-/// time out.
-const NICENESS: i32 = -20;
 
 /// All relays of a cluster. Dropping it closes all connections through them.
 #[derive(Debug, Default)]
@@ -145,9 +141,10 @@ impl RelayNetwork {
             delay: self.delay,
             lookups: Handle::current(),
         };
-        // Try to give the relays' threads the same raised priority as the sidecars. This fails without
-        // privileges, which is harmless, because the sidecars then run at normal priority too.
-        let raise_priority = || _ = rustix::process::setpriority_process(None, NICENESS);
+        // The relays need the priority of the sidecars. Otherwise the busy sidecars of other tests would delay
+        // them for seconds, and TLS handshakes would time out. Without privileges the call fails, which is
+        // harmless, because the sidecars then run at normal priority too.
+        let raise_priority = || _ = rustix::process::setpriority_process(None, SIDECAR_NICENESS);
         let start = || {
             Builder::new_multi_thread().worker_threads(1).on_thread_start(raise_priority).enable_all().build()
         };

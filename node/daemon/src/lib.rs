@@ -170,11 +170,8 @@ enum Ended {
 /// at once, and they must not starve the sidecar on which they all wait. Without the required privilege, the
 /// priority stays unchanged.
 fn raise_priority() {
-    /// At -20, the highest priority, a thread gets as much CPU time as 87 normal threads.
-    const NICENESS: i32 = -20;
-
     // This call affects only the current thread, but the threads that we start later inherit its niceness.
-    if let Err(error) = rustix::process::setpriority_process(None, NICENESS) {
+    if let Err(error) = rustix::process::setpriority_process(None, support::os::SIDECAR_NICENESS) {
         debug!(%error, "failed to raise the process priority; grant CAP_SYS_NICE or set Nice= in the unit");
     }
 }
@@ -506,8 +503,8 @@ async fn serve_smb(
         info!("no [samba] section: this node votes, and accepts an SMB server over gRPC");
         lease.serves_again();
         let point = point.clone();
-        let fence = async move { lease.run_self_fence(|owner| point.self_fence(owner)).await };
-        spawn_until(stop, "fence", fence);
+        let self_fence = async move { lease.run_self_fence(|owner| point.self_fence(owner)).await };
+        spawn_until(stop, "self-fence", self_fence);
         return std::future::pending().await;
     };
     // Catch up first: the state loaded from disk may lack entries that this node acted on before its restart.
@@ -537,8 +534,8 @@ async fn serve_smb(
     lease.serves_again();
     info!(run_dir = %samba.run_dir.display(), "waiting for smbd");
     let fenced = Arc::clone(&service);
-    let fence = async move { lease.run_self_fence(|owner| fenced.self_fence(owner)).await };
-    spawn_until(stop, "fence", fence);
+    let self_fence = async move { lease.run_self_fence(|owner| fenced.self_fence(owner)).await };
+    spawn_until(stop, "self-fence", self_fence);
     spawn_lasting(
         "smbd-socket",
         service.run(listener, Arc::clone(&parts.own_addresses), switch, stop.clone()),

@@ -8,6 +8,10 @@ use std::time::{Duration, SystemTime};
 use shim_protocol::proc_stat::ProcStat;
 use tokio::task::{JoinHandle, spawn_blocking};
 
+/// The nice value of the sidecar. At -20, the highest priority, a thread gets as much CPU time as 87 normal
+/// threads.
+pub const SIDECAR_NICENESS: i32 = -20;
+
 thread_local! {
     /// A hook for simulators. If it is set, blocking work runs on the calling thread, after a pause whose
     /// length the function returns.
