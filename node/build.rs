@@ -62,8 +62,9 @@ fn collect(code: TokenStream, phrases: &mut BTreeSet<String>) {
     }
 }
 
-/// Returns the pieces of literal text between the placeholders of a format string. Single words are omitted,
-/// because allowing them in a report could reveal a name that happens to be the same word.
+/// Returns the pieces of literal text between the placeholders of a format string. Pieces that are a single
+/// word are omitted. If such a word were on the allow-list of `holdfast report`, a name that happens to be
+/// the same word could appear in a report.
 fn fixed_parts(format: &str) -> impl Iterator<Item = String> {
     let parts = format.split('{').map(|part| part.rsplit('}').next().unwrap_or(part)).flat_map(str::lines);
     let parts = parts.map(|part| part.trim_matches(|character: char| !character.is_alphanumeric()));

@@ -1,7 +1,8 @@
 //! The command line: `holdfast run`, and the commands of operators.
 //!
-//! Each subcommand has a module with its arguments and output. This file has only their list and the exit
-//! codes. Subcommands reach a node through [`connect`]; `api/rpc/ops.rs` serves their calls.
+//! Each subcommand has its own module, which defines its arguments and its output. This file contains only
+//! the list of subcommands and the exit codes. Subcommands reach a node through [`connect`]. On that node,
+//! `api/rpc/ops.rs` handles their calls.
 
 mod activation;
 mod addresses;

@@ -23,8 +23,9 @@ use crate::WireError;
 pub use enumerations::{close_reason, remediation_step};
 pub use handles::final_response;
 
-/// The advice for an operator whose stored state cannot be read, because an SMB server used the gRPC API of
-/// release 0.1.0. Only that release let the cluster decide conflicts between opens.
+/// The advice for an operator when the stored state cannot be read. It covers state that release 0.1.0 wrote
+/// for an SMB server on the gRPC API. In that release the cluster could decide conflicts between opens, which
+/// no later release supports.
 const ABOUT_0_1_0: &str = "only release 0.1.0 can read the state of a gRPC server of that release: run \
      0.1.0, or stop all nodes and form a new cluster with empty data directories, which loses all handles";
 
@@ -36,7 +37,8 @@ const ABOUT_0_1_0: &str = "only release 0.1.0 can read the state of a gRPC serve
 pub fn decode_stored<M: Message + Default>(message: &'static str, bytes: &[u8]) -> Result<M, WireError> {
     let decoded = M::decode(bytes).map_err(|error| WireError::undecodable(message, &error))?;
     // Protobuf decoding silently skips unknown fields, and a replica that ignored them would diverge from the
-    // other replicas. Detect such fields by checking that the message would encode to its original length.
+    // other replicas. If a field was skipped, `decoded` would encode to fewer bytes than the input has, so
+    // compare the two lengths.
     if decoded.encoded_len() != bytes.len() {
         let newer = "has fields that this release does not know; was it written by a newer one?";
         return Err(WireError::invalid(message, "*", format!("{newer} If not: {ABOUT_0_1_0}")));
@@ -48,8 +50,8 @@ pub fn decode_stored<M: Message + Default>(message: &'static str, bytes: &[u8]) 
 ///
 /// # Errors
 ///
-/// If the bytes cannot be decoded as this message, contain fields that this release does not know, or if the
-/// message is invalid.
+/// Fails if `bytes` cannot be decoded as an `M`, or contains fields that this release does not know. Also
+/// fails if the decoded message is not a valid `T`.
 pub fn decode<M, T>(message: &'static str, bytes: &[u8]) -> Result<T, WireError>
 where
     M: Message + Default,

@@ -1,4 +1,4 @@
-//! The checked forms of a join token, and of the messages in `proto/proto/join.proto`.
+//! Validated Rust types for a join token and for the messages in `proto/proto/join.proto`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -26,8 +26,8 @@ impl<const N: usize> fmt::Debug for Secret<N> {
 /// `ROLE.SECRET.FINGERPRINT@HOST:PORT`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Token {
-    /// Whether the token's holder asks to be a file server. The server checks this against its own record of
-    /// the token.
+    /// Whether the machine that presents this token asks to join as a file server. The node that receives the
+    /// join request checks this against its own record of the token.
     pub is_file_server: bool,
     /// Authenticates the machine.
     pub secret: Secret<16>,

@@ -9,8 +9,9 @@
 //! - `TryFrom` restores exactly what `From` has encoded. Otherwise a node could commit an entry that its
 //!   peers cannot read.
 //! - Bytes that a release has written stay readable. `testdata` has samples, and a test decodes them.
-//! - Values that a checked type cannot have, or that SMB2 does not allow, are refused here: lengths of ids,
-//!   and values of enumerations. The receiver limits the size of whole messages.
+//! - Decoding refuses values that the validated type cannot represent, or that SMB2 does not allow: ids of
+//!   the wrong length, and invalid values of enumerations. The size of a whole message is not checked in this
+//!   crate, but by the code that receives the message.
 
 #![cfg_attr(not(test), warn(clippy::missing_errors_doc, clippy::too_many_lines))]
 

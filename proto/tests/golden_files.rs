@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use protox::prost_reflect::{DescriptorPool, DynamicMessage, Kind, MessageDescriptor, Value};
 
-/// Each directory of golden files, with the message type that its files contain. Every stored message either
-/// has one of these types or is nested in one.
+/// The directories of golden files, each paired with the protobuf type of the files in it. Every message that
+/// Holdfast stores is of one of these types, or is nested in a message of one of these types.
 const STORED: [(&str, &str); 6] = [
     ("appliedmeta", "holdfast.storage.v1.AppliedMeta"),
     ("command", "holdfast.storage.v1.Command"),

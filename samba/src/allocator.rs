@@ -1,18 +1,20 @@
 //! How Samba chooses the ids of opens, and how the shim keeps it from choosing ids that are taken.
 //!
-//! smbd draws 32 random bits and looks for a record under that key. If the record says that the id is in use,
-//! it draws again. The shim answers such a look-up with [`in_use_record`] if the id belongs to another node,
-//! or to an open anywhere in the cluster.
+//! To choose an id, smbd draws 32 random bits and looks for a record under that key. If it finds a record
+//! which shows that the id is in use, it draws again. The shim makes such a look-up return the fake record
+//! from [`in_use_record`] in two cases: if the id is reserved for another node, or if an open anywhere in the
+//! cluster already has it.
 
 use crate::Layout;
 use crate::records::{OpenGlobal, SecurityId, ServerId};
 
-/// How many bytes longer a SID with 15 sub-authorities (the maximum) is than a SID with 5.
+/// The difference in length, in bytes, between a SID with 15 sub-authorities (the maximum) and a SID with 5.
 const LONGEST_SID_ADDS: u32 = 4 * 10;
 
-/// Returns the length threshold by which the shim recognises a durable open's `open_global` record. It is one
-/// byte more than the longest possible record of a non-durable open. Every durable open reaches this length,
-/// even with a short SID, because its cookie adds at least 270 bytes.
+/// Returns the minimum length at which the shim treats an `open_global` record as that of a durable open.
+/// This length is one byte more than the longest possible record of a non-durable open. The record of a
+/// durable open is always at least this long, even with a short SID, because its cookie adds at least 270
+/// bytes.
 #[must_use]
 pub fn open_global_durable_min_len(layout: Layout) -> u32 {
     u32::from(layout.open_len) + LONGEST_SID_ADDS + 1

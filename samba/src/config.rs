@@ -32,8 +32,8 @@ const NEEDED: [(&str, bool); 4] = [
 /// a lease.
 const NEEDED_FOR_OPLOCKS: [(&str, bool); 2] = [("oplocks", true), ("fake oplocks", false)];
 
-/// The global options that are compared between nodes to explain why a step of a takeover has failed.
-/// `netbios name` is among them because Samba derives its ServerGuid from that name.
+/// When a step of a takeover fails, Holdfast compares these global options between the nodes to find an
+/// explanation. `netbios name` is included because Samba derives its ServerGuid from that name.
 const OF_SERVER: [&str; 7] = [
     "netbios name",
     MAX_PROTOCOL,
@@ -49,8 +49,8 @@ const OF_LOGON: [&str; 5] =
     ["username map", "username map script", "ntlm auth", "map to guest", "obey pam restrictions"];
 const OF_DOMAIN: [&str; 3] = ["workgroup", "realm", "kerberos method"];
 
-/// The share options that are compared between nodes to explain why a step of a takeover has failed. They
-/// determine the ids and names of the share's files, and who may reclaim a handle.
+/// When a step of a takeover fails, Holdfast compares these share options between the nodes to find an
+/// explanation. The options determine the ids and names of the share's files, and who may reclaim a handle.
 const OF_SHARE: [&str; 14] = [
     "path",
     "vfs objects",
@@ -89,8 +89,9 @@ const POSIX_LOCKING: &str = "posix locking";
 const DURABILITY: &str = "holdfast:durability";
 const RELAXED: &str = "relaxed";
 
-/// The option that enables Samba's own persistent handles (since 4.25). It changes the format of
-/// non-clustered databases, so Holdfast accepts it only if the databases of opens are clustered.
+/// The option that enables Samba's own persistent handles (since 4.25). In non-clustered databases, the
+/// option changes the format of the records. So Holdfast accepts it only if the databases in which Samba
+/// keeps its opens are clustered.
 const PERSISTENT_HANDLES: &str = "persistent handles";
 
 /// The databases in which Samba keeps opens and sessions. If `smb.conf` sets `ctdb:NAME = no` for all of
@@ -118,13 +119,15 @@ pub struct SambaConfig {
     pub domain: Option<Domain>,
     /// Whether the server's local users are in `passdb.tdb`.
     pub has_own_passdb: bool,
-    /// The global options that shape the response to a NEGOTIATE, with their values in upper case.
+    /// The global options that shape the response to a NEGOTIATE, with their values. The values are in upper
+    /// case, except for absolute paths.
     pub server_options: Vec<(&'static str, String)>,
     /// The global options that affect a logon, with their values.
     pub logon_options: Vec<(&'static str, String)>,
     /// Set if this smbd belongs to a CTDB cluster.
     pub clustering: Option<Clustering>,
-    /// The option, if any, that keeps clients from connecting to an address added after smbd's start.
+    /// Set if an option makes smbd ignore IP addresses that are added after it has started, so that clients
+    /// cannot connect to those addresses. The `Problem` names the option.
     pub address_problem: Option<Problem>,
     /// The file shares that have their own section in `smb.conf`, in the order in which they appear. This
     /// includes `[homes]` and the shares that are defined in Samba's registry.
@@ -144,7 +147,8 @@ pub struct Domain {
     pub account: String,
     /// All `idmap config` options, one per line.
     pub idmap: String,
-    /// Whether the domain's users get their uids in the order in which this server first sees them.
+    /// Whether this server allocates uids to the domain's users itself, in the order in which it first sees
+    /// each user.
     pub allocates_ids: bool,
     /// Whether winbindd changes the machine password periodically.
     pub changes_password: bool,
@@ -171,8 +175,8 @@ pub struct Clustering {
     pub has_persistent_handles: bool,
 }
 
-/// The VFS modules that make the kernel's device numbers irrelevant. They either generate file ids, or access
-/// a file system without the kernel.
+/// The VFS modules with which Samba's file ids do not depend on the kernel's device numbers. Each of them
+/// either generates the file ids itself, or accesses its file system without going through the kernel.
 const FILE_ID_MODULES: [&str; 5] = ["fileid", "ceph", "ceph_new", "glusterfs", "glusterfs_fuse"];
 
 /// The configuration of a file share, or of a template such as `[homes]` from which smbd creates shares.
@@ -198,8 +202,8 @@ pub struct ShareSection {
     /// Whether the share has a `root preexec` script, which may create or mount the share's root when a
     /// client connects.
     pub has_preexec: bool,
-    /// The share's options that can cause a client to be refused, one per line. It lists only options that a
-    /// takeover rehearsal does not exercise.
+    /// The share's options that can make smbd refuse a client, one per line. The list contains only options
+    /// whose effect a takeover rehearsal does not test.
     pub refusals: String,
     /// The VFS modules that the share's `vfs objects` option lists.
     modules: Vec<String>,
@@ -211,7 +215,8 @@ pub struct ShareSection {
     pub has_ceph_proxy: bool,
     /// The reasons why clients may lose handles on this share.
     pub problems: Vec<Problem>,
-    /// The reasons why the share cannot be a DFS root whose link targets are tried in the given order.
+    /// The configuration problems that make this share unsuitable as a DFS root. A suitable root makes
+    /// clients try the targets of each DFS link in the given order.
     pub dfs_problems: Vec<Problem>,
     /// Whether changes are acknowledged before they are on stable storage (`holdfast:durability = relaxed`).
     pub is_relaxed: bool,
@@ -231,8 +236,9 @@ impl ShareSection {
         !path.is_empty() && !path.contains(&b'%')
     }
 
-    /// The deepest directory that contains the share's root for every client: the part of the path before any
-    /// variable. Returns `None` if the path begins with a variable.
+    /// Returns the deepest directory that contains the share's root for every client. That is `path` up to
+    /// the first component with a variable, or all of `path` if it has no variable. Returns `None` if the
+    /// path is empty, or if its first component contains a variable.
     #[must_use]
     pub fn fixed_directory(&self) -> Option<Directory> {
         let path = self.path.to_string_lossy();
@@ -244,7 +250,8 @@ impl ShareSection {
         (!fixed.is_empty()).then(|| Directory::new(fixed))
     }
 
-    /// Whether `service_path` can be the root of this share for some client.
+    /// Whether `service_path` can be this share's root directory for at least one client. The root may differ
+    /// between clients, because the configured path may contain variables.
     #[must_use]
     pub fn may_be_at(&self, service_path: &str) -> bool {
         let path = Directory::new(service_path);
@@ -368,15 +375,16 @@ impl SambaConfig {
         TestparmOutput::parse(&self.printed).parameter(GLOBAL, &option.to_lowercase()).to_owned()
     }
 
-    /// Whether the nodes share the databases of their opens.
+    /// Whether this smbd belongs to a CTDB cluster in which the databases that hold opens are clustered, so
+    /// that all nodes use the same records.
     #[must_use]
     pub fn shares_opens(&self) -> bool {
         self.clustering.as_ref().is_some_and(|clustering| clustering.shares_opens)
     }
 
-    /// The section from which smbd creates the share with this name: the share's own section, the template of
-    /// usershares, or `[homes]`. Returns `None` if no section applies, for example if `include` adds the
-    /// share only for some clients.
+    /// Returns the configuration section from which smbd creates the share named `share`. That is the share's
+    /// own section, the template for usershares, or `[homes]`. Returns `None` if no section applies, for
+    /// example if an `include` line defines the share only for some clients.
     #[must_use]
     pub fn section_of(&self, share: &ShareName) -> Option<&ShareSection> {
         let section = |name: &str| self.shares.iter().find(|section| section.name.as_str() == name);
@@ -581,7 +589,8 @@ impl TestparmOutput {
     }
 
     /// Returns the configuration of usershares, or `None` if they are disabled. If the template share has
-    /// `-valid = no`, testparm does not print it, so the defaults from `[global]` are used instead.
+    /// `-valid = no`, testparm omits that share from its output. The template then gets the defaults from
+    /// `[global]`.
     fn usershares(&self) -> Option<Usershares> {
         let template = match self.parameter(GLOBAL, "usershare template share") {
             "" => GLOBAL,

@@ -1,20 +1,20 @@
 //! A client of CTDB, which uses the cluster's databases as a clustered smbd does.
 //!
-//! In a cluster, each volatile database is spread over the nodes. Each node has a copy in a tdb file of its
-//! own, called `NAME.tdb.N`. Each record has one *master*, the only node that may change it. To change a
-//! record, a process asks the ctdbd of its node to migrate the record, locks the record's chain in the local
-//! file, and checks that the record is still there. Then it reads and stores in the file directly. When a
-//! node dies, CTDB *recovers*: it collects the newest remaining copy of every record. Records that only the
-//! dead node had are lost.
+//! In a cluster, each volatile database is spread over the nodes. Each node keeps its copies of the records
+//! in its own tdb file, called `NAME.tdb.N`. Each record has one *master*, which is the only node that may
+//! change it. To change a record, a process first asks the local ctdbd to migrate the record to this node. It
+//! then locks the record's hash chain in the local file, and checks that this node is still the master. After
+//! that, it reads and writes the file directly. When a node dies, CTDB *recovers*: it collects the newest
+//! remaining copy of every record. Records that existed only on the dead node are lost.
 //!
 //! - [`Connection`]: one connection to ctdbd, with blocking calls and timeouts.
 //! - [`RecordHeader`]: what CTDB puts in front of every value in the file.
 //! - [`Membership`]: whether this node's copies of records are current.
 //! - [`crate::databases::ClusterStore`]: the databases of opens, read and edited by these rules.
 //!
-//! This client does not support messages or public addresses. It can change the cluster in two ways. It can
-//! ban this node for a while ([`Connection::ban`]). It can also close the connections to another node, so
-//! that CTDB considers that node dead ([`close_connections`]).
+//! This client does not support CTDB's messages or public addresses. It can change the cluster's membership
+//! in two ways. It can ban this node for a while ([`Connection::ban`]). It can also close the connections to
+//! another node, so that CTDB treats the other node as dead ([`close_connections`]).
 
 mod connection;
 mod disconnect;

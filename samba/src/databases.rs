@@ -1,16 +1,17 @@
-//! The databases of the local smbd, in which orphans are placed and removed.
+//! Edits the databases of the local smbd, to place and remove orphans. An orphan is a disconnected open that
+//! no live SMB server holds. To *place* it means to write its records into these databases.
 //!
 //! # What must stay true
 //!
 //! - An orphan's own record (in `smbXsrv_open_global.tdb`) is stored last and deleted first. So if it exists,
 //!   all other records of the orphan exist, too.
-//! - A share-mode entry with a lease is stored after the lease and deleted before it, because smbd panics if
-//!   the lease is missing.
-//! - An orphan is placed only if no other open contradicts it, and only if the file's records have not
-//!   changed since that check.
+//! - If a share-mode entry refers to a lease, the entry is stored after the lease's record, and deleted
+//!   before that record. smbd panics if it finds an entry whose lease record is missing.
+//! - Before an orphan is placed, it is checked for conflicts with the file's other opens. It is placed only
+//!   if there is no conflict, and only if the file's records have not changed since that check.
 //! - At most one chain is locked at a time, so no lock order is needed. No request is sent to another process
 //!   while a chain is locked.
-//! - [`crate::tdb`] says when the databases may be open at all.
+//! - The databases may be open only at certain times, which are described in [`crate::tdb`].
 
 mod place;
 
@@ -38,7 +39,7 @@ use crate::tdb::{RawRecord, Tdb};
 /// How long to wait before a retry if another process is changing a share-mode record.
 const LOCKED_POLL: Duration = Duration::from_millis(2);
 
-/// Where the databases of an smbd are.
+/// The location of an smbd's databases.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Location {
     /// In files that only this smbd uses.
@@ -63,7 +64,7 @@ pub struct Orphan<'a> {
     pub disconnected_at: SystemTime,
 }
 
-/// An open that is closed when its client's connection ends.
+/// A non-durable open. smbd closes it when its client's connection ends.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NonDurableOpen {
     /// The user's SID.
@@ -83,7 +84,7 @@ impl NonDurableOpen {
     }
 }
 
-/// The databases with the opens of a running smbd.
+/// Gives access to the databases in which a running smbd keeps its opens.
 pub struct LocalDatabases {
     layout: Layout,
     store: Box<dyn RecordStore>,
@@ -107,9 +108,10 @@ type MayExist = Arc<dyn Fn(DurableFileId, &str) -> bool + Send + Sync>;
 impl LocalDatabases {
     /// Opens the databases.
     ///
-    /// `lock_timeout` limits the wait for one record; under CTDB it includes the wait for the end of a
-    /// recovery. The methods block, so do not call them on a thread that serves the shim. That could
-    /// deadlock: smbd may hold the lock of a record while it waits for the sidecar's reply.
+    /// `lock_timeout` limits how long a method waits for one record. Under CTDB, that includes any wait for a
+    /// recovery to end. The methods block, so do not call them on a thread that answers the shim's requests.
+    /// That could deadlock: a method may wait for a record that smbd has locked, while smbd waits for the
+    /// sidecar's reply.
     ///
     /// # Errors
     ///
@@ -145,8 +147,9 @@ impl LocalDatabases {
 
     /// Sets the two predicates that decide whether the records of a disconnected open are stale (see
     /// [`placing::LiveHolders`]). `is_known` tells whether the open is in the cluster's replicated state.
-    /// `may_exist` receives the open's id and share path, and tells whether the open may exist regardless.
-    /// The open is stale if both return false. By default, no disconnected open is stale.
+    /// `may_exist` receives the open's id and share path, and tells whether the open may still exist even
+    /// though it is not in that state. The open is stale if both return false. Unless this method is called,
+    /// no disconnected open counts as stale.
     #[must_use]
     pub fn with_known_opens(
         self,
@@ -173,8 +176,9 @@ impl LocalDatabases {
         Ok(value.map(|value| OpenGlobal::decode(self.layout, &value)).transpose()?)
     }
 
-    /// The disconnected durable opens: those that were placed, and those that smbd has disconnected itself.
-    /// In a cluster, the result includes only the opens whose records are on this node.
+    /// Lists the disconnected durable opens, except for persistent handles. The result contains both the
+    /// orphans that the sidecar has placed and the opens that smbd itself has disconnected. In a CTDB
+    /// cluster, it contains only the opens whose records are on this node.
     ///
     /// # Errors
     ///
@@ -203,9 +207,9 @@ impl LocalDatabases {
         of_opens.map(|record| Ok(OpenGlobal::decode(self.layout, &record.value)?)).collect()
     }
 
-    /// Lists the non-durable opens whose loss a client would notice. It leaves out opens that clients reopen
-    /// transparently: opens without access to a file's data, and opens of directories (if the records
-    /// identify them as such).
+    /// Lists the non-durable opens that a client would miss if they were lost. Two kinds of open are left
+    /// out, because clients reopen them transparently. One kind has no access to the file's data. The other
+    /// kind is an open of a directory, provided that the records show it to be a directory.
     ///
     /// # Errors
     ///
@@ -223,8 +227,9 @@ impl LocalDatabases {
             let record = LockingRecord::decode(self.layout, &value)?;
             let Some(ShareModes { data: Some(data), entries }) = record.share_modes() else { continue };
             let name = data.base_name.as_deref().unwrap_or_default();
-            // Skip directories. Before Samba 4.23, they can be recognised by their missing write time. Later
-            // versions record no write time at all, so only the share's root can be recognised.
+            // Skip directories. Before Samba 4.23, a directory can be recognised because its record has no
+            // write time. From 4.23 on, no record has a write time, so the only directory that can be
+            // recognised is the share's root (`.`).
             if name == "." || (self.layout.delays_write_time && data.old_write_time.0 == 0) {
                 continue;
             }
@@ -260,8 +265,9 @@ impl LocalDatabases {
         }
     }
 
-    /// Removes stale entries and byte-range locks from the records of a file: those of dead processes, and
-    /// those of disconnected opens that the cluster does not know.
+    /// Removes stale share-mode entries and byte-range locks from the records of `file`. An entry or a lock
+    /// is stale if it belongs to a dead process. It is also stale if it belongs to a disconnected open that
+    /// no longer exists according to `existing_opens`.
     ///
     /// # Errors
     ///
@@ -285,13 +291,15 @@ impl LocalDatabases {
         })
     }
 
-    /// Returns a predicate that says whether a disconnected open still exists. An open exists if the cluster
-    /// knows it, or if `may_exist` accepts it. A record in Samba's database is no proof that the open exists:
-    /// smbd keeps some opens that the cluster closed when they were disconnected, and a CTDB recovery can
-    /// bring back closed opens.
+    /// Returns a predicate that says whether a disconnected open still exists. An open exists if it is in the
+    /// cluster's replicated state, or if `may_exist` returns true for it. A record in Samba's database does
+    /// not prove that the open exists, for two reasons. First, the cluster closes some opens at the moment of
+    /// their disconnect, but smbd keeps their records. Second, a CTDB recovery can bring back the records of
+    /// closed opens.
     ///
-    /// Only the opens in `disconnected` are examined. Any other open was disconnected after the caller read
-    /// the records, and counts as existing.
+    /// Only the opens listed in `disconnected` are examined. If the predicate is asked about any other open,
+    /// that open must have been disconnected after the caller read the records. The predicate returns true
+    /// for it.
     fn existing_opens(
         &mut self,
         disconnected: Vec<DurableFileId>,
@@ -311,11 +319,13 @@ impl LocalDatabases {
     }
 
     /// Removes stale byte-range locks from all lock records on this node. A lock is stale if its process is
-    /// dead or its disconnected open has ended. smbd never removes stale locks, and they make it refuse
-    /// oplocks, locks and reconnects, even for a new file that reuses the inode.
+    /// dead, or if it belongs to a disconnected open that has ended. smbd never removes stale locks itself.
+    /// As long as they exist, smbd refuses oplocks, locks and reconnects for the file, and even for a new
+    /// file that reuses the inode.
     ///
-    /// A record that cannot be read or locked is skipped, and an error is returned at the end. If there are
-    /// several errors, one that may be temporary is returned in preference to one about a damaged record.
+    /// If a record cannot be read or locked, this skips it, processes the other records, and then returns an
+    /// error. If several errors occur, an error that may be temporary takes precedence over an error about a
+    /// damaged record.
     ///
     /// # Errors
     ///
@@ -370,8 +380,8 @@ impl LocalDatabases {
         Ok(removed)
     }
 
-    /// Removes an open's share-mode entry, lease and byte-range locks from the records that it shares with
-    /// other opens.
+    /// Removes an open's share-mode entry, lease and byte-range locks. These are stored in records that other
+    /// opens use too, so only this open's part of each record is removed.
     fn remove_shared(&mut self, file: FileKey, traces: Traces) -> Result<(), PlaceError> {
         self.remove_entries(file, |local, _| placing::remove_entry(local, file, traces))?;
         self.edit_locks(&file_key(file), |local, _| placing::remove_byte_range_locks(local, &[traces]))
@@ -390,8 +400,8 @@ impl LocalDatabases {
         })
     }
 
-    /// Removes entries from the share modes of a file. Then removes the file from the records of the leases
-    /// that no open of the file holds any more.
+    /// Removes the entries that `decide` selects from the share modes of `file`. Afterwards, there may be
+    /// leases that no remaining open of `file` holds. This removes `file` from the record of each such lease.
     fn remove_entries(
         &mut self,
         file: FileKey,
@@ -430,8 +440,8 @@ impl LocalDatabases {
         })
     }
 
-    /// Whether a lease's record has an outdated name for `file`: the name differs from `path`, and no live
-    /// process has the file open under that lease.
+    /// Whether the record of `lease` has an outdated name for `file`. The name is outdated if it differs from
+    /// `path` and, in addition, no live process has the file open under that lease.
     ///
     /// # Errors
     ///
@@ -540,7 +550,8 @@ fn look_up(alive: &HashMap<ServerId, bool>, unknown: &Cell<Option<ServerId>>, pr
     })
 }
 
-/// Decodes a record of `locking.tdb`, and removes dead processes from the holders of the record's lock.
+/// Decodes a record of `locking.tdb`. The record lists the processes that hold its lock, and any dead
+/// processes are dropped from that list in the result.
 fn locking_record(
     layout: Layout,
     value: Option<&[u8]>,
@@ -553,14 +564,14 @@ fn locking_record(
     Ok(record)
 }
 
-/// An open cannot be placed, removed or looked up.
+/// The error returned when placing, removing or looking up an open fails.
 #[derive(Clone, Debug, Error)]
 pub enum PlaceError {
-    /// The record must not be changed, permanently or for the moment.
+    /// The record must not be changed. Depending on the `EditError`, that is either permanent or temporary.
     #[error(transparent)]
     Edit(#[from] EditError),
-    /// While the orphan was not in the databases, smbd granted an open or a lock that contradicts it. The
-    /// orphan cannot be reclaimed any more and has to be closed.
+    /// While the orphan's records were missing from the databases, smbd granted an open or a lock that
+    /// conflicts with the orphan. The orphan cannot be reclaimed any more, and has to be closed.
     #[error("open {id} cannot be reclaimed: it conflicts with a later open, lock or change of its file")]
     Contradicted {
         /// The open.
@@ -593,7 +604,8 @@ pub enum PlaceError {
     /// The databases cannot be used.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// This open was skipped, because the databases failed while an earlier open was placed.
+    /// No attempt was made to place this open, because the databases had already failed during the attempt to
+    /// place an earlier open.
     #[error("skipped this open because placing another open failed")]
     NotTried,
 }

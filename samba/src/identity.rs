@@ -1,5 +1,5 @@
-//! Reads the SIDs of a Samba server and of its users, with Samba's own tools. They matter because Samba lets
-//! only the same user reclaim an open.
+//! Uses Samba's own tools to read the SIDs of a Samba server and of its users. The SIDs matter because Samba
+//! lets a client reclaim an open only if it is logged on as the user who created that open.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -179,9 +179,9 @@ pub fn look_up(database: &str, id: u32) -> Result<(), CommandError> {
     process::output(Command::new("getent").arg(database).arg(id.to_string()), TIMEOUT).map(drop)
 }
 
-/// Records when and by which machine the password of the domain's machine account was set. Nodes compare
-/// these values to find out whether they have the same password. No field is derived from the password
-/// itself.
+/// Identifies the current password of the machine account in the domain, by the time at which it was set and
+/// the machine that set it. Nodes compare these values to find out whether they have the same password. No
+/// field is derived from the password itself.
 #[derive(Debug)]
 pub struct PasswordOrigin {
     /// When the password was set, in seconds since 1970.

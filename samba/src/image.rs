@@ -1,8 +1,8 @@
 //! The image of a durable open: all that a surviving node needs to rebuild Samba's records of it.
 //!
-//! smbd keeps an open in four records, two of which it shares with other opens of the same file. An
-//! [`OpenImage`] holds only this open's part of each. So it can be replicated, kept and placed independently
-//! of other images of the same file.
+//! smbd stores an open in four records, and two of them also hold other opens of the same file. An
+//! [`OpenImage`] contains only this open's part of each record. So each image can be replicated, stored, and
+//! written back into Samba's databases independently of the images of the file's other opens.
 //!
 //! # What must stay true
 //!
@@ -13,18 +13,20 @@
 //!
 //! # Layouts
 //!
-//! An image has the layout of the smbd from which it was captured, and is updated with values of that layout.
-//! During a rolling upgrade, the layouts of the nodes differ. Then an image is
-//! [converted](OpenImage::in_layout) to the layout of the node on which the open is reclaimed. Fields that
-//! only one of the layouts has are left out, or computed from others.
+//! A layout is the record format of a particular Samba version. An image has the layout of the smbd from
+//! which it was captured, and the values that update it must have the same layout. During a rolling upgrade,
+//! the nodes have different layouts. An image is then [converted](OpenImage::in_layout) to the layout of the
+//! node on which the open is reclaimed. If a field exists in only one of the two layouts, the conversion
+//! drops it or computes it from other fields.
 //!
 //! # What cannot be known
 //!
-//! smbd keeps some state only in its memory. Before 4.25 that includes the CreateOptions: an open with
-//! FILE_DELETE_ON_CLOSE looks like any other until the file is marked for deletion. An image also lacks an
-//! oplock break in progress (a lease break is in the lease's record). Changes to the lock sequence array, and
-//! a file position that a READ has advanced, reach the image only when smbd next stores the open's own
-//! record.
+//! smbd keeps some state only in its memory, so an image cannot contain that state. Before Samba 4.25, this
+//! includes the CreateOptions. An open with FILE_DELETE_ON_CLOSE therefore looks like any other open until
+//! the file is marked for deletion. An image also does not show that an oplock break is in progress. (It does
+//! show a lease break, which is stored in the lease's record.) Two kinds of change reach the image late, only
+//! when smbd next stores the open's own record: changes to the lock sequence array, and a READ that advances
+//! the file position.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -47,7 +49,8 @@ use crate::records::{
 /// The AppInstanceVersion that Samba stores if the client sent none.
 const NO_VERSION: AppInstanceVersion = AppInstanceVersion { high: 0, low: 0 };
 
-/// The CreateAction of an open of an existing file (MS-SMB2 2.2.14), and of every reconnect.
+/// The CreateAction value which means that an existing file was opened (MS-SMB2 2.2.14). Every reconnect has
+/// this value too.
 const FILE_OPENED: u32 = 1;
 
 /// The version of the stored format of images.
@@ -66,8 +69,8 @@ pub struct OpenImage {
     data: ShareModeData,
     lease: Option<LeaseRecord>,
     groups: Option<Arc<[u8]>>,
-    /// The open's byte-range locks, in no particular order. They are not part of the encoded image, which
-    /// would otherwise change with every lock.
+    /// The open's byte-range locks, in no particular order. They are not part of the encoded image, because
+    /// the encoding would then change with every lock.
     byte_range_locks: Vec<ByteRangeLock>,
 }
 
@@ -96,8 +99,9 @@ pub enum ImageChange {
 impl OpenImage {
     /// Captures a durable open from the value that smbd is about to store for it.
     ///
-    /// `records` has the current values of the other records on the same node, with `None` for a missing
-    /// record. The image has no byte-range locks, because a new open has none yet.
+    /// `records` holds the current values of the open's other records on the same node. A value of `None`
+    /// means that the record does not exist. The returned image has no byte-range locks, because a new open
+    /// has none yet.
     ///
     /// # Errors
     ///
@@ -173,8 +177,9 @@ impl OpenImage {
         if !open_global.durable {
             return Ok(ImageChange::Gone);
         }
-        // smbd stores the position, the allocation size and the sticky write time flag only at a disconnect.
-        // While the open is connected, the values in this image are newer, so keep them.
+        // smbd writes the file position, the allocation size and the `write_time_forced` (sticky write time)
+        // flag into the cookie only at a disconnect. So while the open is connected, this image has newer
+        // values of these fields than `value` does. Keep the image's values.
         if let (Holder::Process(_), Some(cookie)) = (open_global.holder(), &mut open_global.backend_cookie) {
             let DurableCookie { position, initial_allocation_size, write_time_forced, .. } = *self.cookie();
             *cookie =
@@ -189,7 +194,8 @@ impl OpenImage {
         self.replace(Self { open_global, ..self.clone() })
     }
 
-    /// Updates the image with a new value of the file's share modes; `None` if the record is deleted.
+    /// Updates the image from `value`, the new value of the file's share-mode record. Pass `None` if the
+    /// record has been deleted.
     ///
     /// Changes to the record's watchers, to its lock, or to other opens of the file do not affect the image.
     ///
@@ -230,16 +236,19 @@ impl OpenImage {
         self.replace(Self { entry, data: data.clone(), lease, ..self.clone() })
     }
 
-    /// Restores the open's previous file name, `known_as`, if the name in the share-mode record belongs to
-    /// another open. `name_hash` computes smbd's name hash from a share's root and a relative path.
+    /// Corrects the file name in the image. The name comes from the file's share-mode record, where it may
+    /// have been set by a different open. In that case, this replaces it with `known_as`, the name that this
+    /// open had before. `name_hash` computes smbd's name hash from a share's root and a relative path.
     ///
-    /// The record can have the wrong name in three cases. First, a file with two hard links has only one
-    /// record, with the name under which it was first opened. Second, smbd unlinks a file before it cleans up
-    /// the record. A new file that reuses the inode can therefore inherit the old name, delete-on-close marks
-    /// and times. Third, a CTDB recovery can bring back a record from before a rename.
+    /// The share-mode record can have the wrong name in three cases. First, a file with two hard links has
+    /// only one record, which holds the name under which the file was first opened. Second, smbd unlinks a
+    /// file before it cleans up the file's record. If a new file reuses the inode in between, it inherits the
+    /// old file's name, delete-on-close marks and times. Third, a CTDB recovery can bring back a version of
+    /// the record from before a rename.
     ///
-    /// The sticky write time is not reset, because the client of this open may have set it. Keeping it is
-    /// harmless: smbd writes it to the file only for an open that has set a sticky write time.
+    /// This method does not reset the sticky write time in the share-mode data, because this open's own
+    /// client may have set it. If another open set it, keeping it is harmless: smbd applies that time to the
+    /// file only for an open that has itself set a sticky write time.
     pub fn restore_name(&mut self, known_as: &str, name_hash: impl Fn(&str, &str) -> u32) {
         let data = &self.data;
         let service_path = &self.cookie().service_path;
@@ -263,8 +272,9 @@ impl OpenImage {
         self.data.delete_tokens.marks.iter().any(|mark| mark.name_hash == self.entry.name_hash)
     }
 
-    /// Returns true if this is the file's only open, and the image differs from `before` only in that the
-    /// open has lost its oplock or lease. `share_modes` is the value with which this image was last updated.
+    /// Returns true if two conditions hold: this is the file's only open, and the only change since `before`
+    /// is that the open has lost its oplock or lease. `share_modes` must be the value with which this image
+    /// was last updated.
     #[must_use]
     pub fn has_only_lost_caching_since(&self, before: &Self, share_modes: Option<&ShareModes>) -> bool {
         let is_as_before = self.entry
@@ -275,8 +285,8 @@ impl OpenImage {
     }
 
     /// Whether the only change since `before` is that the open has moved to another process or was
-    /// disconnected. Write times are ignored. Such a change need not be replicated yet, because `smbd` stores
-    /// the same information in the open's own record next.
+    /// disconnected. The comparison ignores write times. Such a change need not be replicated yet, because
+    /// the next thing that `smbd` does is to store the same information in the open's own record.
     #[must_use]
     pub fn has_only_moved_since(&self, before: &Self) -> bool {
         let ShareModeEntry { server_id, op_mid, share_file_id, .. } = self.entry;
@@ -287,8 +297,8 @@ impl OpenImage {
             && self.data.describes_same_file(&data)
     }
 
-    /// Updates the image with a new value of its lease; `None` if the record is deleted. Ignores other
-    /// leases.
+    /// Updates the image from `value`, the new value of the lease record with the key `key`. Pass `None` if
+    /// the record has been deleted. Does nothing if `key` is not the key of this open's lease.
     ///
     /// # Errors
     ///
@@ -327,7 +337,8 @@ impl OpenImage {
         self.replace(Self { open_global, ..self.clone() })
     }
 
-    /// Updates the image with the state of its lease after a break to `break_to` has been sent.
+    /// Updates the image's lease to reflect that a lease break has been sent to the client. `break_to` is the
+    /// state to which the lease is being broken.
     ///
     /// # Errors
     ///
@@ -367,9 +378,9 @@ impl OpenImage {
 
     /// Converts the image to another layout.
     ///
-    /// The conversion fails if the file is marked for deletion, because the security tokens of the marks
-    /// cannot be converted. It also fails for a persistent handle if the new layout has no persistent
-    /// handles.
+    /// The conversion fails if the file is marked for deletion. Each delete-on-close mark contains a security
+    /// token, and these tokens cannot be converted. The conversion also fails for a persistent handle if the
+    /// new layout does not support persistent handles.
     ///
     /// # Errors
     ///
@@ -542,7 +553,7 @@ impl OpenImage {
         }
     }
 
-    /// What the client may cache under the open's oplock or lease.
+    /// The kinds of caching that the open's oplock or lease allows the client.
     pub(crate) fn caching(&self) -> LeaseState {
         self.oplock().caching()
     }
@@ -550,7 +561,8 @@ impl OpenImage {
     fn oplock(&self) -> Oplock {
         match &self.lease {
             Some(lease) => {
-                // Report epoch 0 for a v1 lease. smbd counts its epoch too, but never sends it to the client.
+                // Report epoch 0 for a v1 lease. smbd maintains an epoch for v1 leases too, but never sends
+                // it to the client.
                 let (version, epoch) = match lease.lease_version {
                     0 | 1 => (LeaseVersion::V1, LeaseEpoch::default()),
                     _ => (LeaseVersion::V2, lease.epoch),
@@ -641,9 +653,9 @@ fn durable_cookie(open_global: &OpenGlobal) -> Result<&DurableCookie, ImageError
 
 /// Finds the entry in `share_modes` that belongs to the open `open_global`.
 ///
-/// The entry of a disconnected open is found by its persistent id. The entry of a connected open need not
-/// contain that id, so it is matched by its process and by the time at which the file was opened. Both
-/// records store that time to the microsecond.
+/// If the open is disconnected, its entry is found by the open's persistent id. If the open is connected, its
+/// entry does not always contain that id. The entry is then found by comparing the process and the time at
+/// which the file was opened. Both the entry and `open_global` store that time to the microsecond.
 fn own_entry<'a>(
     share_modes: &'a ShareModes,
     open_global: &OpenGlobal,
@@ -699,7 +711,7 @@ fn no_data(id: DurableFileId, file: FileKey) -> ImageError {
     Invalid(format!("open {id}: the share-mode record of file {file} lacks its per-file data"))
 }
 
-/// An open cannot be captured, or an image cannot be decoded.
+/// The error returned when capturing the image of an open fails, or when an image cannot be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ImageError {
     /// A record does not match the expected layout.

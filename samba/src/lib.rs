@@ -1,8 +1,10 @@
 //! Samba's databases and configuration.
 //!
-//! `smbd` keeps an open in four volatile databases, and a tree connect in a fifth. This crate reads their
-//! records and builds a self-contained image of each durable open. It writes the image of an orphan into the
-//! databases of another smbd, which then handles the reclaim like any other reconnect.
+//! `smbd` stores each open in four volatile databases, and each tree connect in a fifth. This crate reads the
+//! records of these databases, and builds a self-contained image of each durable open. If the open's smbd
+//! dies, the open becomes an orphan. This crate then uses the image to write the open's records into the
+//! databases of another smbd, which is called *placing* the orphan. That smbd handles the client's reclaim
+//! like any other reconnect.
 //!
 //! ```text
 //!  values that smbd stores ──records──► checked types ──image──► OpenImage ──► statedb::OpenDescription
@@ -12,8 +14,9 @@
 //!
 //! - [`version`]: the version of a given smbd, and whether its records are known.
 //! - [`records`]: the records as checked types, byte-exact in both directions.
-//! - [`image`]: all that a surviving node needs of one open.
-//! - [`placing`]: the records to store for an orphan, and how they are removed again; pure.
+//! - [`image`]: all the data about one open that a surviving node needs.
+//! - [`placing`]: pure functions that compute the records to store for an orphan, and the edits that remove
+//!   those records again.
 //! - [`tdb`], [`ctdb`], [`databases`]: the databases of a running smbd, with or without CTDB.
 //! - [`config`]: whether `smb.conf` allows durable handles.
 //! - [`user_names`]: the names of users, by their SIDs.
@@ -21,8 +24,8 @@
 //!   shim.
 //! - [`running`]: how the running smbd was started.
 //!
-//! This crate does not communicate with the shim (see `samba/shim-protocol` and `node/smb-service`). It also
-//! does not decide which orphans are placed and when, or watch for the exit of smbd.
+//! This crate does not communicate with the shim (see `samba/shim-protocol` and `node/smb-service`). It does
+//! not decide which orphans are placed, or when. Nor does it watch for the exit of smbd.
 
 #![cfg_attr(not(test), warn(clippy::missing_errors_doc, clippy::too_many_lines))]
 

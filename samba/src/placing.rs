@@ -19,10 +19,11 @@
 //! # What must stay true
 //!
 //! - Records of other opens never change, except for the data that all opens of a file share.
-//! - An open that is already placed is not changed, so placing is idempotent.
-//! - Two kinds of existing record are a conflict, and are never overwritten: the record of another open with
-//!   the same persistent id, and the record of the same open while a live process holds it. A record left by
-//!   a dead process is replaced.
+//! - Placing is idempotent: if the records of an open are already placed and up to date, they are not
+//!   changed.
+//! - An existing record is a conflict, and is never overwritten, in two cases. Either it belongs to another
+//!   open with the same persistent id, or it belongs to the same open and a live process holds that open. A
+//!   record that a dead process left behind is replaced.
 //! - While a process holds the lock of a share-mode record, no other process changes that record.
 
 mod contradictions;
@@ -92,8 +93,8 @@ impl<T> Edit<Vec<T>> {
 
 /// Identifies the entries and locks of an orphan in the records that it shares with other opens.
 ///
-/// The entries and locks of a disconnected open carry its persistent id. The entries that a dead process left
-/// behind are recognised by the open time.
+/// The entries and locks of a disconnected open carry its persistent id, `id`. An entry that a dead process
+/// left behind is recognised by `made_at`, the time at which the open was created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Traces {
     id: DurableFileId,
@@ -110,9 +111,9 @@ impl Traces {
     }
 
     /// Returns the values by which an orphan's share-mode entries and locks can be recognised. `local` is the
-    /// orphan's record in this node's `smbXsrv_open_global.tdb`. Entries and locks may exist even if that
-    /// record is missing, because smbd deletes only that record when a client tries to reclaim an open of a
-    /// dead process.
+    /// orphan's record in this node's `smbXsrv_open_global.tdb`. The entries and locks may exist even if
+    /// `local` is `None`. This happens after a client has tried to reclaim an open of a dead process: smbd
+    /// then deletes the record in `smbXsrv_open_global.tdb`, but leaves the entries and locks.
     #[must_use]
     pub fn of_orphan(
         image: &OpenImage,
@@ -135,8 +136,9 @@ impl Traces {
     }
 }
 
-/// Whether an `smbd` with the layout of `image` would keep the open with its byte-range locks after a clean
-/// loss of the connection. An open without locks is always kept.
+/// Whether smbd would keep this open after a clean loss of the connection, given the open's byte-range locks.
+/// The answer is for an smbd that uses the record layout of `image`. It is always true for an open without
+/// locks.
 #[must_use]
 pub fn keeps_open_with_locks(image: &OpenImage) -> bool {
     // A durable open without a lease has a batch oplock, which includes write caching.
@@ -220,9 +222,9 @@ pub fn place_entry(record: &mut LockingRecord, image: &OpenImage, traces: Traces
     let placed =
         ShareModeEntry { server_id: ServerId::DISCONNECTED, share_file_id: id.0, ..image.entry().clone() };
     // If the image has a write time that a client set explicitly, always prefer it to the time in the record.
-    // A CTDB recovery may have restored an older copy of the record, whose time is outdated or belongs to a
-    // deleted file with the same inode. We cannot reliably detect such a copy, because all its entries may
-    // belong to live processes.
+    // The record may be an older copy that a CTDB recovery has restored. The time in such a copy is outdated,
+    // or belongs to a deleted file with the same inode. We cannot reliably detect an older copy, because all
+    // its entries may belong to live processes.
     let write_time = |data: &ShareModeData| match image.data().changed_write_time {
         NtTime(0) => data.changed_write_time,
         of_image => of_image,
@@ -271,8 +273,8 @@ fn increment_epochs(lock: &mut ShareModeLock) {
     lock.data_epoch = lock.data_epoch.wrapping_add(1);
 }
 
-/// Creates the unlocked lock structure for a new share-mode record. Its epochs need a random starting value,
-/// for which `unique_content_epoch` is reused.
+/// Creates the lock structure for a new share-mode record, with no holder. The lock's epochs need a random
+/// starting value, so they start at `data.unique_content_epoch`.
 fn new_lock(data: &ShareModeData) -> ShareModeLock {
     ShareModeLock {
         exclusive: ServerId::NONE,
@@ -290,8 +292,9 @@ fn refuse_locked(record: &LockingRecord, file: FileKey) -> Result<(), EditError>
     }
 }
 
-/// The flags that say what access all opens of a file allow to others. When the flags of several opens are
-/// merged, these bits are combined with AND, and all other bits with OR.
+/// The bits of `ShareModeData::flags` that describe sharing. Each is set only if every open of the file
+/// allows others that kind of access. When the flags of several opens are merged, these bits are therefore
+/// combined with AND. All other bits are combined with OR.
 const SHARE_BITS: u16 = ShareModeData::SHARE_READ | ShareModeData::SHARE_WRITE | ShareModeData::SHARE_DELETE;
 
 /// The combined flags of two sets of opens.
@@ -322,10 +325,10 @@ fn flags_of(image: &OpenImage) -> u16 {
     set.fold(0, |flags, (_, _, flag)| flags | flag)
 }
 
-/// Returns the edit that writes an orphan's lease to `leases.tdb`. If the lease already has a record
-/// (`local`), any missing files are added to it. The lease state in `local` is overwritten only if the
-/// orphan's state is newer. That happens if `local` was written for another open, and the lease was broken or
-/// upgraded afterwards.
+/// Returns the edit that writes an orphan's lease to `leases.tdb`. `local` is the existing record of the
+/// lease, if there is one. Files that `orphan` lists and `local` lacks are added to that record. The lease
+/// state in `local` is overwritten only if the state in `orphan` is newer. It is newer if `local` was written
+/// for another open under the same lease, and the lease was broken or upgraded afterwards.
 #[must_use]
 pub fn place_lease(local: Option<LeaseRecord>, orphan: &LeaseRecord) -> Edit<LeaseRecord> {
     let Some(mut lease) = local else {
@@ -390,12 +393,12 @@ pub fn remove_open_global(
     }
 }
 
-/// The edit of a file's share modes when opens are removed.
+/// The result of removing opens from the share modes of a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EntryRemoval {
     /// The edit of the record.
     pub edit: Edit<LockingRecord>,
-    /// The leases that were used by the removed opens, and by no remaining open of the file.
+    /// The leases that the removed opens used, and that no remaining open of the file uses.
     pub unused_leases: BTreeSet<(ClientGuid, LeaseKey)>,
 }
 
@@ -442,7 +445,8 @@ fn remove_entries(
     Ok(EntryRemoval { edit, unused_leases })
 }
 
-/// The edit that removes a file from a lease, once no open of the file uses that lease.
+/// Returns the edit that removes `file` from the lease record `local`. Call this once no open of the file
+/// uses that lease any more.
 #[must_use]
 pub fn remove_lease_file(local: Option<LeaseRecord>, file: FileKey) -> Edit<LeaseRecord> {
     let Some(mut lease) = local else {
@@ -466,7 +470,7 @@ pub fn remove_byte_range_locks(local: &[BrlockEntry], orphans: &[Traces]) -> Edi
     Edit::of_removal(local, local.iter().copied().filter(is_left).collect())
 }
 
-/// A record must not be changed, permanently or for the moment.
+/// The reason why a record must not be changed. It may be permanent or temporary.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum EditError {
     /// Another open has the same persistent id on this node, or a live process still holds the orphan.

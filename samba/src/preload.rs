@@ -81,8 +81,8 @@ impl Preload {
     }
 }
 
-/// Returns the functions in [`REPLACED`] that `smbd` and its libraries never resolve through the dynamic
-/// loader. The shim cannot intercept calls to these functions.
+/// Returns the functions in [`REPLACED`] that Samba calls directly: neither `smbd` nor its libraries resolve
+/// them through the dynamic loader. The shim cannot intercept calls to these functions.
 fn called_directly(smbd: &Path) -> Result<Vec<&'static str>, CommandError> {
     // These variables make the loader resolve all functions at once, print a line for each, and exit.
     let flags = ["LD_TRACE_LOADED_OBJECTS", "LD_WARN", "LD_BIND_NOW"].map(|name| (name, "1"));

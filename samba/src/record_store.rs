@@ -1,11 +1,11 @@
-//! The databases with the opens, whose records are read and edited one at a time.
+//! Reads and edits the records of Samba's databases of opens, one record at a time.
 //!
 //! There are two kinds: the databases of a single smbd ([`PlainStore`]) and those of a CTDB cluster
 //! ([`ClusterStore`]). The placing of orphans does not depend on the kind.
 //!
 //! # What must stay true
 //!
-//! - At most one chain is locked at a time.
+//! - At most one hash chain of the databases is locked at a time.
 //! - While a chain is locked, no request is sent to another process. The code that decides how to edit a
 //!   record must therefore rely on cached information.
 
@@ -24,7 +24,8 @@ use crate::placing::{Decide, Edit};
 use crate::records::ServerId;
 use crate::tdb::{LibtdbError, RawRecord, Tdb, TdbFile};
 
-/// A database with records of opens. The discriminants are indices of `Table::ALL`.
+/// One of the four Samba databases that hold the records of opens. Each discriminant is the index of that
+/// variant in `Table::ALL`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "`Database` describes them")]
 pub enum Table {
@@ -67,14 +68,14 @@ pub trait RecordStore: Send {
     /// The current value of a record.
     fn fetch(&mut self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError>;
 
-    /// Migrates records that will be edited soon to this node. This is only an optimisation.
+    /// Migrates `records` to this node, because the caller will edit them soon. This is only an optimisation.
     fn prefetch(&mut self, records: &[(Table, Vec<u8>)]) -> Result<(), StoreError>;
 
     /// Locks a record and applies the edit that `decide` returns. `decide` is called exactly once on success,
     /// and at most once on error.
     fn edit(&mut self, table: Table, key: &[u8], decide: &mut Decide<'_>) -> Result<(), StoreError>;
 
-    /// All records of which this node has the current value.
+    /// Returns every record in `table` whose current value is stored on this node.
     fn records(&mut self, table: Table) -> Result<Vec<RawRecord>, StoreError>;
 
     /// Like [`Self::records`], but includes outdated copies. Such a copy can become current if the record's
@@ -86,7 +87,7 @@ pub trait RecordStore: Send {
     /// Whether the Samba process with this server id is still running.
     fn is_alive(&mut self, process: ServerId) -> Result<bool, StoreError>;
 
-    /// Whether records in this store can revert to older values, as they can in a CTDB recovery.
+    /// Whether a record of this `RecordStore` can go back to an older value, as it can in a CTDB recovery.
     fn can_revert(&self) -> bool;
 }
 
@@ -184,8 +185,8 @@ pub enum StoreError {
 }
 
 impl StoreError {
-    /// Whether the error concerns only one record. Any other error would recur for every record, each time
-    /// after the same delay.
+    /// Whether the error concerns only one record. Any other error would occur again for every further
+    /// record, and each attempt would take just as long to fail.
     pub(crate) fn is_about_one_record(&self) -> bool {
         match self {
             Self::Tdb(_) | Self::Full { .. } => true,

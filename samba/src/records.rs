@@ -1,8 +1,9 @@
 //! Samba's records as checked types, independent of the stored layout.
 //!
-//! There are three layers: the types, `codec` for their fields in each [layout](crate::Layout), and `values`
-//! for whole records. Decoding a value and encoding it again gives the same bytes; tests check this with
-//! records of a real smbd (`testdata/`).
+//! There are three layers. The types represent the records. The module `codec` decodes and encodes their
+//! fields in each [layout](crate::Layout). The module `values` decodes and encodes whole records. Decoding a
+//! value and encoding it again gives the same bytes; tests check this with records of a real smbd
+//! (`testdata/`).
 //!
 //! This module does not cover sessions, connections and `smbXsrv_client_global`, because a reclaim does not
 //! need them. It also does not cover the header that CTDB puts in front of each value.

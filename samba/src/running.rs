@@ -1,4 +1,5 @@
-//! The running `smbd`, found by its PID file. `/proc` shows how it was started, even if it is hung.
+//! Finds the running `smbd` by its PID file, and reads from `/proc` how it was started. This works even if
+//! `smbd` is hung.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -19,7 +20,8 @@ pub fn pid_in(pid_directory: &Path) -> Option<u32> {
     fs::read_to_string(pid_directory.join("smbd.pid")).ok()?.trim().parse().ok()
 }
 
-/// The kernel appends this to the name of a file that is in use but was removed, for example by an upgrade.
+/// The suffix that the kernel appends to a path in `/proc` if the file was deleted while still in use, for
+/// example by an upgrade.
 const DELETED: &[u8] = b" (deleted)";
 
 /// The main process of a running `smbd`.
@@ -111,8 +113,9 @@ mod tests {
         fn start(name: &str, environment: &[(&str, &str)]) -> Self {
             let dir = tempfile::tempdir().unwrap();
             let program = dir.path().join(name);
-            // Let `cp` make the copy. If this process wrote the file, a child forked by another test could
-            // keep it open for writing, and it could not be executed.
+            // Let `cp` make the copy. If this process wrote the file itself, a child forked by another test
+            // could inherit the descriptor and keep the file open for writing. The kernel would then refuse
+            // to execute the file.
             assert!(Command::new("cp").arg("/bin/sleep").arg(&program).status().unwrap().success());
             let mut command = Command::new(&program);
             let child = command.arg("60").envs(environment.iter().copied()).spawn().unwrap();

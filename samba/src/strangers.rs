@@ -1,7 +1,8 @@
 //! Finds every `smbd` on this machine that no sidecar controls, regardless of how it was started.
 //!
-//! The search relies neither on the program's name nor on a PID file. A process is an `smbd` if it has loaded
-//! Samba's file server library, and has opened a database that only the file server uses. Only processes of
+//! The search does not need a PID file, and also finds an `smbd` that was renamed. A process counts as an
+//! `smbd` if it meets two conditions. First, it has loaded Samba's file server library, or its program's name
+//! begins with `smbd`. Second, it has opened a database that only the file server uses. Only processes of
 //! root and of the sidecar's own user are considered. Otherwise any user could imitate an `smbd` and make the
 //! sidecar read a configuration file.
 
@@ -19,9 +20,10 @@ use crate::running::maps_of;
 /// Samba's file server library. `smbstatus`, `net` and the RPC daemons load it, too.
 const SERVER_LIBRARY: &[u8] = b"/libsmbd-base";
 
-/// A process counts as a running `smbd` only if it has both of these databases open. No other program keeps
-/// the first one open. The second one shows that `smbd` has finished starting; before that, it serves no
-/// clients, and the shim may not have started its thread. Under CTDB, both file names have a numeric suffix.
+/// A process counts as a running `smbd` only if it has both of these databases open. Only `smbd` keeps
+/// `smbXsrv_client_global.tdb` open. Once it also has `smbXsrv_open_global.tdb` open, it has finished
+/// starting. Until then it serves no clients, and the shim may not have started its thread. Under CTDB, both
+/// file names have a numeric suffix.
 const SERVER_DATABASES: [&str; 2] = ["smbXsrv_client_global.tdb", "smbXsrv_open_global.tdb"];
 
 /// How many of a process's file descriptors are searched for the databases. `smbd` opens them at startup, so
@@ -41,8 +43,8 @@ pub struct Stranger {
 }
 
 impl Stranger {
-    /// Translates a path as this `smbd` sees it, possibly inside a container, into a path that the caller can
-    /// open.
+    /// Translates `path` into a path that the caller can open. `path` is given as this `smbd` sees it, which
+    /// may be from inside a container.
     #[must_use]
     pub fn path(&self, path: &Path) -> PathBuf {
         let start = if path.is_absolute() { "root" } else { "cwd" };
@@ -89,9 +91,9 @@ impl Search {
         let mut families = BTreeMap::<u32, Vec<u32>>::new();
         for (pid, parent) in &parents {
             let has_obeying_parent = self.obeying.contains(parent);
-            // A process without the shim's thread is reported as uncontrolled, but an smbd that is starting
-            // or exiting may lack that thread too. To rule those out, check that the process has smbd's
-            // databases open both before and after looking for the thread.
+            // A process is reported as uncontrolled if it lacks the shim's thread. But a controlled smbd may
+            // also lack that thread while it is starting or exiting. To avoid reporting such an smbd, require
+            // that the process has smbd's databases open both before and after we look for the thread.
             let serves = !has_obeying_parent && is_trusted(*pid) && has_server_databases(*pid);
             if has_obeying_parent || has_shim_thread(*pid) {
                 self.obeying.insert(*pid);
@@ -108,8 +110,8 @@ impl Search {
         families.into_iter().map(|(pid, processes)| Stranger { pid, processes }).collect()
     }
 
-    /// Clears the caches of controlled processes and of examined programs. This is needed because a sidecar
-    /// may since have rejected an `smbd` that is cached as controlled.
+    /// Clears the caches of controlled processes and of examined programs. A cached result can become wrong:
+    /// a sidecar may reject an `smbd` after this search has cached it as controlled.
     pub fn forget(&mut self) {
         *self = Self::default();
     }
@@ -170,8 +172,8 @@ fn smb_conf_in(arguments: &[u8]) -> Option<&Path> {
     Some(Path::new(OsStr::from_bytes(path)))
 }
 
-/// A directory and its ancestors, identified by device and inode, so that symbolic links, bind mounts and
-/// containers do not matter.
+/// The device and inode numbers of a directory and of each of its ancestors. Comparing these numbers instead
+/// of paths gives the right result despite symbolic links, bind mounts and containers.
 #[derive(Clone, Debug)]
 pub struct Lineage(Vec<FileId>);
 
@@ -216,8 +218,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let smbd = dir.path().join("smbd");
         let open = |name| fs::File::create(dir.path().join(name)).unwrap();
-        // Let `cp` make the copy. If this process wrote it, a child forked by another test could keep it open
-        // for writing, and it could not be executed.
+        // Let `cp` make the copy. If this process wrote the file itself, a child forked by another test could
+        // inherit the descriptor and keep the file open for writing. The kernel would then refuse to execute
+        // the file.
         assert!(Command::new("cp").arg("/bin/sleep").arg(&smbd).status().unwrap().success());
         for (last, is_found) in [("smbXsrv_tcon_global.tdb", false), ("smbXsrv_open_global.tdb", true)] {
             let first = open("smbXsrv_client_global.tdb");

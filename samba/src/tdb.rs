@@ -5,11 +5,12 @@
 //!
 //! # What must stay true
 //!
-//! - smbd (under CTDB: ctdbd) opens its volatile databases with `TDB_CLEAR_IF_FIRST`: the first process that
+//! - smbd (under CTDB: ctdbd) opens its volatile databases with `TDB_CLEAR_IF_FIRST`. The first process that
 //!   opens such a database empties it. So this module opens a database only while smbd or ctdbd has it open,
-//!   which [`TdbFile::open`] checks. The database must be closed *before* that program restarts, or the new
-//!   process finds the old records. Keep a [`TdbFile`] only for one operation, and never open the same
-//!   database twice in one process.
+//!   and [`TdbFile::open`] checks this. This process must also close the database *before* smbd or ctdbd
+//!   restarts. Otherwise the restarted program is not the first to open the database, and finds the old
+//!   records in it. Keep a [`TdbFile`] only for one operation, and never open the same database twice in one
+//!   process.
 //! - libtdb keeps a per-process list of open databases, which is not thread-safe. So only one thread at a
 //!   time opens or closes a database, and the library is never unloaded.
 //! - An smbd may hold a chain lock while it waits for this process. To avoid a deadlock, every wait for a
@@ -57,7 +58,8 @@ const HASH_SIZE: c_int = 10007;
 /// The flag of `tdb_store` that overwrites an existing record.
 const TDB_REPLACE: c_int = 1;
 
-/// A process that has opened a database with `TDB_CLEAR_IF_FIRST` keeps this byte locked for reading.
+/// The offset of a byte in the database file. Every process that has opened the database with
+/// `TDB_CLEAR_IF_FIRST` holds a read lock on that byte.
 const ACTIVE_LOCK_OFFSET: libc::off_t = 4;
 
 /// A pointer to the bytes of a key or value, and their length (libtdb's `TDB_DATA`).
@@ -111,8 +113,9 @@ struct Libtdb {
 impl Libtdb {
     fn load() -> Result<Self, LibtdbError> {
         let failed = |source| LibtdbError::Library { source: Arc::new(source) };
-        // SAFETY: libtdb has no initialisation code, and the types of the functions are those of tdb.h, which
-        // has not changed them since libtdb 1.0 (`tdb_chainlock_nonblock`: 1.0.7, `tdb_jenkins_hash`: 1.2.5).
+        // SAFETY: Loading libtdb runs no initialisation code. The function types below match the declarations
+        // in tdb.h. Those declarations have not changed since libtdb 1.0 (since 1.0.7 for
+        // `tdb_chainlock_nonblock`, and since 1.2.5 for `tdb_jenkins_hash`).
         unsafe {
             let library = Library::new(LIBRARY).map_err(failed)?;
             let has_robust_mutexes: unsafe extern "C" fn() -> bool =
@@ -155,8 +158,9 @@ impl fmt::Debug for Tdb {
 impl Tdb {
     /// Loads libtdb, once per process.
     ///
-    /// Call it before the process installs a handler for SIGCHLD: libtdb tests the machine's mutexes in a
-    /// child process, and leaves a handler behind that calls the previous one.
+    /// Call this function before the process installs its own handler for SIGCHLD. During the call, libtdb
+    /// tests the machine's mutexes in a child process. That test leaves a SIGCHLD handler of libtdb
+    /// installed, which calls the handler that was installed before it.
     ///
     /// # Errors
     ///
@@ -200,8 +204,8 @@ impl OpenFlags {
     /// The flags for a database whose transactions are not synced.
     pub const UNSYNCED: Self = Self(Self::PERSISTENT.0 | TDB_NOSYNC);
 
-    /// Adds TDB_NOMMAP, for a process that only commits transactions. Otherwise libtdb would map the file
-    /// again for each transaction.
+    /// Returns these flags with `TDB_NOMMAP` added. Use this in a process that only commits transactions.
+    /// Without the flag, libtdb would map the file again for each transaction.
     #[must_use]
     pub fn unmapped(self) -> Self {
         Self(self.0 | TDB_NOMMAP)
@@ -218,8 +222,8 @@ impl OpenFlags {
     /// the database is not volatile.
     pub(crate) fn of_ctdbd(flags: c_int) -> Option<Self> {
         const REQUIRED: c_int = TDB_CLEAR_IF_FIRST | TDB_INCOMPATIBLE_HASH;
-        // Copy only these flags from ctdbd. Its other flags concern only ctdbd itself, or the byte order of
-        // the file.
+        // Copy only these flags from ctdbd. The other flags that ctdbd reports concern only ctdbd itself, or
+        // the byte order of the file.
         const ALIKE: c_int = REQUIRED | TDB_NOSYNC | TDB_SEQNUM | TDB_DISALLOW_NESTING | TDB_MUTEX_LOCKING;
         (flags & REQUIRED == REQUIRED).then_some(Self(flags & ALIKE))
     }
@@ -228,8 +232,8 @@ impl OpenFlags {
     /// `TDB_MUTEX_LOCKING` if needed.
     fn of_smbd(database: Database) -> Self {
         let sequence_number = match database {
-            // smbd's processes cache these records until the sequence number of the database changes, so
-            // every store has to increment it.
+            // smbd's processes cache these records until the sequence number of the database changes. So we
+            // need `TDB_SEQNUM`, which makes every write increment that number.
             Database::Locking | Database::Leases | Database::Brlock => TDB_SEQNUM | TDB_VOLATILE,
             Database::OpenGlobal | Database::TconGlobal => 0,
         };
@@ -253,9 +257,9 @@ pub struct TdbFile {
     path: PathBuf,
 }
 
-// SAFETY: libtdb has no thread-local state. Any thread may call it, as long as calls on one context do not
-// overlap, and every method that calls it takes `&mut self`. The contexts share only libtdb's list of open
-// databases, which `Libtdb::list` protects.
+// SAFETY: libtdb has no thread-local state, so any thread may call it as long as calls on the same context do
+// not overlap. They cannot overlap, because every method of `TdbFile` that calls libtdb takes `&mut self`.
+// Different contexts share only libtdb's list of open databases, and `Libtdb::list` protects that list.
 unsafe impl Send for TdbFile {}
 
 impl TdbFile {
@@ -263,7 +267,8 @@ impl TdbFile {
     ///
     /// # Errors
     ///
-    /// [`LibtdbError::NotOpenElsewhere`] if no running smbd has it open, otherwise [`LibtdbError::Open`].
+    /// [`LibtdbError::NotOpenElsewhere`] if no running smbd has the database open. [`LibtdbError::Open`] for
+    /// any other failure.
     pub fn open(libtdb: &Tdb, lock_directory: &Path, database: Database) -> Result<Self, LibtdbError> {
         let path = lock_directory.join(database.file_name());
         let flags = OpenFlags::of_smbd(database);
@@ -354,7 +359,7 @@ impl TdbFile {
         operation: &'static str,
         function: unsafe extern "C" fn(Context) -> c_int,
     ) -> Result<(), LibtdbError> {
-        // SAFETY: the context is open, and the function is libtdb's.
+        // SAFETY: `self.context` is open, and `function` is one of libtdb's functions.
         match unsafe { function(self.context.as_ptr()) } {
             0 => Ok(()),
             _ => Err(self.failed(operation, self.last_error())),
@@ -435,7 +440,8 @@ impl TdbFile {
         }
 
         let mut records: Vec<RawRecord> = Vec::new();
-        // SAFETY: the context is open, and `collect` casts the pointer back to the type of `records`.
+        // SAFETY: the context is open. libtdb passes the pointer to `records` on to `collect`, which casts it
+        // back to its real type, `Vec<RawRecord>`.
         let count = unsafe {
             (self.libtdb.0.traverse_read)(self.context.as_ptr(), collect, (&raw mut records).cast())
         };
@@ -471,8 +477,8 @@ impl TdbFile {
         }
     }
 
-    /// Unlocks a chain whose [`ChainLock`] was [forgotten](std::mem::forget). Call this on the thread that
-    /// locked the chain.
+    /// Unlocks the hash chain of `key`, after the caller has [leaked](std::mem::forget) its [`ChainLock`]
+    /// instead of dropping it. Call this on the thread that locked the chain.
     pub fn unlock_chain(&mut self, key: &[u8]) {
         drop(ChainLock { file: self, key });
     }
@@ -497,7 +503,8 @@ impl Drop for TdbFile {
     }
 }
 
-/// A locked hash chain, and the record with the given key. Dropping it unlocks the chain.
+/// A guard for the lock on a hash chain. It gives access to the record with the key `key` in that chain.
+/// Dropping the guard unlocks the chain.
 pub struct ChainLock<'a> {
     file: &'a mut TdbFile,
     key: &'a [u8],
@@ -562,7 +569,8 @@ fn is_open_elsewhere(path: &Path) -> io::Result<bool> {
         l_len: 1,
         l_pid: 0,
     };
-    // SAFETY: F_GETLK takes a pointer to a flock, and writes a conflicting lock there.
+    // SAFETY: `F_GETLK` takes a pointer to a `flock`, and `lock` is one. The kernel overwrites `lock` with
+    // the description of a conflicting lock.
     if unsafe { libc::fcntl(file.as_raw_fd(), libc::F_GETLK, &raw mut lock) } != 0 {
         return Err(io::Error::last_os_error());
     }

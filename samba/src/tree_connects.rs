@@ -1,7 +1,8 @@
 //! The tree connects of the local smbd, from `smbXsrv_tcon_global.tdb`.
 //!
-//! The database is read without locks, to avoid a deadlock. A CTDB recovery locks the whole database, and may
-//! wait for an smbd process that in turn waits for the caller.
+//! The database is read without locks, to avoid a deadlock. A CTDB recovery locks the whole database, so a
+//! caller that took a lock would have to wait for the recovery. The recovery may be waiting for an smbd
+//! process, which may in turn be waiting for the caller.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -30,9 +31,9 @@ const READS: usize = 5;
 /// return it. A record that appears less often was read in the middle of a write, or existed only briefly.
 const SEEN_MIN: usize = 2;
 
-/// The records of this node's tree connects, including those left by dead processes. A record that changes
-/// during the call may be returned twice. The call blocks for a fixed number of reads, even if the database
-/// is busy.
+/// Returns the records of this node's tree connects, including those left by dead processes. A record that
+/// changes during the call may be returned twice. The call returns after `READS` successful reads of the
+/// database, even if the database keeps changing.
 ///
 /// # Errors
 ///
@@ -82,9 +83,9 @@ fn read_once(libtdb: &Tdb, location: &Location) -> Result<(Option<u32>, Values),
     Ok((node, stored.iter().filter_map(|record| Some(record.value.get(header_len..)?.to_vec())).collect()))
 }
 
-/// The path of this node's copy of the database, and this node's number. The copy is current for local tree
-/// connects even if a recovery has made another node the master, because only the process that serves a tree
-/// connect changes its record.
+/// Returns the path of this node's copy of the database, and this node's CTDB number. For this node's own
+/// tree connects, that copy is always current, even if a recovery has made another node the master of their
+/// records. The reason is that only the process that serves a tree connect changes its record.
 fn local_copy(socket: &Path) -> Result<(PathBuf, Option<u32>), CtdbError> {
     let name = Database::TconGlobal.file_name();
     let mut connection = Connection::open(socket, TIMEOUT)?;

@@ -30,7 +30,8 @@ pub struct UserNames {
     tools: PathBuf,
     /// The path of `smb.conf`; `None` for Samba's built-in default.
     smb_conf: Option<PathBuf>,
-    /// Names by SID. A SID that was not looked up has no entry. A SID without a name has an empty string.
+    /// Maps each SID that was looked up to its user name. The name is an empty string if the lookup found
+    /// none. A SID that was not looked up yet has no entry.
     names: BTreeMap<String, String>,
     /// The names of domains, by their SIDs. `None` if the lookup has failed.
     domains: BTreeMap<String, Option<String>>,
@@ -121,8 +122,9 @@ impl UserNames {
         }
     }
 
-    /// Returns the name of the domain to which the user `sid` belongs, and caches it. `rest` is the user's
-    /// qualified name without the domain, such as `\alice`; its first character is winbindd's separator.
+    /// Returns the name of the domain to which the user `sid` belongs, and caches that name. `rest` is what
+    /// follows the domain in the user's qualified name, such as `\alice`. The first character of `rest` is
+    /// the separator that winbindd uses.
     fn domain_of(&mut self, sid: &str, rest: &str) -> Option<String> {
         let (domain, _rid) = sid.rsplit_once('-')?;
         if !self.domains.contains_key(domain) {
@@ -153,7 +155,8 @@ impl UserNames {
     }
 }
 
-/// The names in the output of `wbinfo --lookup-sids`: lines with `SID -> DOMAIN\name type`.
+/// Parses the output of `wbinfo --lookup-sids` into pairs of SID and name. Each line has the form `SID ->
+/// DOMAIN\name type`.
 fn names_in(printed: &str) -> impl Iterator<Item = (String, String)> + '_ {
     printed.lines().filter_map(|line| {
         let (sid, name) = line.split_once(" -> ")?;

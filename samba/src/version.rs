@@ -33,7 +33,7 @@ impl SambaVersion {
     ///
     /// # Errors
     ///
-    /// [`VersionError`] if `smbd -V` fails, times out or prints something else.
+    /// [`VersionError`] if `smbd -V` fails, times out or prints something other than a version.
     pub fn of_smbd(smbd: impl AsRef<OsStr>) -> Result<Self, VersionError> {
         Self::parse(&process::output(Command::new(smbd).arg("-V"), VERSION_TIMEOUT)?)
     }
@@ -61,11 +61,12 @@ impl SambaVersion {
 /// Returns the version of an `smbd` binary, and its entry in the table of known versions. Blocks for at most
 /// twenty seconds.
 ///
-/// If `shim` is given, it is preloaded to check that Samba's structures match that entry.
+/// If `shim` is given, it is preloaded into `smbd` to check that Samba's structures match the entry in the
+/// table of known versions.
 ///
 /// # Errors
 ///
-/// [`VersionError`] if `smbd` cannot be run, or if its records are unknown.
+/// [`VersionError`] if `smbd` cannot be run, or if this crate does not know the layout of its records.
 pub fn installed(smbd: &Path, shim: Option<&Path>) -> Result<(&'static Release, SambaVersion), VersionError> {
     let version = SambaVersion::of_smbd(smbd)?;
     let known = Release::named(&version.to_string());
@@ -73,8 +74,9 @@ pub fn installed(smbd: &Path, shim: Option<&Path>) -> Result<(&'static Release, 
         Release::ALL.iter().filter(|release| (4, release.minor) <= (version.major, version.minor));
     let nearest = older.next_back().unwrap_or(&Release::ALL[0]);
     let fields = match shim.map(|shim| fields_of(smbd, shim)) {
-        // Report a failure only if the version is known. An unknown version may crash while the shim prints
-        // its structures, and is reported as unknown below.
+        // Report a failure of `fields_of` only if the version is known. An smbd of an unknown version may
+        // crash while the shim prints Samba's structures. In that case, the code below reports the unknown
+        // version instead of the crash.
         Some(Err(error)) if known.is_some() => return Err(error.into()),
         fields => fields.and_then(Result::ok).flatten(),
     };
@@ -103,7 +105,7 @@ fn fields_of(smbd: &Path, shim: &Path) -> Result<Option<String>, CommandError> {
 ///
 /// # Errors
 ///
-/// [`VersionError`] if its records are unknown.
+/// [`VersionError`] if this crate does not know the layout of that `smbd`'s records.
 pub fn running(version: &str, differences: &str) -> Result<&'static Release, VersionError> {
     match Release::named(version) {
         None => Err(VersionError::Unknown(not_in_table(version))),

@@ -75,7 +75,7 @@ fn correct_reply_is_accepted() {
     assert_eq!(first_response(reply(1, 7, b"")).unwrap(), 7);
     // Trailing bytes are accepted, because ctdbd rounds up the length of a packet.
     assert_eq!(first_response(packet(REPLY_CONTROL, 1, &words(&[7, 0, 0, 0]))).unwrap(), 7);
-    // The client skips unsolicited messages, and replies to other requests.
+    // The client skips both an unsolicited message and a reply that belongs to another request.
     let bytes = [packet(REQ_MESSAGE, 0, b"hello"), reply(9, 8, b""), reply(1, 7, b"")].concat();
     assert_eq!(first_response(bytes).unwrap(), 7);
 }

@@ -24,7 +24,7 @@ const DEAD: usize = 200_000;
 /// The typical size of an open's image, in bytes.
 const IMAGE_LEN: usize = 1200;
 
-/// How many opens a node sends per message when it is asked to list them.
+/// The number of opens that a node sends in each message when it is asked for a list of opens.
 const LISTED: usize = 256;
 
 /// The durations of the steps of one kind.

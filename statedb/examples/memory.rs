@@ -12,7 +12,7 @@ use population::Population;
 #[path = "../benches/population/mod.rs"]
 mod population;
 
-/// How many opens are closed and replaced by others before the memory is counted.
+/// The number of opens that are closed and replaced by new opens before memory use is measured.
 const REPLACED: u32 = 100_000;
 
 #[global_allocator]

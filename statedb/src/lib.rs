@@ -9,13 +9,13 @@
 //!
 //! # The arbiter
 //!
-//! SMB servers decide who may open, cache and lock a file. They report the durable, resilient and persistent
-//! opens that they grant ([`Request`]). A server registers with an [`Arbiter`]: the party that resolves
-//! conflicts between opens.
+//! The SMB servers decide who may open, cache and lock a file. When a server grants a durable, resilient or
+//! persistent open, it reports the open to the cluster in a [`Request`]. When a server registers, it names
+//! its [`Arbiter`], which is the party that resolves conflicts between opens. There are two kinds:
 //!
-//! - *The server itself*, like a single Samba. The server reports its decisions. It does not know the opens
-//!   of other servers, so a share has one serving node at a time. If a reported open still contradicts an
-//!   open of another server, the cluster refuses it.
+//! - *The server itself*, as with a single Samba. The server reports its decisions. It does not know the
+//!   opens of other servers, so only one node at a time serves each share. If the server nevertheless reports
+//!   an open that conflicts with an open of another server, the cluster refuses the reported open.
 //! - *Servers that agree among themselves*, like Samba under CTDB. The cluster records their reports, and
 //!   emits an event for each contradiction.
 //!
@@ -38,19 +38,26 @@
 //!
 //! # What must stay true
 //!
-//! Each item is checked by a function in `state::invariants`. Tests run these after every command.
+//! A function in `state::invariants` checks each of the following items. Tests run these functions after
+//! every command.
 //!
-//! - An open either belongs to a live incarnation, or is an orphan. The opens of a dead incarnation become
-//!   orphans before they affect any decision.
+//! - An open is an orphan, or belongs to an incarnation that is up. As a temporary exception, a dead
+//!   incarnation keeps its opens while it awaits its storage fence, or while they are being turned into
+//!   orphans. The opens of a dead incarnation become orphans before they affect any decision.
 //! - If a share has a serving node, each of its opens belongs to that node or is an orphan.
 //! - A disconnected open has a fixed deadline. After the deadline, the open cannot be reclaimed.
-//! - Every orphan is reclaimable. For a durable open, this means handle caching and no break in progress.
-//! - Before an open or a share moves to another node, it has no owner or serving node for a moment.
-//! - A node's incarnation number never decreases. A superseded or dead incarnation is never up again.
+//! - Every orphan is reclaimable. A durable open is reclaimable if it has handle caching and no break is in
+//!   progress. Orphans in a Samba cluster are exempt, because they can lose their handle caching shortly
+//!   before a server closes them.
+//! - Before an open moves to another node, it has no owner for a moment. The exception is a Samba cluster,
+//!   where a disconnected open can move directly. Before a share moves, it has no serving node for a moment.
+//! - A node's incarnation number never decreases. Once an incarnation was superseded or declared dead, it
+//!   never comes up again.
 //! - Cluster time never goes back.
-//! - Shortened timeouts take full effect only after every promise made with the longer ones has expired
-//!   (`state::settings`).
-//! - `sequence < first_outstanding + outstanding_max`, and a retry gets the same response.
+//! - When timeouts are shortened, nodes may already have made promises that are based on the longer timeouts.
+//!   The shorter timeouts take full effect only after all those promises have expired (`state::settings`).
+//! - Every request of an SMB server satisfies `sequence < first_outstanding + outstanding_max`. A retry of a
+//!   request gets the same response as the original.
 //!
 //! # What is left out
 //!

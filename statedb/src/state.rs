@@ -1,11 +1,13 @@
 //! The replicated state: what the cluster has agreed on, and the rules by which it changes.
 //!
 //! Every replica runs [`State::apply`] on the same commands in the same order and must reach the same state.
-//! So nothing here reads a clock, draws a random number, reads a file or iterates a hash map. No type derives
-//! serialization, because the types may change at any time, but the stored format only with a release.
+//! So nothing here reads a clock, draws a random number, reads a file or iterates a hash map. No type here
+//! derives serialization. These types may change at any time, whereas the stored format may change only with
+//! a release.
 //!
-//! This file has the tables and the dispatch. Data types (`open`, `command`, `outcome`, …) import no rules.
-//! The rules are `impl State` blocks. Those for the reports of SMB servers begin in `reported`.
+//! This file defines the tables of the state, and dispatches each command to its rule. The rules are `impl
+//! State` blocks. The modules with data types (`open`, `command`, `outcome`, …) import no rules. For the
+//! rules that handle the reports of SMB servers, start reading in the module `reported`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -94,15 +96,17 @@ pub use transition::{Loss, Transition, TransitionKind};
 
 use open_table::OpenTable;
 
-/// How far a node advances its Raft term if it may have lost log entries that it had acknowledged, and cannot
-/// find a leader.
+/// The number of Raft terms that a node skips if it cannot find a leader and may have lost log entries that
+/// it had acknowledged.
 ///
-/// This makes a possible loss of committed entries visible in the log. A leader that lacks a committed entry
-/// can be elected only with the vote of such a node, so the term then jumps by at least this number. A node
-/// that has only forgotten its votes skips far fewer terms.
+/// The skipped terms make a possible loss of committed entries visible in the log. A leader that lacks a
+/// committed entry can be elected only with the vote of a node that has lost entries. That node has skipped
+/// this many terms, so the new leader's term jumps by at least this number. A node that has forgotten only
+/// its votes skips far fewer terms.
 pub const TERMS_SKIPPED_AFTER_LOSS: u64 = 100_000;
 
-/// What has changed since the last [`State::take_changes`], for the tasks that follow the state.
+/// The parts of the state that have changed since the last call of [`State::take_changes`]. Tasks use this to
+/// keep up with the state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Changes {
     /// Opens that were granted, changed or closed.
@@ -133,7 +137,7 @@ pub struct State {
     directories: BTreeMap<ShareName, BTreeSet<Directory>>,
     opens: OpenTable,
     deletes: BTreeMap<FileKey, DeletePending>,
-    /// How many bytes the pending deletions in `deletes` use of the state's memory budget.
+    /// The number of bytes that the pending deletions in `deletes` count against the state's memory budget.
     bytes_of_deletes: open_table::Usage,
     public_addresses: BTreeMap<PublicAddress, Owner>,
     address_list: Option<AddressList>,
@@ -173,8 +177,8 @@ impl PartialEq for State {
 impl Eq for State {}
 
 impl State {
-    /// The state before the first log entry. `limits` apply until the cluster has committed settings, which
-    /// is the first thing that a new cluster does.
+    /// Creates the state as it is before the first log entry. `limits` apply until the cluster has committed
+    /// its settings. A new cluster commits settings before it does anything else.
     #[must_use]
     pub fn new(limits: Limits) -> Self {
         Self {
@@ -202,13 +206,14 @@ impl State {
 
     /// Applies one committed command and returns what its proposer should be told.
     ///
-    /// Every replica runs this, so the result depends on `self` and the arguments alone. A refusal is an
-    /// [`Outcome`]: the entry still counts as applied. There is no error path.
+    /// Every replica runs this function, so the result must depend only on `self` and the arguments. The
+    /// function cannot fail. If it refuses a command, it returns the refusal as an [`Outcome`], and the entry
+    /// still counts as applied.
     ///
     /// # Panics
     ///
-    /// If the entry does not follow the one applied before it: a replica that disagrees with its own log
-    /// must not acknowledge the next entry.
+    /// If `log_id` does not directly follow the entry that was applied last. The replica then disagrees with
+    /// its own log, and must not acknowledge the next entry.
     pub fn apply(&mut self, log_id: LogId, proposed_at: Timestamp, command: &Command) -> Outcome {
         let next = self.applied.map_or(0, |applied| applied.index + 1);
         assert_eq!(log_id.index, next, "entry applied out of order");
@@ -224,8 +229,9 @@ impl State {
                 self.register_node(*node, *instance, *arbiter)
             }
             Command::NodeDown { node, incarnation, silence } => {
-                // If the whole node has gone silent, assume that its `clusterd` is dead too. Expelling it
-                // here saves the failover a second log entry.
+                // If the node's heartbeats have stopped, assume that its `clusterd` is dead too. Expel that
+                // `clusterd` from the cluster databases now, so that the failover does not need a second log
+                // entry to do so.
                 if silence.is_some() && self.is_up(Owner { node: *node, incarnation: *incarnation }) {
                     self.expel_from_databases(*node);
                 }
@@ -323,8 +329,8 @@ impl State {
     /// Emits an event that tells operators why a claim was refused.
     fn report_refused_claim(&mut self, owner: Owner, request: &Request, outcome: &Outcome) {
         let (Request::Claim(claim), Outcome::Rejected(rejection)) = (request, outcome) else { return };
-        // If the claimant already owns the open, there is nothing to report: a restarted sidecar has lost the
-        // response to a successful claim, and has retried the claim.
+        // Emit no event if `owner` already owns the open. This happens when an earlier claim succeeded, but
+        // the sidecar restarted, lost the response and sent the claim again.
         if matches!(rejection, Rejection::OpenConnected { owner: current, .. } if *current == owner) {
             return;
         }
@@ -425,9 +431,9 @@ impl State {
         let caching = open.description.caching_after_reclaim();
         let has_lease = open.description.oplock.lease().is_some();
         let Some(Open { description: before, .. }) = self.opens.insert(open) else { return };
-        // Record any caching that the open has lost, unless its lease has disappeared altogether. A lease
-        // break never removes the lease, so a missing lease means that the client is closing the file, not
-        // that its caching was revoked.
+        // Record any caching rights that the open has lost. Skip this if the open had a lease before and has
+        // none now. A lease break never removes the lease. So a missing lease means that the client is
+        // closing the file, not that its caching was revoked.
         if has_lease || before.oplock.lease().is_none() {
             self.note_caching(before.file, before.caching_after_reclaim(), caching);
         }

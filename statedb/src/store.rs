@@ -1,11 +1,11 @@
 //! The on-disk stores of a node. They store opaque bytes, and verify them when reading.
 //!
-//! - [`log`] holds the Raft log and the vote in a write-ahead log. What it has acknowledged survives
-//!   the loss of the process and of power.
+//! - [`log`] holds the Raft log and the vote in a write-ahead log. Once it has acknowledged a write, that
+//!   write survives a crash of the process and a power failure.
 //! - [`tail`] keeps the newest changes of the log on tmpfs, so that unsynced changes survive a killed
 //!   process.
-//! - [`election`] stores a second copy of the vote, so that a vote can be sent before it is synced. It also
-//!   stores what a node needs to vote safely after a crash.
+//! - [`election`] stores a second copy of the vote, so that the node can send a vote before the vote is
+//!   synced to disk. It also stores the information that the node needs to vote safely after a crash.
 //! - [`applied`] holds the checkpoint of the applied state, so that the log can be purged.
 //! - [`format`](mod@format) frames every stored value with a magic, a format version and a crc32.
 //!
@@ -33,9 +33,9 @@ pub mod tail;
 pub use error::StoreError;
 
 /// How many times to try opening a locked directory, and how long to wait between attempts: 2 s in all.
-/// Retries are needed because a lock lasts until the last copy of its file descriptor is closed, and so can
-/// briefly outlive its owner. The kernel may still be cleaning up the process, or a forked child may not have
-/// called exec yet.
+/// Retries are needed because a lock can briefly outlive the process that took it. The lock lasts until the
+/// last copy of its file descriptor is closed. A copy remains open while the kernel is still cleaning up the
+/// process, or while a forked child has not called exec yet.
 const LOCKED_TRIES: u32 = 100;
 const LOCKED_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -50,8 +50,8 @@ fn open_unlocked<T>(open: impl Fn() -> Result<T, StoreError>) -> Result<T, Store
     open()
 }
 
-/// The free bytes of a directory's file system. Returns `u64::MAX` if the query fails, so that the caller
-/// goes ahead and its write reports any real error.
+/// Returns the number of free bytes on the file system that contains `dir`. Returns `u64::MAX` if the query
+/// fails. The caller then goes ahead with its write, and if there is a real problem, that write reports it.
 fn free_bytes(dir: &std::path::Path) -> u64 {
     rustix::fs::statvfs(dir).map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize))
 }

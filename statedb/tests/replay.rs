@@ -1,13 +1,15 @@
-//! Random commands: replicas stay equal, their state is consistent, and no open ever has two owners.
+//! Applies random commands, and checks that the replicas stay equal, that their state is consistent, and that
+//! no open ever has two owners.
 //!
 //! Goal: all replicas reach the same state, give the same answers, and emit the same events with the same
 //! numbers, even after being restored from a snapshot. Every change of a row is reported. The answers to
 //! proposers are consistent with each other and with the protocol.
 //!
-//! Method: apply commands of all kinds to a cluster that is small enough for them to interact: four nodes
-//! with both kinds of arbiters, three clients, three files, three shares. There are three replicas, and one
-//! of them is restored at random points. The invariants are checked after every command. An independent
-//! reference checks the commands, answers and events.
+//! Method: the test applies commands of all kinds to a small cluster, so that the commands often interact.
+//! The cluster has four nodes, three clients, three files and three shares, and its nodes use both kinds of
+//! `Arbiter`. Three replicas apply the commands, and one of them is restored from a snapshot at random
+//! points. The invariants are checked after every command. An independent model, `Reference`, also checks the
+//! commands, answers and events.
 //!
 //! Each run tries 256 logs. The long version tries more than a million commands in about two minutes:
 //! `HOLDFAST_PROPTEST_CASES=20000 cargo test --release -p statedb --test state replay::`.
@@ -26,7 +28,8 @@ use proptest::strategy::ValueTree;
 use proptest::test_runner::{Config, TestCaseError, TestRunner};
 use statedb::{Changes, Limits, Millis, Outcome, Record, State, Timestamp};
 
-/// The limits are small, so that random logs reach them.
+/// The limits are small, so that random logs reach them. The exception is `user_bytes_max`, which is larger
+/// than `state_bytes_max`.
 const LIMITS: Limits = Limits {
     state_bytes_max: 7_000,
     user_bytes_max: 24_000,
@@ -70,8 +73,8 @@ fn assert_refusal_changes_nothing(before: &State, after: &State) {
     let ids =
         |state: &State| state.opens().map(|open| open.description.durable_file_id).collect::<BTreeSet<_>>();
     assert!(ids(after).is_subset(&ids(before)), "a refused command made an open");
-    // Any request for a file, even a refused one, turns that file's opens into orphans if their node is dead.
-    // We can therefore compare the opens only if no dead node still holds any.
+    // A request about a file has a side effect even if it is refused: any opens of that file that a dead node
+    // holds become orphans. So compare the opens only if no dead node held any opens before the command.
     let has_dead = before.dead_incarnations().next().is_some();
     assert!(has_dead || before.opens().eq(after.opens()), "a refused command changed an open");
 }
@@ -156,8 +159,8 @@ proptest! {
     }
 }
 
-/// Checks the log generator: the random logs must contain entries that are applied after a node has died, but
-/// before all of its opens have become orphans.
+/// Checks that the log generator covers the period after a node has died and before all of its opens have
+/// become orphans. The random logs must contain entries that are applied in that period.
 #[test]
 fn random_logs_have_entries_before_all_opens_of_a_dead_node_are_handled() {
     let mut runner = TestRunner::deterministic();

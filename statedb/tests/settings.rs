@@ -1,8 +1,10 @@
-//! While the timeouts change, no node is declared down before its service lease has ended.
+//! Tests that no node is declared down before its service lease has ended, even while the timeouts are being
+//! changed.
 //!
-//! The model has the parts that `statedb::state::settings` describes: replaced leaders that do not know it
-//! yet, followers that promise their votes, replicas that apply entries late, and services with leases from
-//! any of the leaders. Commits and elections follow Raft. The steps are random.
+//! The test uses a model of the cluster, with the parts that `statedb::state::settings` describes. A leader
+//! may have been replaced without knowing it yet. Followers promise their leader not to vote for another
+//! node. Replicas may apply entries late. An SMB service may get its lease from any of the leaders. Commits
+//! and elections follow Raft. The steps are random.
 //!
 //! A control test breaks one rule at a time, and checks that the model then finds a violation.
 
@@ -29,8 +31,8 @@ enum BrokenRule {
     Nothing,
     /// New timeouts replace the old ones at once.
     SettlesAtOnce,
-    /// The wait before a change of the timeouts may be settled is counted from when the node applied the
-    /// change, even if the node became the leader only later.
+    /// A leader must wait before it settles a change of the timeouts. With this fault, it counts the wait
+    /// from the time when it applied the change, even if it became the leader only later.
     WaitsForOthersToo,
     /// A new leader relies on the current `leader_lease`, instead of the shortest one that the cluster ever
     /// had.
@@ -98,11 +100,13 @@ struct Leadership {
     since: u64,
     /// The number of entries that were committed before this term. The leader must apply them before it acts.
     inherited: usize,
-    /// For each follower, when the newest accepted heartbeat was sent.
+    /// For each follower, the time at which this leader sent the most recent heartbeat that the follower
+    /// accepted.
     followed: [Option<u64>; NODES],
     /// For each node, when this leader last extended that node's service lease.
     answered: [Option<u64>; NODES],
-    /// Since when the node has been leading with its current settings.
+    /// The time at which this node became the leader or last applied a change of the settings, whichever is
+    /// later.
     settings_since: u64,
 }
 
@@ -114,9 +118,9 @@ struct Node {
     /// The time until which the node has promised its leader not to vote for another candidate.
     promised_until: u64,
     leads: Option<Leadership>,
-    /// When this node last applied a change of the settings.
+    /// The time at which this node last applied a change of the settings.
     changed_at: u64,
-    /// When this node's service lease expires.
+    /// The time at which this node's service lease expires.
     lease_until: u64,
 }
 
@@ -165,7 +169,8 @@ impl Cluster {
         (self.applied(node) >= leads.inherited).then_some(leads)
     }
 
-    /// Whether this node can commit entries, which requires that a majority has not moved on to a later term.
+    /// Whether `leader` can commit entries. It can do so only while a majority of the nodes has seen no term
+    /// later than the leader's own.
     fn can_commit(&self, leader: usize) -> bool {
         let Some(leads) = self.acts(leader) else { return false };
         self.nodes.iter().filter(|node| node.term <= leads.term).count() >= MAJORITY
@@ -204,8 +209,9 @@ impl Cluster {
         }
     }
 
-    /// Returns the latest time at which a majority is known to have followed this leader, judging by the
-    /// heartbeats that the followers have accepted.
+    /// Returns the latest time at which a majority of the nodes is known to have followed `leader`. For each
+    /// follower, this uses the time at which the leader sent the most recent heartbeat that the follower
+    /// accepted.
     fn followed_at(&self, leader: usize) -> Option<u64> {
         let leads = self.acts(leader)?;
         let mut followed: Vec<u64> = leads.followed.iter().copied().flatten().collect();

@@ -1,5 +1,5 @@
-//! Writes the golden records of a version of Samba into `samba/testdata`: the records of a real smbd in the
-//! situations that `samba/testdata/README.md` lists.
+//! Writes the golden records for one version of Samba into `samba/testdata`. These are the database records
+//! that a real smbd stores in the situations that `samba/testdata/README.md` lists.
 //!
 //! ```text
 //! cargo run -p harness --example golden_records -- 4.25
@@ -78,7 +78,8 @@ impl Scene {
         let site = SambaSite::new(tools)?;
         let run_directory = site.dir().join("run");
         let recorder = Recorder::start(&run_directory)?;
-        // Resolve symbolic links, because they may not exist inside Samba's root directory.
+        // Resolve the symbolic links in the shim's path. Samba runs in its own root directory, where those
+        // links may not exist.
         let shim = holdfast_tdb::built_library_path()?.canonicalize()?;
         let env = vec![
             ("LD_PRELOAD".to_owned(), shim.display().to_string()),
@@ -193,7 +194,8 @@ impl Scene {
         let (other, share) = self.smbd.connect(&self.client(10)).await?;
         let waiting = tokio::spawn(async move { share.create(plain("wanted.txt")).await });
         breaks.next(TIMEOUT).await.ok_or("the lease is not broken")?;
-        // The waiting smbd stores the record once more after it has sent the break. Give it time to do so.
+        // The smbd process of the waiting client stores the record once more after it has sent the lease
+        // break. Give it time to do so.
         time::sleep(Duration::from_secs(1)).await;
         self.write(
             "stores_of_a_lease_break",
@@ -368,7 +370,7 @@ impl Recorder {
         }
     }
 
-    /// Returns the stores that were recorded since the previous call.
+    /// Returns the writes to Samba's databases that were recorded since the previous call.
     fn take(&self) -> Vec<String> {
         std::mem::take(&mut self.stores.lock().expect("no thread panicked"))
     }
@@ -401,8 +403,8 @@ fn serve(mut stream: UnixStream, Recorder { page, stores }: &Recorder) {
                     page.lock().expect("no thread panicked").lease().bind(&service, u64::MAX);
                     Reply::Welcome
                 }
-                // Make every reclaim pass the shim's check that the file is unchanged, by replying that
-                // changes to the file have been announced for an unlimited time.
+                // At a reclaim, the shim checks that the file has had no unannounced changes. Make that check
+                // always pass, by replying that changes to the file have been announced with no end time.
                 Request::StoreOpen { intent: shim_protocol::Intent::Claim, .. } => Reply::Claimed {
                     known: Some(FileState { changing_until_ns: i64::MAX, ..FileState::default() }),
                 },

@@ -1,6 +1,6 @@
-//! A whole cluster on loopback: sidecars, each with a real `smbd` that preloads the shim, with or without a
-//! real `ctdbd`. Nodes can be killed, paused and cut off. The same cluster without Holdfast serves as a
-//! control.
+//! Runs a whole cluster on loopback. Each node has a sidecar, a real `smbd` that preloads the shim, and
+//! optionally a real `ctdbd`. Nodes can be killed, paused and cut off. The same cluster can run without
+//! Holdfast, as a control.
 //!
 //! The harness counts nodes from 0; their ids in the cluster start at 1. Each sidecar is a process of its
 //! own, so that it can be killed, paused and restarted alone. All processes end with the harness.
@@ -68,7 +68,8 @@ use crate::{
     volume::{FileSystem, Volume},
 };
 
-/// The in-memory file system that holds the nodes' newest log entries, if this machine has it.
+/// The path of the in-memory file system in which the nodes keep their newest log entries. It is used only if
+/// it exists on this machine.
 const MEMORY: &str = "/dev/shm";
 
 /// If this environment variable is [`RUN_AS_HOLDFAST`], a program of the harness behaves as `holdfast`.
@@ -77,7 +78,7 @@ pub const RUN_AS: &str = "HOLDFAST_RUN_AS";
 /// The value of [`RUN_AS`] that selects the release under test.
 pub const RUN_AS_HOLDFAST: &str = "holdfast";
 
-/// The value of [`RUN_AS`] for [`Release::Next`].
+/// The value of [`RUN_AS`] that makes the program behave as [`Release::Next`].
 pub(crate) const RUN_AS_NEXT_RELEASE: &str = "next-release";
 
 /// Time limit for one request of an operator.
@@ -87,11 +88,13 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 /// expiry.
 const CERTIFICATES_VALID_FOR: Duration = Duration::from_secs(100 * 24 * 60 * 60);
 
-/// The ports on which a sidecar listens for its peers and for HTTP, if it has a machine of its own.
+/// The ports on which a sidecar listens if its node has a machine of its own. `SIDECAR_PORT` is for the
+/// peers, and `HTTP_PORT` is for HTTP.
 const SIDECAR_PORT: u16 = 7400;
 const HTTP_PORT: u16 = 7480;
 
-/// The syncs of a sidecar hang while a file with this name exists in its node's directory.
+/// The name of a marker file in a node's directory. While that file exists, all syncs of the node's sidecar
+/// hang.
 const SYNCS_HANG: &str = "syncs-hang";
 
 const WITHOUT_SAMBA: &str = "this cluster was started without Samba";
@@ -117,13 +120,14 @@ pub enum Release {
     /// The build under test, except that it also supports the next cluster version. This gives a test two
     /// releases from a single build.
     Next,
-    /// The path of another build's `holdfast`. If a shim is in the same directory, `smbd` preloads that shim.
+    /// Another build, given by the path of its `holdfast` executable. If the same directory contains a shim,
+    /// `smbd` preloads that shim.
     Build(PathBuf),
 }
 
 impl Release {
-    /// Returns the program of this release, and the value of [`RUN_AS`] for it. `current` is the program
-    /// under test.
+    /// Returns the executable of this release, and the value to which [`RUN_AS`] must be set when running it.
+    /// `current` is the executable under test.
     fn program<'a>(&'a self, current: &'a Path) -> (&'a Path, &'static str) {
         match self {
             Self::Current => (current, RUN_AS_HOLDFAST),
@@ -180,8 +184,8 @@ pub struct ClusterOptions {
     pub samba: Option<SambaTools>,
     /// Whether the `smbd`s share their records.
     pub clustering: Clustering,
-    /// Whether nodes with Holdfast run `clusterd`. If the `smbd`s are separate servers, they then share their
-    /// user accounts, but not their opens.
+    /// Whether the nodes that have Holdfast also run `clusterd`. With `Clustering::Separate`, `clusterd`
+    /// makes the `smbd`s share their user accounts, but not their opens.
     pub clusterd: bool,
     /// Tunables of CTDB that differ from its defaults.
     pub ctdb_tunables: Vec<(&'static str, u32)>,
@@ -190,8 +194,9 @@ pub struct ClusterOptions {
     pub protected: bool,
     /// Whether the nodes have certificates and use TLS. Otherwise they use plain text.
     pub tls: bool,
-    /// Whether the nodes reach each other through relays, which [`Cluster::cut_off`] requires. With relays,
-    /// every message is delayed a little, and CTDB runs without a cluster lock.
+    /// Whether the nodes reach each other through relays. [`Cluster::cut_off`] requires relays, unless there
+    /// is a cluster file system. With relays, every message is delayed a little, and CTDB runs without a
+    /// cluster lock.
     pub wires: bool,
     /// The delay that the relays add in each direction.
     pub wire_delay: Duration,
@@ -203,9 +208,11 @@ pub struct ClusterOptions {
     pub public_addresses: String,
     /// The disks of the nodes.
     pub disks: Disks,
-    /// The shares that have a file system of their own, which [`Cluster::lose_page_cache`] needs.
+    /// The shares that have a file system of their own, each with the type of that file system.
+    /// [`Cluster::lose_page_cache`] works only on these shares.
     pub volumes: Vec<(String, FileSystem)>,
-    /// The cluster file system of the shares. It creates its own [machines](Self::machines).
+    /// The cluster file system that holds the shares, if any. Starting it also creates the
+    /// [machines](Self::machines) on which the nodes run.
     pub fs: Option<FsOptions>,
     /// The contents of the sidecars' `[storage]` section. By default, they are derived from [`Self::fs`].
     pub storage: Option<String>,
@@ -271,8 +278,8 @@ impl ClusterOptions {
         Self { clustering: Clustering::Ctdb, ..Self::with_samba(program, samba) }
     }
 
-    /// Three nodes that form one Samba cluster with `clusterd`. If [`Self::unprotected`] is applied to these
-    /// options, the nodes run `ctdbd` instead.
+    /// Three nodes that form one Samba cluster with `clusterd`. If you call [`Self::unprotected`] on the
+    /// result, the nodes run `ctdbd` instead.
     pub fn all_active(program: impl Into<PathBuf>, samba: SambaTools) -> Self {
         Self { clusterd: true, ..Self::with_ctdb(program, samba) }
     }
@@ -283,8 +290,8 @@ impl ClusterOptions {
         Self { protected: false, clusterd: false, ..self }
     }
 
-    /// Returns these options without Holdfast and with it, for a test that runs the same steps on both
-    /// clusters.
+    /// Returns two copies of these options: the first without Holdfast, and the second with it. Use this for
+    /// a test that runs the same steps on both clusters.
     #[must_use]
     pub fn plain_and_protected(self) -> [Self; 2] {
         [self.clone().unprotected(), self]
@@ -326,7 +333,7 @@ impl ClusterOptions {
         Self { wires: true, ..self }
     }
 
-    /// Runs each node on the machine with the same index.
+    /// Runs node `i` on `machines[i]`. This also turns on TLS.
     #[must_use]
     pub fn on(self, machines: &[Arc<Machine>]) -> Self {
         Self { machines: machines.to_vec(), ..self }.with_tls()
@@ -345,7 +352,8 @@ impl ClusterOptions {
         Self { timing: profile.timing(), ..self }
     }
 
-    /// Allows enough time to restart a sidecar on a busy machine before its `smbd` self-fences.
+    /// Selects a profile with a longer timeout. Even on a busy machine, a test then has enough time to
+    /// restart a sidecar before the node's `smbd` self-fences.
     #[must_use]
     pub fn with_time_for_sidecars(self) -> Self {
         self.with_profile(Profile::Vm)
@@ -399,8 +407,8 @@ struct Node {
     /// Whether the node is paused with SIGSTOP. The harness starts no process on a paused node.
     is_paused: bool,
     is_member: bool,
-    /// Whether the node's machine is powered off: it is disconnected, and its client of the cluster file
-    /// system is dead.
+    /// Whether the node's machine is powered off. Such a machine is disconnected from the network, and the
+    /// process through which it accesses the cluster file system is dead.
     is_off: bool,
 }
 
@@ -441,7 +449,8 @@ impl Addresses {
 impl Drop for Cluster {
     fn drop(&mut self) {
         let Some(fs) = &self.fs else { return };
-        // Kill the FUSE clients first, because an `smbd` cannot be killed while it waits for one.
+        // Kill the FUSE clients first, because an `smbd` cannot be killed while it waits for a FUSE client to
+        // answer.
         (0..self.len()).for_each(|node| fs.signal_client(node, Signal::SIGKILL));
     }
 }
@@ -471,8 +480,9 @@ impl Cluster {
             let SmbdOptions { more_shares, shares_apart, share_options, more_lines, .. } = &mut options.smbd;
             let shared = iter::once(SHARE).chain(more_shares.iter().map(String::as_str));
             let apart = shares_apart.iter().map(|name| (name.as_str(), Path::new("apart").join(name)));
-            // If a share's section appears twice in `smb.conf`, Samba forgets the parametric options of the
-            // first, such as `holdfast:durability`. The last section must therefore repeat all options.
+            // If a share's section appears twice in `smb.conf`, Samba forgets the parametric options in the
+            // first section, such as `holdfast:durability`. The last section must therefore repeat all
+            // options.
             for (share, directory) in shared.map(|name| (name, SHARE.into())).chain(apart) {
                 let header = format!("[{share}]\n");
                 let mut section = fs.share_section(share, &directory);
@@ -552,7 +562,7 @@ impl Cluster {
     /// test can keep it while it kills and starts nodes.
     ///
     /// # Panics
-    /// If the cluster has no Samba. This holds for all methods that concern Samba.
+    /// If the cluster has no Samba. All other methods that concern Samba panic in that case too.
     pub fn site(&self) -> Arc<SambaSite> {
         Arc::clone(self.site.as_ref().expect(WITHOUT_SAMBA))
     }
@@ -580,7 +590,7 @@ impl Cluster {
     /// The file system of a share.
     ///
     /// # Panics
-    /// If the share has [none of its own](ClusterOptions::with_volume).
+    /// If the share was not given [a file system of its own](ClusterOptions::with_volume).
     pub fn volume(&self, share: &str) -> &Volume {
         let found = self.volumes.iter().find(|(name, _)| name == share);
         &found.unwrap_or_else(|| panic!("the share {share} has no volume")).1
@@ -600,8 +610,9 @@ impl Cluster {
         }
     }
 
-    /// Sends a signal to the process through which a node accesses the cluster file system. For SIGCONT, also
-    /// reconnects the node's machine to the network; for any other signal, disconnects it.
+    /// Sends a signal to the process through which a node accesses the cluster file system. If the signal is
+    /// SIGCONT, this also reconnects the node's machine to the network. With any other signal, it disconnects
+    /// the machine.
     fn signal_machine(&self, node: usize, signal: Signal) {
         if let Some(fs) = &self.fs {
             fs.cut_off(node, signal != Signal::SIGCONT);
@@ -641,7 +652,8 @@ impl Cluster {
     pub async fn metric(&self, node: usize, series: &str) -> f64 {
         let address = self.http_address(node);
         let (_, metrics) = net::http(address, "GET", "/metrics", &address.to_string()).await.unwrap();
-        // Every series begins with the label `cluster`, which callers omit.
+        // In the node's output, the first label of every series is `cluster`. Callers leave that label out of
+        // `series`, so skip it when matching.
         let (name, labels) = series.split_once('{').unwrap_or((series, "}"));
         let line = metrics.lines().find_map(|line| {
             let (_cluster, rest) = line.strip_prefix(name)?.strip_prefix("{cluster=\"")?.split_once('"')?;
@@ -667,7 +679,7 @@ impl Cluster {
         }
     }
 
-    /// The unix socket endpoint of a node's sidecar for an SMB server.
+    /// The endpoint of the unix socket through which an SMB server reaches a node's sidecar.
     pub fn sidecar_socket(&self, node: usize) -> String {
         format!("unix:{}", self.nodes[node].handle_socket.display())
     }
@@ -734,7 +746,8 @@ impl Cluster {
         command
     }
 
-    /// The JSON output of `holdfast samba check` on a node. `None` if there is none.
+    /// Runs `holdfast samba check` on a node, and returns its JSON output. Returns `None` if the command
+    /// produces no valid JSON.
     pub fn samba_check(&self, node: usize) -> Option<serde_json::Value> {
         let shim = holdfast_tdb::built_library_path().ok()?;
         let mut command = self.holdfast(node, &["samba", "check", "--output", "json"]);
@@ -796,8 +809,8 @@ impl Cluster {
         self.ctdbds_agree_on(&running).await
     }
 
-    /// Like [`Self::ctdb_recovered`], but expects CTDB to exclude node `lost`, whose `ctdbd` is paused or cut
-    /// off.
+    /// Like [`Self::ctdb_recovered`], but expects CTDB to exclude one node. The argument `lost` is that node,
+    /// whose `ctdbd` is paused or cut off.
     pub async fn ctdb_recovered_without(&mut self, lost: usize) -> Result<()> {
         let mut others = self.running_ctdbds();
         others.retain(|&node| node != lost);
@@ -846,23 +859,24 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts a node's `smbd` unless it is running, and returns when the cluster counts it as up. On a busy
-    /// machine, late heartbeats can make the `smbd` self-fence meanwhile. It is then restarted, as a service
-    /// manager would do.
+    /// Starts a node's `smbd` unless it is already running, and returns when the cluster counts it as up. On
+    /// a busy machine, late heartbeats can make the `smbd` self-fence before then. In that case this function
+    /// restarts it, as a service manager would.
     pub async fn start_smbd(&mut self, node: usize) -> Result<()> {
         until!(self, self.start_smbd_once(node).await?, "an smbd of node {node} that stays")
     }
 
-    /// Makes one attempt to start a node's `smbd`. Returns false if it exits before the cluster counts it as
-    /// up.
+    /// Makes one attempt to start a node's `smbd`. Returns false if the `smbd` exits before the cluster
+    /// counts it as up. If the node's `clusterd` cannot join because the node is drained, returns true
+    /// without starting the `smbd`.
     async fn start_smbd_once(&mut self, node: usize) -> Result<bool> {
         let newest = if self.protected { self.incarnation(node).await } else { 0 };
         if !self.join_databases(node).await? {
             return Ok(true);
         }
         let Node { smbd: Some(smbd), clusterd, .. } = &mut self.nodes[node] else { return Ok(true) };
-        // When starting a new `smbd`, wait for a new incarnation. The cluster may still count the old one as
-        // up.
+        // If we start a new `smbd`, wait until the node has a new incarnation number. Checking `up` is not
+        // enough, because the cluster may still count the previous `smbd` as up.
         let wanted = if smbd.is_running() { newest } else { newest + 1 };
         match smbd.start().await {
             // With `clusterd`, the start can fail because the node was expelled from the Samba cluster in the
@@ -889,9 +903,9 @@ impl Cluster {
         )
     }
 
-    /// Restarts every `smbd` that has exited by itself and whose sidecar is running, as a service manager
-    /// does after a self-fence. Paused nodes are left alone. Does not wait until the cluster counts the
-    /// `smbd` as up.
+    /// Restarts every `smbd` that has exited by itself, as a service manager does after a self-fence. Skips
+    /// nodes that are paused or have no running sidecar. Does not wait until the cluster counts the `smbd` as
+    /// up.
     pub async fn restart_self_fenced(&mut self) {
         self.restart_expelled().expect("it has been started before");
         for Node { smbd, sidecar, is_paused, clusterd, .. } in &mut self.nodes {
@@ -932,8 +946,9 @@ impl Cluster {
         newest
     }
 
-    /// Kills all processes of a node with SIGKILL: `smbd`, `ctdbd` and the sidecar. They get the signal at
-    /// the same moment, which comes closest to a power failure. Returns when all have ended.
+    /// Kills all processes of a node with SIGKILL: `smbd`, `ctdbd` or `clusterd`, and the sidecar. They all
+    /// get the signal at the same moment, to imitate a power failure as closely as possible. Returns when all
+    /// have ended.
     pub fn kill(&mut self, node: usize) -> Result<()> {
         self.kill_together(node..=node)
     }
@@ -978,8 +993,9 @@ impl Cluster {
     fn kill_together(&mut self, nodes: RangeInclusive<usize>) -> Result<()> {
         // Disconnect the machines first, because a dead machine would send no FIN or RST to the storage.
         self.fs.iter().for_each(|fs| nodes.clone().for_each(|node| fs.cut_off(node, true)));
-        // All signals are sent before any process is reaped. A sidecar that outlived its `smbd` could report
-        // that death, and the cluster would learn of it earlier than after a power failure.
+        // Send all signals before reaping any process. Otherwise a sidecar could outlive its `smbd` and
+        // report that `smbd`'s death. The cluster would then learn of the death earlier than it would after a
+        // real power failure.
         self.nodes[nodes.clone()].iter().flat_map(Node::processes).for_each(ProcessGroup::send_kill);
         for node in nodes {
             self.nodes[node].is_paused = false;
@@ -998,8 +1014,8 @@ impl Cluster {
         self.nodes[node].sidecar.take().map_or(Ok(()), |mut sidecar| sidecar.kill())
     }
 
-    /// Installs another release on a node, and restarts its sidecar as an administrator does: SIGTERM, wait
-    /// until it has ended, start. Does not wait until it is ready.
+    /// Installs another release on a node, and restarts its sidecar as an administrator would: sends SIGTERM,
+    /// waits until the sidecar has ended, and starts it again. Does not wait until the new sidecar is ready.
     pub async fn install(&mut self, node: usize, release: Release) -> Result<()> {
         self.nodes[node].release = release;
         self.stop_sidecar(node).await?;
@@ -1040,11 +1056,11 @@ impl Cluster {
     }
 
     /// Cuts a node's sidecar and `ctdbd` off from all other nodes. The node keeps running, and clients and
-    /// operators can still reach it. With relays, CTDB has no cluster lock, so it keeps working on both sides
-    /// of the partition.
+    /// operators can still reach it. In a cluster with relays, CTDB runs without a cluster lock, so CTDB
+    /// keeps working on both sides of the partition.
     ///
     /// # Panics
-    /// In a cluster without [wires](ClusterOptions::wires).
+    /// If the cluster has neither [wires](ClusterOptions::wires) nor [a file system](ClusterOptions::fs).
     pub fn cut_off(&self, node: usize) {
         match &self.fs {
             Some(fs) => fs.cut_off(node, true),
@@ -1055,7 +1071,7 @@ impl Cluster {
     /// Reverts [`Cluster::cut_off`].
     ///
     /// # Panics
-    /// In a cluster without [wires](ClusterOptions::wires).
+    /// If the cluster has neither [wires](ClusterOptions::wires) nor [a file system](ClusterOptions::fs).
     pub fn rejoin(&self, node: usize) {
         match &self.fs {
             Some(fs) => fs.cut_off(node, false),
@@ -1066,7 +1082,7 @@ impl Cluster {
     /// Cuts the connection between two nodes. Both still reach all other nodes.
     ///
     /// # Panics
-    /// In a cluster without [wires](ClusterOptions::wires).
+    /// If the cluster has neither [wires](ClusterOptions::wires) nor [a file system](ClusterOptions::fs).
     pub fn cut_link(&self, one: usize, other: usize) {
         self.drop_packets(one, other, true);
         self.drop_packets(other, one, true);
@@ -1099,7 +1115,7 @@ impl Cluster {
     /// Makes all syncs of a node's sidecar hang, or releases them.
     ///
     /// # Panics
-    /// If the disk is in that state already.
+    /// If `hang` is true and the syncs already hang, or if `hang` is false and they do not.
     pub fn hang_syncs(&self, node: usize, hang: bool) {
         let file = self.nodes[node].log.with_file_name(SYNCS_HANG);
         let changed = if hang { fs::File::create_new(file).map(drop) } else { fs::remove_file(file) };
@@ -1130,7 +1146,8 @@ impl Cluster {
         self.nodes[node].processes().for_each(ProcessGroup::resume);
     }
 
-    /// The process ids of a node's sidecar: its own first, then its children, including zombies.
+    /// The process ids of a node's sidecar and its children, including zombies. The id of the sidecar comes
+    /// first.
     pub fn sidecar_processes(&self, node: usize) -> Vec<i32> {
         let Some(sidecar) = &self.nodes[node].sidecar else { return Vec::new() };
         let others = sidecar.members().into_iter().filter(|&pid| pid != sidecar.pid());
@@ -1255,7 +1272,8 @@ impl Cluster {
         until!(self, self.status(node).await.outcome().and_then(|status| wait::is(status, &wanted)), "{what}")
     }
 
-    /// Waits until a node has applied every request that was answered before this call. All nodes must run.
+    /// Waits until `node` has applied every request that the cluster answered before this call. All nodes
+    /// must be running.
     pub async fn catch_up(&self, node: usize) -> Result<()> {
         let mut newest = None;
         for asked in self.members() {
@@ -1267,8 +1285,8 @@ impl Cluster {
 
     /// Waits until a node says that every durable handle is protected.
     pub async fn wait_for_protection(&mut self, node: usize) -> Result<StatusResponse> {
-        // Sidecars without an SMB service never report protection, so for them, wait until the cluster can
-        // tolerate a node failure.
+        // A sidecar without an SMB service never sets `is_protected`. In a cluster without Samba, we
+        // therefore wait until the cluster can tolerate a node failure.
         let has_samba = self.site.is_some();
         let is_green =
             |status: &StatusResponse| status.is_protected || (!has_samba && status.failure_tolerance > 0);
@@ -1295,7 +1313,8 @@ impl Cluster {
         until!(self, self.sidecar_log(node).contains(text), "{text:?} in the log of node {node}")
     }
 
-    /// Restarts each expelled `clusterd`, as a service manager does. Fails if a sidecar has ended.
+    /// Restarts each `clusterd` that has been expelled from the Samba cluster, as a service manager would.
+    /// Returns an error if a sidecar has exited.
     fn supervise(&mut self) -> Result<()> {
         self.restart_expelled()?;
         for (node, Node { sidecar, log, .. }) in self.nodes.iter_mut().enumerate() {
@@ -1401,8 +1420,8 @@ impl Node {
         }
         config += &match tls {
             Some(dir) => format!("tls = \"{}\"\n", dir.display()),
-            // The `tls` directory is set even for plain text, because the file servers' key is stored next to
-            // it.
+            // Set the `tls` directory even if the cluster uses plain text, because the location of the file
+            // servers' shared key is derived from it. The key is stored next to that directory.
             None => format!("plain_text = true\ntls = {:?}\n", dir.join("tls")),
         };
         if let (Some(smbd), Some(site)) = (&smbd, site) {
@@ -1458,14 +1477,14 @@ fn give_key(config: &str) -> Result<()> {
     set_mode(&key, 0o600)
 }
 
-/// Makes a node's certificate, and returns its directory.
+/// Issues a certificate for a node, and returns the directory that contains the certificate.
 fn certificate_of(authority: &Authority, node: usize) -> Result<PathBuf> {
     let name = CertificateName { role: Role::Node, which: node_id(node).to_string() };
     let made = authority.issue(&name, SystemTime::now() + CERTIFICATES_VALID_FOR);
     made.context("cannot make certificates")
 }
 
-/// The environment with which `smbd` preloads the shim and finds its sidecar.
+/// Returns the environment variables that make `smbd` preload the shim and find its sidecar.
 fn protecting(run_dir: &Path, release: &Release) -> Result<[(String, String); 2]> {
     let shim =
         holdfast_tdb::built_library_path().context("cannot find the library that smbd is to preload")?;

@@ -1,7 +1,7 @@
 //! Runs a real CephFS or GlusterFS from the installed packages. The storage daemons run on one simulated
-//! [`Machine`]. Each file server has its own machine and storage client, and the harness mounts the storage
-//! too. The mount options and several setup commands are read from the guides in `docs/operating`. Call
-//! [`crate::machines::enter_network`] before using this module.
+//! [`Machine`]. Each file server has its own machine and its own storage client. The harness also mounts the
+//! storage for itself. The harness reads the mount options and several setup commands from the guides in
+//! `docs/operating`. Call [`crate::machines::enter_network`] before using this module.
 
 use std::{
     fs, io,
@@ -30,7 +30,8 @@ const GLUSTER_GUIDE: &str = include_str!("../../docs/operating/glusterfs.md");
 pub enum FsKind {
     /// CephFS through ceph-fuse.
     Cephfs,
-    /// CephFS through Samba's module: `ceph_new` since Samba 4.21, else `ceph`.
+    /// CephFS through Samba's VFS module. The module is `ceph_new` with Samba 4.21 or later, and `ceph` with
+    /// older versions.
     CephfsModule,
     /// GlusterFS through FUSE.
     Glusterfs,
@@ -73,7 +74,7 @@ impl From<FsKind> for FsOptions {
     }
 }
 
-/// The running storage. Its methods panic if a command fails.
+/// A running cluster file system. The methods of this type panic if a command that they run fails.
 #[derive(Debug)]
 pub struct ClusterFs {
     options: FsOptions,
@@ -83,7 +84,7 @@ pub struct ClusterFs {
     pub machines: Vec<Arc<Machine>>,
     /// The machine of the storage's daemons.
     pub server: Machine,
-    /// Where all machines mount the storage.
+    /// The mount point of the storage. It is the same path on all machines.
     pub point: PathBuf,
     _unsealed: Unsealed,
 }
@@ -232,14 +233,16 @@ impl ClusterFs {
         is_declared.then(|| format!("kind = {kind:?}\nmounts = {mounts:?}"))
     }
 
-    /// Drops all packets between a node and the storage, or delivers them again.
+    /// Drops all packets between `node` and the storage machine if `is_cut` is true, and restores the link
+    /// otherwise.
     pub fn cut_storage_link(&self, node: usize, is_cut: bool) {
         self.machines[node].cut_from(&self.server, is_cut);
     }
 
-    /// Drops all packets between a node and the other servers if `is_cut` is true, and restores the links
-    /// otherwise. The link to the SMB clients stays up, so that they receive the node's TCP resets. In
-    /// production, they would get these resets from the node that takes over the public address.
+    /// Drops all packets between `node` and the other servers if `is_cut` is true, and restores the links
+    /// otherwise. The node's link to the SMB clients stays up, so that the clients receive TCP resets from
+    /// the node. In production, the clients would get these resets from whichever node takes over the public
+    /// address.
     pub fn cut_off(&self, node: usize, is_cut: bool) {
         self.cut_storage_link(node, is_cut);
         for (_, other) in self.machines.iter().enumerate().filter(|(other, _)| *other != node) {
@@ -259,8 +262,8 @@ impl ClusterFs {
         }
     }
 
-    /// Sets the clock of a node's machine `ahead_s` seconds ahead, for processes that start from now on. A
-    /// Samba that runs in its own root directory is not affected.
+    /// Sets the clock of a node's machine `ahead_s` seconds ahead. Only processes that start after this call
+    /// see the changed clock. If Samba runs in a chroot, it is not affected.
     pub fn set_clock(&self, node: usize, ahead_s: i32) {
         let clock = Preload::clock(ahead_s).expect("the library compiles");
         self.machines[node].sh(&format!(
@@ -278,7 +281,8 @@ impl ClusterFs {
         self.server.sh(&format!("kill -STOP{pids}; (sleep {}; kill -CONT{pids}) >&- 2>&- &", time.as_secs()));
     }
 
-    /// Kills the active MDS, and lets its standby take over. The killed MDS is restarted as the next standby.
+    /// Marks Ceph's active metadata server (MDS) as failed, so that the standby MDS takes over. The failed
+    /// MDS restarts and becomes the new standby.
     pub fn fail_mds(&self) {
         self.server.sh("ceph mds fail 0");
     }

@@ -1,10 +1,10 @@
 //! Real `ctdbd`s, one for each node of a cluster. They all run on this machine, each with its own address and
 //! directory.
 //!
-//! They run in test mode (`CTDB_TEST_MODE`), as in CTDB's own tests: all files are below one directory, and
-//! there are no event scripts. The timeouts are CTDB's defaults, because the tests measure its recovery too.
-//! Killing a [`Ctdbd`] also kills its recovery daemon and its helpers, among them the holder of the cluster
-//! lock.
+//! The daemons run in test mode (`CTDB_TEST_MODE`), as in CTDB's own tests. In this mode all files are below
+//! one directory, and there are no event scripts. The timeouts keep CTDB's default values, because the tests
+//! also measure how long CTDB takes to recover. Killing a [`Ctdbd`] also kills its recovery daemon and its
+//! helper processes, including the helper that holds the cluster lock.
 
 use std::{
     collections::BTreeSet,
@@ -30,8 +30,8 @@ use crate::{
     samba::SambaTools,
 };
 
-/// Where distributions install the helpers of `ctdbd`. In test mode, CTDB 4.25 must be given this path
-/// explicitly.
+/// The directory in which distributions install the helper programs of `ctdbd`. In test mode, CTDB 4.25 must
+/// be given this path explicitly.
 const HELPER_DIR: &str = "/usr/libexec/ctdb";
 
 /// The `ctdb.conf` that the distribution ships. Each node gets a copy with its own settings appended.
@@ -52,8 +52,8 @@ const QUESTION_TIMEOUT_S: u32 = 5;
 pub struct CtdbAddresses {
     /// The address at which each `ctdbd` listens. It is also the source address of that daemon's connections.
     own: Vec<Ipv4Addr>,
-    /// The address under which the other nodes know each `ctdbd`. This is its own address, or that of its
-    /// relay.
+    /// For each `ctdbd`, the address that the other nodes use to reach it. This is the daemon's own address,
+    /// or the address of the relay in front of it.
     seen: Vec<Ipv4Addr>,
     /// The machine of each `ctdbd`. The list is empty if all run on the local machine.
     machines: Vec<Arc<Machine>>,
@@ -77,8 +77,9 @@ impl CtdbAddresses {
     pub fn over(wires: &mut RelayNetwork, nodes: usize) -> Result<Self> {
         let Self { own, .. } = Self::direct(nodes);
         let seen: Vec<_> = (0..nodes).map(|_| net::free_address(PORT)).collect();
-        // `ctdbd` accepts a peer only if the source address is in its node list, so each relay must connect
-        // from the address under which the caller is listed.
+        // `ctdbd` accepts a connection only if its source address is in the `nodes` file. That file lists
+        // each peer under its address in `seen`. A relay must therefore use the calling node's `seen` address
+        // as the source address when it forwards a connection.
         let callers = own.iter().zip(&seen).enumerate();
         let callers = callers.map(|(node, (&own, &shown_as))| (own, Caller { node, shown_as })).collect();
         let callers = Callers::Addresses(callers);
@@ -91,8 +92,9 @@ impl CtdbAddresses {
         Ok(Self { own, seen, machines: Vec::new() })
     }
 
-    /// Returns the contents of the `nodes` file for the `ctdbd` with node number `pnn`. That daemon is listed
-    /// under the address at which it listens, and its peers under the addresses at which it can reach them.
+    /// Returns the contents of the `nodes` file for the `ctdbd` with node number `pnn`. The file lists that
+    /// daemon under its listening address (`own`). It lists each other daemon under the address at which that
+    /// one can be reached (`seen`).
     fn list_of(&self, pnn: usize) -> String {
         let mut addresses = self.seen.clone();
         addresses[pnn] = self.own[pnn];
@@ -111,9 +113,10 @@ pub struct CtdbStatus {
     /// The generation id that CTDB assigned in its latest recovery, or `None` if there has been no recovery
     /// yet.
     pub generation: Option<u32>,
-    /// Whether no recovery is in progress or pending. A recovery is pending if the healthy nodes differ from
-    /// the nodes that took part in the last recovery. After a node dies, `ctdbd` can take seconds to start
-    /// the recovery, and requests for records block meanwhile.
+    /// True if CTDB has finished recovering, which means that a recovery is neither in progress nor pending.
+    /// A recovery is pending if the healthy nodes differ from the nodes that took part in the last recovery.
+    /// After a node dies, `ctdbd` can take seconds to start the recovery. During that time, requests for
+    /// database records block.
     pub recovered: bool,
     /// The node that leads recoveries, if there is one.
     pub leader: Option<usize>,
@@ -132,7 +135,7 @@ pub struct Ctdbd {
 
 impl Ctdbd {
     /// Configures a node's `ctdbd` in the directory `base`, without starting it. `cluster_lock` is the path
-    /// of the lock file, which `ctdbd` creates. All nodes of a cluster must be given the same value for it.
+    /// of the lock file, which `ctdbd` creates. All nodes of a cluster must be given the same `cluster_lock`.
     /// `tunables` are written to `ctdb.tunables`.
     pub fn prepare(
         tools: &SambaTools,
@@ -220,7 +223,8 @@ impl Ctdbd {
         Ok(())
     }
 
-    /// Waits until `ctdbd` has recovered, and reports exactly these nodes as healthy.
+    /// Waits until `ctdbd` has finished its recovery and its status shows exactly the nodes in `nodes` as
+    /// healthy.
     pub async fn wait_until_healthy(&mut self, nodes: &[usize]) -> Result<CtdbStatus> {
         let mut text;
         let is_healthy = |status: &CtdbStatus| status.recovered && healthy(status) == nodes;
@@ -283,7 +287,8 @@ impl Ctdbd {
         command
     }
 
-    /// The environment in which CTDB's programs find this `ctdbd`, and in which a sidecar finds `ctdb`.
+    /// Returns the environment variables that let CTDB's programs find this `ctdbd`, and let a sidecar find
+    /// the `ctdb` command.
     pub(crate) fn environment(&self) -> [(&'static str, OsString); 4] {
         let mut path = self.base.join(PROGRAM_DIR).into_os_string();
         path.push(":");
@@ -325,8 +330,8 @@ fn parse_status(text: &str) -> Option<CtdbStatus> {
     let state_of = |line| str::split_whitespace(str::strip_prefix(line, "pnn:")?).nth(2);
     let states: Vec<&str> = text.lines().filter_map(state_of).collect();
     let healthy: Vec<bool> = states.iter().map(|state| ["OK", "DISABLED"].contains(state)).collect();
-    // A recovery distributes the records among the participating nodes, so the `lmaster` lines show which
-    // nodes took part.
+    // A recovery distributes the database records among the nodes that take part in it. The `lmaster` lines
+    // show this distribution, so they tell us which nodes took part in the last recovery.
     let divided_among = text.lines().filter_map(|line| line.strip_prefix("hash:")?.split_once("lmaster:"));
     let took_part: BTreeSet<usize> = divided_among.filter_map(|(_, node)| node.trim().parse().ok()).collect();
     let recovered_all = (0..healthy.len()).all(|node| healthy[node] == took_part.contains(&node));

@@ -39,8 +39,9 @@ use tokio::signal::unix::{SignalKind, signal};
 
 /// If the harness started this process to act as `holdfast`, runs `holdfast` and returns its exit code.
 ///
-/// Every program of the harness calls this first in its `main`. This lets a [`cluster::Cluster`] run without
-/// a separate `holdfast` binary, which `cargo run --bin` would not build.
+/// Every program of the harness calls this function at the start of its `main`. A [`cluster::Cluster`] can
+/// therefore start the running program as its sidecar. This avoids the need for a separate `holdfast` binary,
+/// which `cargo run --bin` would not build.
 pub fn sidecar_main_if_asked() -> Option<ExitCode> {
     let release = match &*std::env::var(cluster::RUN_AS).ok()? {
         cluster::RUN_AS_HOLDFAST => Release::Current,

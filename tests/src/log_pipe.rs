@@ -1,4 +1,5 @@
-//! A pipe between a program and its log file. Tests can block the reader to simulate a hung journald.
+//! A pipe between a program and its log file. Tests can pause the thread that reads from the pipe, to
+//! simulate a hung journald.
 
 use std::{
     fs::File,
@@ -15,8 +16,8 @@ use std::{
 /// How often a blocked reader checks whether it may continue.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A pipe whose lines a background thread copies to a log file. The thread ends once this value has been
-/// dropped and all writers have closed the pipe.
+/// A pipe, together with a background thread that copies each line from the pipe to a log file. The thread
+/// ends once this value has been dropped and all writers have closed the pipe.
 #[derive(Debug)]
 pub(crate) struct LogPipe {
     writer: PipeWriter,
@@ -55,8 +56,9 @@ impl LogPipe {
     /// lines, so that the program's next write blocks.
     pub(crate) fn block(&self, is_blocked: bool) -> io::Result<()> {
         self.is_blocked.store(is_blocked, Ordering::Relaxed);
-        // Filling the pipe needs a non-blocking descriptor, so reopen the pipe through `/proc`. A duplicated
-        // descriptor would share `O_NONBLOCK` with the program that logs to the pipe.
+        // Filling the pipe needs a non-blocking descriptor, so reopen the pipe through `/proc`. Duplicating
+        // the descriptor would not work: duplicates share the `O_NONBLOCK` flag, so the logging program's
+        // writes would become non-blocking too.
         let path = format!("/proc/self/fd/{}", self.writer.as_raw_fd());
         let mut filler = File::options().write(true).custom_flags(libc::O_NONBLOCK).open(path)?;
         let mut fill = || while filler.write(&[b'\n'; 4096]).is_ok() {};

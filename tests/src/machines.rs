@@ -1,9 +1,9 @@
 //! Simulated machines with their own network stacks. Tests can disconnect them and move addresses between
 //! them.
 //!
-//! Each machine is a network namespace, and a bridge connects the machines like a switch. They share all
-//! other resources, so a [`Cluster`](crate::cluster::Cluster) on them is started and killed in the usual way.
-//! Creating machines requires root.
+//! Each machine is a network namespace, and a bridge connects the machines like a switch. Apart from the
+//! network, the machines share all resources. A [`Cluster`](crate::cluster::Cluster) that runs on them is
+//! therefore started and killed in the usual way. Creating machines requires root.
 
 use std::{
     fs::{self, File},
@@ -28,9 +28,9 @@ use nix::{
     unistd::Pid,
 };
 
-/// The host number in the IP addresses of the bridge, which the harness and its clients use as their source
-/// addresses. The networks are 192.0.2.0/24 and 2001:db8::/64, which are reserved for examples (RFC 5737, RFC
-/// 3849).
+/// The host part of the bridge's IPv4 and IPv6 addresses. The harness and its clients use these addresses as
+/// their source addresses. The networks are 192.0.2.0/24 and 2001:db8::/64, which are reserved for examples
+/// (RFC 5737, RFC 3849).
 const HARNESS: u8 = 1;
 
 /// A simulated machine with its own network namespace.
@@ -41,13 +41,14 @@ pub struct Machine {
     separate: Option<Separate>,
 }
 
-/// The additional resources of a [separate](Machine::separate) machine.
+/// The additional resources of a machine that was created with `separate`, and so has its own mounts and host
+/// name.
 #[derive(Debug)]
 struct Separate {
     mounts: File,
     host_name: File,
-    /// A shell that kills the machine's processes when the shell's standard input closes. This also happens
-    /// if the harness dies.
+    /// A shell that kills all processes of the machine as soon as its standard input is closed. The input is
+    /// also closed if the harness dies, so the processes do not outlive the harness.
     guard: Child,
 }
 
@@ -56,8 +57,8 @@ struct Separate {
 const GUARD: &str = r#"read -r _
     for round in 1 2 3; do kill -9 $(find /proc/[0-9]*/ns/net -lname "net:?$0?" | cut -d/ -f3); done"#;
 
-/// Moves the calling thread into new network and mount namespaces, which [separate](Machine::separate)
-/// machines require. See [`Machine::connected`].
+/// Moves the calling thread into new network and mount namespaces. Call this before creating machines with
+/// `separate`. See [`Machine::connected`].
 ///
 /// # Errors
 /// If this process is not root.
@@ -113,9 +114,9 @@ impl Machine {
             let network = network?;
             let mut guard = Command::new("sh");
             guard.args(["-c", GUARD, &network.metadata()?.ino().to_string()]).process_group(0);
-            // The guard shell finds the processes to kill by the inode number of their network namespace.
-            // Pass it the namespace as standard output, so that the namespace stays open and the number
-            // cannot be reused.
+            // The guard shell finds the processes to kill by the inode number of their network namespace. Use
+            // the namespace's file descriptor as the shell's standard output. The shell then keeps the
+            // namespace open, so the inode number cannot be reused.
             let guard = guard.stdin(Stdio::piped()).stdout(network).stderr(Stdio::null()).spawn()?;
             nix::sys::prctl::set_child_subreaper(true)?;
             unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWUTS)?;
@@ -154,7 +155,7 @@ impl Machine {
         other.drop_packets_to(self, is_cut);
     }
 
-    /// Drops the packets from this machine to `other`, or delivers them again.
+    /// Drops the packets from this machine to `other` if `drops` is true, and delivers them again otherwise.
     pub(crate) fn drop_packets_to(&self, other: &Self, drops: bool) {
         self.ip(&match drops {
             true => format!("neighbour replace {} lladdr 02:00:00:00:00:00 dev eth0", other.address()),
@@ -187,7 +188,7 @@ impl Machine {
         Self::address_of(self.number)
     }
 
-    /// The socket address of `port` at the machine's fixed address.
+    /// Returns the socket address that consists of this machine's fixed IP address and `port`.
     pub fn endpoint(&self, port: u16) -> SocketAddr {
         SocketAddr::new(self.address(), port)
     }
@@ -198,13 +199,15 @@ impl Machine {
         Self::address_of(100)
     }
 
-    /// An IPv6 address of this network that no machine has yet.
+    /// Returns an IPv6 address in the test network that is not the fixed address of any machine. Every call
+    /// returns the same address.
     pub fn free_ipv6_address() -> IpAddr {
         Self::ipv6_address_of(100)
     }
 
-    /// Adds an IP address to this machine. Also flushes the address from the harness's neighbour cache, in
-    /// place of the gratuitous ARP that a cluster manager would send.
+    /// Adds an IP address to this machine. A real cluster manager would announce the address with a
+    /// gratuitous ARP. To get the same effect, this method flushes the address from the harness's neighbour
+    /// cache.
     ///
     /// # Panics
     /// If the `ip` command fails.
@@ -214,8 +217,8 @@ impl Machine {
         Self::look_anew_for(address);
     }
 
-    /// Flushes `address` from the harness's neighbour cache, so that the next packet goes to its current
-    /// owner.
+    /// Flushes `address` from the harness's neighbour cache, so that the next packet goes to the machine that
+    /// now has the address.
     ///
     /// # Panics
     /// If the `ip` command fails.
@@ -250,8 +253,8 @@ impl Machine {
         String::from_utf8_lossy(&output.stdout).contains(&format!(" {address}/"))
     }
 
-    /// Unplugs the machine's network cable. Nothing that its processes or its kernel send from now on
-    /// arrives.
+    /// Unplugs the machine's network cable. From now on, all packets that its processes or its kernel send
+    /// are lost.
     ///
     /// # Panics
     /// If the `ip` command fails.

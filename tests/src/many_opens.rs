@@ -1,14 +1,15 @@
-//! Tests a cluster with a very large number of opens, which simulated SMB servers create over gRPC. No
-//! operation on that many opens may take so long that a server loses its service lease.
+//! Tests a cluster with a very large number of opens, which simulated SMB servers create over gRPC. Even with
+//! that many opens, every operation must be fast enough that the servers keep their service leases.
 //!
 //! There are three servers, one beside each sidecar. The leader's server and one follower's server each hold
 //! half of the opens. The test has three steps:
 //!
 //! 1. several operators list all opens at the same time,
-//! 2. that follower's sidecar is killed and restarted, and has to load all opens,
+//! 2. the sidecar of the follower that holds opens is killed and restarted, and has to load all opens,
 //! 3. the leader's node dies, and its clients reclaim their opens at the third server.
 //!
-//! After each step, no surviving server may have lost its service lease. Each step can also be run alone.
+//! After each step, every surviving server must still have its service lease. Each step can also be run
+//! alone.
 
 use std::{
     fmt,
@@ -49,7 +50,8 @@ pub struct ManyOpens {
     // This field is declared before `cluster`, so that the SMB servers are dropped before their sidecars.
     servers: Vec<SmbServer>,
     cluster: Cluster,
-    /// Which node is killed, which has its sidecar restarted, and which takes over.
+    /// The role of each node in the test: one node is killed, one has its sidecar restarted, and one takes
+    /// over the dead node's opens.
     roles: Roles,
     /// One simulated client per node. Each client uses a different share.
     clients: Vec<SimulatedClient>,
@@ -75,7 +77,8 @@ pub struct Step {
     pub what: &'static str,
     /// How long the step took.
     pub elapsed: Duration,
-    /// When each part of the step finished, counted from the start of the step.
+    /// The time at which each operation of the step finished, counted from the start of the step. An
+    /// operation is, for example, one listing or one reclaim.
     pub times: Vec<Duration>,
     /// The nodes whose SMB servers have lost their service leases.
     pub leases_lost: Vec<usize>,
@@ -121,9 +124,9 @@ impl fmt::Display for Step {
 impl ManyOpens {
     /// Starts a cluster and its servers. Two of the servers open a total of `opens` files.
     pub async fn make(mut options: ClusterOptions, opens: usize) -> Result<(Self, Step)> {
-        // Raise the size limits of the replicated state so that all opens fit. This includes the per-user
-        // limit, because all opens belong to one user. An open counts as at most 3 KiB, and new opens may
-        // fill only three quarters of a limit, so 4 KiB per open is enough.
+        // Raise the size limits of the replicated state so that all opens fit. Raise the per-user limit too,
+        // because all opens belong to one user. Each open takes up at most 3 KiB of a limit. New opens may
+        // fill only three quarters of a limit, so a limit of 4 KiB per open is enough.
         let budget = (opens + PIPELINED) as u64 * 4096;
         options.limits.extend([("state_bytes_max", budget), ("user_bytes_max", budget)]);
         let mut cluster = Cluster::start(options).await?;
@@ -217,7 +220,8 @@ impl ManyOpens {
         stream::iter(granted).buffer_unordered(PIPELINED).try_collect().await
     }
 
-    /// Describes an open at a node. The same arguments always give the same description.
+    /// Returns the `OpenDescription` for file `number` of the client on `node`. The same arguments always
+    /// give the same description.
     fn description(&self, node: usize, number: usize) -> OpenDescription {
         self.clients[node].description(&format!("file-{number}"))
     }

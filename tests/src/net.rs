@@ -1,9 +1,9 @@
 //! Hands out loopback addresses that no two tests share, and finds the socket of a TCP connection.
 //!
-//! Every harness process has its own address in 127.0.0.0/8, derived from its process id. Other test
-//! processes therefore cannot take a port between the moment it is chosen and the moment a server binds it.
-//! Within a process, no port is used twice. A server with a fixed port gets an address of its own, from a
-//! different part of 127.0.0.0/8.
+//! Every harness process has its own address in 127.0.0.0/8, derived from its process id. So after a process
+//! has chosen a port, no other test process can take that port before the server binds it. Within a process,
+//! no port is used twice. If a server must use a fixed port, it gets an address of its own, from a different
+//! part of 127.0.0.0/8.
 
 use std::{
     io,
@@ -18,8 +18,9 @@ use tokio::{
     net::TcpStream,
 };
 
-/// The harness uses the ports from this one up to [`PORT_MAX`]. The range avoids both the privileged ports
-/// and Linux's ephemeral ports (from 32768), which outgoing connections may use on any address.
+/// The lowest port that the harness uses. The range ends at [`PORT_MAX`]. It avoids the privileged ports. It
+/// also avoids Linux's ephemeral ports (32768 and above), because outgoing connections may take those on any
+/// address.
 const PORT_MIN: u16 = 10_000;
 const PORT_MAX: u16 = 32_000;
 
@@ -49,8 +50,8 @@ pub fn free_endpoint() -> SocketAddr {
     }
 }
 
-/// An unused address for a server whose `port` is fixed. The address is drawn at random from eight million,
-/// so collisions do not happen in practice.
+/// Returns an unused IP address for a server that must listen on the fixed `port`. The address is chosen at
+/// random from eight million addresses, so collisions do not happen in practice.
 pub fn free_address(port: u16) -> Ipv4Addr {
     const NETWORK: u32 = u32::from_be_bytes([127, 128, 0, 0]);
     const HOST_BITS: u32 = (1 << 23) - 1;
@@ -75,8 +76,8 @@ pub async fn http(address: SocketAddr, method: &str, path: &str, host: &str) -> 
 }
 
 /// Returns the inode of the TCP socket that connects `local` to `remote` in the network namespace of process
-/// `pid`, or `None` if there is no such connection. The inode identifies the socket's owner, which has a file
-/// descriptor that links to `socket:[INODE]`.
+/// `pid`. Returns `None` if there is no such connection. The caller can use the inode to find the process
+/// that owns the socket, because that process has a file descriptor that links to `socket:[INODE]`.
 pub fn socket_of_connection(pid: u32, local: SocketAddr, remote: SocketAddr) -> io::Result<Option<u64>> {
     let sockets = TcpTable::of(pid)?;
     let connection = sockets.iter().find(|socket| (socket.local, socket.remote) == (local, remote));

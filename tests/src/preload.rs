@@ -6,8 +6,8 @@ use tempfile::TempDir;
 
 use crate::process::stdout_of;
 
-/// The environment variable for preloaded libraries. If the options of an [`Smbd`](crate::samba::Smbd) set it
-/// several times, the values are joined.
+/// The environment variable that lists the libraries to preload. The options of an
+/// [`Smbd`](crate::samba::Smbd) may set this variable several times, in which case the values are joined.
 pub(crate) const LD_PRELOAD: &str = "LD_PRELOAD";
 
 /// A compiled library. Dropping it removes the file.

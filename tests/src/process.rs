@@ -1,10 +1,11 @@
-//! Processes that end with the harness, together with all their descendants.
+//! Starts child processes in such a way that neither they nor their descendants outlive the harness.
 //!
-//! Each program runs in its own process group, so that one `kill(2)` reaches all its processes at once,
-//! including those just forked. A *guard*, which is a small shell that waits on a pipe, kills the group if
-//! the harness ends without cleaning up, as after a panic, Ctrl-C or SIGKILL. The harness also makes itself a
-//! subreaper, so that it can reap all descendants. This matters because Samba tests with `kill(pid, 0)`
-//! whether the owner of an open is dead, and would take an unreaped `smbd` child to be alive.
+//! Each program runs in its own process group, so that one `kill(2)` reaches all its processes at once, even
+//! those that were just forked. Each group has a *guard*, which is a small shell that waits on a pipe. The
+//! guard kills the group if the harness ends without cleaning up, for example after a panic, Ctrl-C or
+//! SIGKILL. The harness also makes itself a subreaper, so that it can reap all descendants. Reaping matters
+//! because Samba uses `kill(pid, 0)` to test whether the process that owns an open is dead. That call
+//! succeeds for a zombie, so Samba would treat an unreaped `smbd` child as alive.
 
 use std::{
     fs, io,
@@ -43,7 +44,7 @@ pub struct ProcessGroup {
     /// The id of the process that was spawned, which is also the id of the process group.
     leader: Pid,
     guard: Child,
-    /// The exit status of the first process, once it was reaped.
+    /// The exit status of `leader`. It is `None` until that process has been reaped.
     exit_status: Option<ExitStatus>,
     /// Whether all processes have been reaped. If so, the group's id may have been reused, and must not be
     /// signalled.
@@ -68,15 +69,15 @@ impl ProcessGroup {
             .process_group(0)
             .spawn()
             .inspect_err(|_| {
-                // The guard shell, which would kill the process group when the harness exits, could not be
-                // started. Kill the group now, so that it cannot outlive the harness.
+                // The guard shell could not be started, so nothing would kill the process group when the
+                // harness exits. Kill the group now, so that it cannot outlive the harness.
                 let _ = killpg(leader, Signal::SIGKILL);
             })
             .context("cannot start /bin/sh")?;
         Ok(Self { program, leader, guard, exit_status: None, gone: false, is_paused: AtomicBool::new(false) })
     }
 
-    /// The id of the first process, which is also that of the group.
+    /// Returns the id of the process that was spawned. It is also the id of the process group.
     pub fn pid(&self) -> i32 {
         self.leader.as_raw()
     }
@@ -163,8 +164,8 @@ impl ProcessGroup {
         Pid::from_raw(-self.leader.as_raw())
     }
 
-    /// Sends SIGKILL to the whole group without waiting, so that several groups can be killed at once. Call
-    /// [`ProcessGroup::kill`] afterwards, which also reaps.
+    /// Sends SIGKILL to the whole group without waiting, so that several groups can be killed at once.
+    /// Afterwards, call [`ProcessGroup::kill`] to reap the processes.
     pub fn send_kill(&self) {
         if !self.gone {
             // The group's id cannot have been reused while the group has a member, even a zombie. An error
@@ -173,8 +174,9 @@ impl ProcessGroup {
         }
     }
 
-    /// Kills the whole group with SIGKILL and reaps it. When this returns, none of its processes exists, and
-    /// the kernel has closed their sockets. It blocks meanwhile, usually for some milliseconds.
+    /// Kills the whole group with SIGKILL and reaps it. When this method returns, all processes of the group
+    /// are gone, and the kernel has closed their sockets. The method blocks until then, which usually takes a
+    /// few milliseconds.
     pub fn kill(&mut self) -> Result<()> {
         if self.gone {
             return Ok(());
@@ -185,8 +187,9 @@ impl ProcessGroup {
         let _ = self.guard.kill();
         let _ = self.guard.wait();
 
-        // The harness is a subreaper, so it inherits the children of a dying process before it can reap that
-        // process. Once the harness has no child left in the group, all descendants are therefore gone.
+        // The harness is a subreaper. When a process dies, its children become children of the harness, and
+        // this happens before the dead process can be reaped. So once the harness has no child left in the
+        // group, all descendants are gone.
         wait::try_blocking_until!(!self.reap(self.whole_group()), "its end")
             .map_err(|_| self.unkillable())?;
         self.gone = true;
@@ -216,8 +219,8 @@ impl ProcessGroup {
         let _ = killpg(self.leader, Signal::SIGCONT);
     }
 
-    /// Reaps the exited processes that `which` selects, as in `waitpid(2)`. Returns false once the harness
-    /// has no such child left.
+    /// Reaps the children that have exited. `which` selects the children, like the `pid` argument of
+    /// `waitpid(2)`. Returns true if the harness still has a child that matches `which`, and false otherwise.
     fn reap(&mut self, which: Pid) -> bool {
         loop {
             let (pid, status) = match waitpid(which, Some(WaitPidFlag::WNOHANG)) {

@@ -14,7 +14,8 @@ const INTERRUPTED: u8 = 130;
 /// If the harness started this process to act as `holdfast`, runs `holdfast`. Otherwise parses the arguments
 /// and runs `work`.
 ///
-/// SIGINT drops `work`, which ends all servers that it has started and removes their files.
+/// On SIGINT, the future that `work` returned is dropped. Dropping it stops all servers that it has started,
+/// and removes their files.
 pub fn main<A, W>(work: impl FnOnce(A) -> W) -> ExitCode
 where
     A: Parser,
@@ -50,20 +51,23 @@ where
 /// The arguments that describe a cluster with Samba.
 #[derive(Debug, clap::Args)]
 pub struct ClusterArguments {
-    /// Use this Samba instead of the installed one: a version from `tests/roots/make`, such as 4.22, or the
-    /// absolute path of any root directory with Samba.
+    /// Use another Samba instead of the installed one. Give either a version that `tests/roots/make` has
+    /// built, such as 4.22, or the absolute path of any root directory that contains Samba.
     #[arg(long, value_name = "ROOT")]
     samba: Option<String>,
-    /// Run one Samba cluster, with a ctdbd beside each smbd. By default, the smbds are separate.
+    /// Run the smbds as one Samba cluster, with a ctdbd beside each smbd. By default, each smbd is a
+    /// standalone server.
     #[arg(long)]
     ctdb: bool,
     /// Run one Samba cluster, with clusterd in the place of ctdbd.
     #[arg(long, conflicts_with = "ctdb")]
     pub all_active: bool,
-    /// Put the shares on a real cluster file system. Needs root, and its packages.
+    /// Put the shares on a real cluster file system. This needs root, and the packages of that file system
+    /// must be installed.
     #[arg(long, value_enum)]
     pub storage: Option<FsKind>,
-    /// The timeout of the cluster, as for `holdfast init`.
+    /// The profile that sets the cluster's timeout for declaring a node down. It takes the same values as in
+    /// `holdfast init`.
     #[arg(long, value_enum, default_value_t)]
     pub profile: Profile,
     /// Samba's log level.
@@ -77,7 +81,8 @@ impl ClusterArguments {
         self.samba.as_deref().map_or_else(SambaTools::find, SambaTools::in_root)
     }
 
-    /// The cluster that these arguments describe. The running program also serves as the sidecar.
+    /// Returns the cluster options that these arguments describe. The cluster starts its sidecars from the
+    /// executable of the current process.
     pub fn options(&self, tools: SambaTools) -> anyhow::Result<ClusterOptions> {
         let program = std::env::current_exe()?;
         let mut options = match self.ctdb {

@@ -1,9 +1,9 @@
 //! TCP relays between the nodes of a cluster, with which tests can partition the network. Clients and
 //! operators bypass the relays.
 //!
-//! A cut link causes no errors: connections stay open, and their data is held back until the link is
-//! restored. A real network behaves in this way until one end times out. Unlike a real network, a relay
-//! accepts new connections during a cut, but it holds back their data too.
+//! Cutting a link causes no errors. The connections stay open, and the relay holds back their data until the
+//! link is restored. A real network behaves in the same way until one end times out. One difference is that a
+//! relay still accepts new connections during a cut, although it holds back their data too.
 //!
 //! To apply a cut, a relay has to know which node opened a connection. It identifies the node by the process
 //! that owns the socket, or by the source address. Connections that are not from a node are never cut.
@@ -40,8 +40,8 @@ use crate::{net, process};
 /// Maximum number of bytes forwarded at once.
 const BUFFER_LEN: usize = 64 << 10;
 
-/// The maximum number of buffers that a relay queues for a connection while it simulates latency. They add up
-/// to 4 MiB, which is more than the loopback interface carries in a millisecond.
+/// The maximum number of buffers that a relay queues for a connection while it simulates latency. Together
+/// they hold 4 MiB, which is more than the loopback interface can transfer in one millisecond.
 const IN_FLIGHT_MAX: usize = 64;
 
 /// When a link is set to drop large packets, only chunks of at most this many bytes are forwarded.
@@ -51,8 +51,8 @@ const SMALL_LEN_MAX: usize = 1400;
 /// descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// How old a connection must be before the relay looks up which process opened it. If a link is cut earlier,
-/// the lookup happens as soon as the connection has data to forward.
+/// A relay looks up which process opened a connection once the connection has reached this age. If a link is
+/// cut before then, the relay does the lookup as soon as the connection has data to forward.
 const LOOK_UP_AFTER: Duration = Duration::from_millis(200);
 
 /// All relays of a cluster. Dropping it closes all connections through them.
@@ -95,17 +95,18 @@ impl Cuts {
     }
 }
 
-/// How a relay recognises the node that connects.
+/// The method by which a relay finds out which node opened a connection.
 #[derive(Clone, Debug)]
 pub enum Callers {
-    /// The node is recognised by its process, as set with [`RelayNetwork::note_process`].
+    /// The relay looks up which process owns the connecting socket. [`RelayNetwork::note_process`] tells it
+    /// to which node each process belongs.
     Processes,
     /// The calling node is recognised by its source address. The relay then connects to its target from the
     /// caller's `shown_as` address.
     Addresses(BTreeMap<Ipv4Addr, Caller>),
 }
 
-/// A node with its own source address.
+/// A node that a relay recognises by the source address of its connections.
 #[derive(Clone, Copy, Debug)]
 pub struct Caller {
     /// The index of the node.
@@ -120,8 +121,8 @@ impl RelayNetwork {
         Self { cuts: <_>::default(), processes: <_>::default(), runtime: None, delay }
     }
 
-    /// Creates a relay that listens at `address` and forwards to `target`, where `node` listens. Call this in
-    /// a Tokio runtime.
+    /// Creates a relay in front of `node`. The relay listens at `address`, and forwards connections to
+    /// `target`, which is the address at which `node` itself listens. Call this in a Tokio runtime.
     pub fn lead_to(
         &mut self,
         node: usize,
@@ -141,9 +142,10 @@ impl RelayNetwork {
             delay: self.delay,
             lookups: Handle::current(),
         };
-        // The relays need the priority of the sidecars. Otherwise the busy sidecars of other tests would delay
-        // them for seconds, and TLS handshakes would time out. Without privileges the call fails, which is
-        // harmless, because the sidecars then run at normal priority too.
+        // Run the relays at the same raised priority as the sidecars. Otherwise the busy sidecars of other
+        // tests would delay the relays for seconds, and TLS handshakes would time out. Without privileges,
+        // `setpriority_process` fails. That is harmless, because the sidecars then run at normal priority
+        // too.
         let raise_priority = || _ = rustix::process::setpriority_process(None, SIDECAR_NICENESS);
         let start = || {
             Builder::new_multi_thread().worker_threads(1).on_thread_start(raise_priority).enable_all().build()
@@ -255,10 +257,10 @@ impl Relay {
         let _ = target.set_nodelay(true);
         let (from_caller, to_caller) = caller.into_split();
         let (from_target, to_target) = target.into_split();
-        // Find out in advance which node opened this connection. If we waited until a link is cut, all
-        // connections would be looked up at once, which takes a second or more on a busy machine and also
-        // stalls the healthy links. Sleeping first avoids the lookup for short-lived connections, of which
-        // there are hundreds per second while a node is down.
+        // Find out in advance which node opened this connection. Otherwise cutting a link would trigger the
+        // lookups for all connections at once. On a busy machine that takes a second or more, and it also
+        // stalls the healthy links. Sleep first, so that short-lived connections end before their lookup
+        // starts. While a node is down, there are hundreds of such connections per second.
         let from = wire.from.clone();
         let look_up = async {
             tokio::time::sleep(LOOK_UP_AFTER).await;
@@ -301,7 +303,8 @@ enum Origin {
     Node(usize),
     /// A client or an operator.
     Stranger,
-    /// The connection was closed before its process was looked up, so it may have been any node.
+    /// The connection was closed before the relay could look up which process had opened it. Any node may
+    /// have opened it.
     Gone,
 }
 
@@ -317,7 +320,8 @@ struct Wire {
 }
 
 impl Wire {
-    /// Waits until no cut blocks a packet of `len` bytes on this connection.
+    /// Waits until this connection may carry a packet of `len` bytes, which is when none of the current
+    /// network faults blocks it.
     async fn mended(&mut self, len: usize) {
         let is_unaffected =
             |cuts: &Cuts| cuts.is_empty() && (len <= SMALL_LEN_MAX || cuts.small_only.is_empty());
@@ -364,8 +368,8 @@ impl Wire {
     }
 }
 
-/// Forwards each piece of data `delay` after its arrival. Reading continues meanwhile, so the delays do not
-/// add up.
+/// Forwards each piece of data once `delay` has passed since it arrived. The function keeps reading while
+/// earlier pieces wait, so their delays do not add up.
 async fn delayed(mut from: OwnedReadHalf, mut to: DuplexStream, delay: Duration) -> io::Result<()> {
     // Use a timerfd, because tokio's timers have a resolution of only a millisecond.
     let timer = TimerFd::new(ClockId::CLOCK_MONOTONIC, TimerFlags::TFD_NONBLOCK | TimerFlags::TFD_CLOEXEC)?;

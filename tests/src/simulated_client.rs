@@ -32,7 +32,8 @@ impl SimulatedClient {
         Self { guid: ClientGuid(rand::random()), share: ShareName::new(share) }
     }
 
-    /// Describes a durable v2 open with an RWH lease. The same path always gives the same description.
+    /// Returns the `OpenDescription` of a durable v2 open of `path` with an RWH lease. For this client, the
+    /// same path always gives the same description.
     #[must_use]
     pub fn description(&self, path: &str) -> OpenDescription {
         let id = hash((self.guid.0, path));
@@ -54,7 +55,8 @@ impl SimulatedClient {
         }
     }
 
-    /// Connects to the share at a server, and opens a file as in [`Self::description`].
+    /// Connects to the client's share on `server`, and opens the file `path`. The open has the properties
+    /// that [`Self::description`] returns.
     pub async fn open(&self, server: &SmbServer, path: &str) -> Result<OpenDescription, SmbServerError> {
         let open = self.description(path);
         server.serve_share(&self.share).await?;
@@ -62,8 +64,8 @@ impl SimulatedClient {
         Ok(open)
     }
 
-    /// Connects to the share at a server, and reclaims an open. Returns the description that this server has
-    /// got from the cluster.
+    /// Connects to the client's share on `server`, and reclaims `open`. Returns the description of the open
+    /// as `server` received it from the cluster.
     pub async fn reclaim(
         &self,
         server: &SmbServer,

@@ -1,10 +1,10 @@
 //! Simulates disks with slow syncs.
 //!
-//! This module overrides `fsync` and `fdatasync`: a function defined in a program takes precedence over the C
-//! library's function of the same name. The harness's programs also run as sidecars
-//! ([`crate::sidecar_main_if_asked`]), so a sidecar's syncs go through these functions. They pause for a time
-//! that an environment variable sets, and then make the real system call. For `smbd`, a preloaded library
-//! does the same.
+//! This module defines its own `fsync` and `fdatasync`. They override the C library's functions, because a
+//! definition in the program takes precedence. The harness's programs also run as sidecars
+//! ([`crate::sidecar_main_if_asked`]), so a sidecar's syncs go through these two functions. Each function
+//! first pauses, and then makes the real system call. An environment variable sets the length of the pause.
+//! For `smbd`, a preloaded library delays the syncs in the same way.
 
 #![expect(unsafe_code, reason = "these are C functions")]
 
@@ -24,7 +24,8 @@ use crate::preload::Preload;
 /// The environment variable with the pause before each sync, in milliseconds.
 const SYNC_DELAY_MS: &str = "HOLDFAST_TEST_SYNC_DELAY_MS";
 
-/// The environment variable with the path of a file. No sync returns while that file exists.
+/// The name of an environment variable that holds the path of a file. Every sync blocks for as long as that
+/// file exists.
 const SYNCS_HANG_WHILE: &str = "HOLDFAST_TEST_SYNCS_HANG_WHILE";
 
 static HANG_WHILE: LazyLock<Option<PathBuf>> =
@@ -35,14 +36,15 @@ static SYNC_DELAY: LazyLock<Duration> = LazyLock::new(|| {
     Duration::from_millis(milliseconds.unwrap_or(0))
 });
 
-/// Configures `command`, which must be a program of the harness, so that each sync takes `delay` longer, and
-/// hangs while the file `hang_while` exists.
+/// Configures `command` so that each of its syncs takes `delay` longer. Its syncs also block for as long as
+/// the file `hang_while` exists. `command` must run one of the harness's own programs.
 pub(crate) fn delay_syncs(command: &mut Command, delay: Duration, hang_while: &Path) {
     command.env(SYNC_DELAY_MS, delay.as_millis().to_string()).env(SYNCS_HANG_WHILE, hang_while);
 }
 
-/// Compiles a library that delays every sync of `smbd`, in all its threads. For each sync that a client may
-/// wait for, the library appends the start and end times to `log`. That file must be writable by all users.
+/// Compiles a library that delays every sync in every thread of `smbd`. The library also appends the start
+/// and end time of each sync to the file `log`. It logs only the syncs that a client may have to wait for,
+/// and so leaves out those of the background sync thread. `log` must be writable by all users.
 pub fn for_smbd(delay: Duration, log: &Path) -> io::Result<Preload> {
     Preload::compile(&format!(
         "#define DELAY_US {}\n#define LOG {log:?}\n#define BACKGROUND_THREAD {:?}\n{}",
@@ -96,7 +98,8 @@ mod tests {
 
     use super::*;
 
-    /// The environment variable that marks the child process in which this test syncs a file.
+    /// The test below runs itself again in a child process, which syncs a file. This environment variable
+    /// tells a process that it is that child.
     const SYNCING: &str = "HOLDFAST_TEST_SYNCING";
 
     #[test]

@@ -15,8 +15,8 @@
 //!
 //! # What must stay true
 //!
-//! - Once the service lease has ended, the server must not respond to clients. It discards any later answer
-//!   from the sidecar, because the opens may have other owners by then.
+//! - Once its service lease has ended, the server must not respond to clients. The server also discards any
+//!   answer that arrives later from the sidecar, because other servers may own the opens by then.
 //! - An expired service lease is never resumed, even if an extension arrives afterwards.
 //! - Every queue is bounded, and no wait outlasts the service lease.
 
@@ -47,7 +47,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Status, Streaming};
 
-/// The maximum number of unanswered requests. At this limit, the sidecar stops reading from the server.
+/// The maximum number of requests that may be waiting for an answer. At this limit, the sidecar stops reading
+/// further requests from the SMB server.
 const REQUESTS_MAX: usize = 4096;
 
 /// How long to pause before retrying when the sidecar is unreachable, or when another server still serves a
@@ -60,12 +61,12 @@ pub enum SmbServerError {
     /// The cluster refused the request.
     #[error("refused: {0}")]
     Rejected(Rejection),
-    /// The stream ended before the answer arrived, so the request may have been carried out. To find out, the
-    /// server should call `serve_share` again and compare the result with its own records.
+    /// The gRPC stream ended before the answer arrived, so the request may or may not have been carried out.
+    /// To find out, the server should call `serve_share` again and compare the result with its own records.
     #[error("the sidecar was lost before it answered")]
     AnswerLost,
-    /// This incarnation must stop serving. The server has to disconnect all its clients, and may then attach
-    /// again as a new instance.
+    /// The server was declared down or its service lease has ended, so it must stop serving. It has to
+    /// disconnect all its clients, and may then attach again with a new `Instance`.
     #[error("this incarnation is over")]
     Stopped,
     /// The sidecar is not running, or the address is invalid.
@@ -88,10 +89,12 @@ impl From<Rejection> for SmbServerError {
     }
 }
 
-/// What the cluster knows of a share. The server rebuilds its own records from this.
+/// The cluster's information about a share: its opens and its pending deletions. The SMB server rebuilds its
+/// own records from this information.
 #[derive(Debug, Default)]
 pub struct ShareContents {
-    /// The share's opens that either belong to this server or are orphans, which belong to no server.
+    /// The opens in this share that belong to this server, together with the share's orphans. An orphan is an
+    /// open that belongs to no server.
     pub opens: BTreeMap<DurableFileId, Open>,
     /// The file deletions that were still pending when a server died.
     pub deletions: Vec<pb::Deletion>,
@@ -142,14 +145,15 @@ impl SmbServer {
     }
 
     /// Waits until this server has to stop, because it was declared down or its service lease has ended.
-    /// Returns the time of that event, since a busy machine may wake the caller much later.
+    /// Returns the time at which that happened. On a busy machine, the caller may be woken much later than
+    /// that time.
     pub async fn stopped(&self) -> Instant {
         self.lease.clone().over().await
     }
 
-    /// Makes this server the one that serves a share. Call this before responding to the first tree connect.
-    /// If another server has the share, this waits instead of failing, because that server may be dead but
-    /// not yet declared down. Drop the future to give up.
+    /// Makes this server the one that serves `share`. Call this before responding to the first tree connect.
+    /// If another server is serving the share, this method waits instead of failing, because that server may
+    /// be dead but not yet declared down. To stop waiting, drop the future.
     pub async fn serve_share(&self, share: &ShareName) -> Result<ShareContents, SmbServerError> {
         let directories = [Directory::new(&format!("/srv/{share}"))].into();
         let serve = Request::ServeShareAt { share: share.clone(), directories };
@@ -213,7 +217,8 @@ impl SmbServer {
         self.request(Request::GrantClaim { open: durable_file_id, left }).await.map(drop)
     }
 
-    /// Reports that a client has closed an open, or the server has purged a disconnected one.
+    /// Reports that an open has ended, either because its client closed it, or because the server purged it
+    /// while it was disconnected.
     pub async fn close(&self, open: DurableFileId) -> Result<(), SmbServerError> {
         self.request(Request::Close(open)).await.map(drop)
     }
@@ -286,9 +291,9 @@ fn end_of_lease(until_monotonic_ns: u64) -> Instant {
 #[derive(Clone, Debug)]
 struct Lease {
     instance: Instance,
-    /// The path of the shared page, a memory-mapped file in which the end of the service lease is published.
-    /// The lease there is extended even while the sidecar is busy or restarting. `None` unless the server is
-    /// attached through the Unix socket.
+    /// The path of the shared page, which is a memory-mapped file that holds the end time of the service
+    /// lease. That time keeps being extended even while the sidecar is busy or restarting. The path is `None`
+    /// if the server is not attached through the Unix socket.
     page: Option<CString>,
     /// The end of the lease according to the sidecar's messages.
     told: watch::Receiver<Instant>,
@@ -300,10 +305,11 @@ impl Lease {
         let mut end = *self.told.borrow_and_update();
         loop {
             tokio::select! {
-                // Poll the expiry timer first, because an expired service lease must never be extended:
-                // `keep_attached` stops reading extensions as soon as this function returns. If this task was
-                // delayed, however, it may have missed an extension that arrived in time. So when the timer
-                // fires, check the sidecar's last message and the shared page before giving up.
+                // Poll the expiry timer first, because an expired service lease must never be extended. As
+                // soon as this function returns, `keep_attached` stops reading extensions. However, if this
+                // task was delayed, it may not yet have seen an extension that arrived in time. So when the
+                // timer fires, look for a later end time in the sidecar's last message (`told_beyond`) and in
+                // the shared page (`in_page`), and return only if there is none.
                 biased;
                 () = sleep_until(end) => match self.told_beyond(end).or_else(|| self.in_page()) {
                     Some(later) => end = later,
@@ -319,7 +325,8 @@ impl Lease {
         Some(*self.told.borrow()).filter(|told| *told > end)
     }
 
-    /// The end of the lease according to the shared page, if it is in the future.
+    /// Reads the end time of the service lease from the memory-mapped file at `self.page`. Returns it only if
+    /// it is in the future.
     fn in_page(&self) -> Option<Instant> {
         let now = Instant::now();
         let until_ns = PageReader::open(self.page.as_ref()?).ok()?.serving_until(&self.instance.0)?;

@@ -1,4 +1,4 @@
-//! Runs Samba's own protocol tests, unmodified, one test for each run of `smbtorture`.
+//! Runs Samba's own protocol tests, unmodified. Each test gets a separate `smbtorture` process.
 
 use std::{fs, net::SocketAddr, process::Command, time::Duration};
 
@@ -32,7 +32,7 @@ pub struct Report {
     pub output: String,
 }
 
-/// The error of a test that did not end in time.
+/// The error that is returned when a test exceeds its timeout.
 #[derive(Debug, thiserror::Error)]
 #[error("{test} did not end within {timeout:?}; its output so far:\n{output}")]
 pub(crate) struct TimedOut {
@@ -52,8 +52,8 @@ pub fn list(tools: &SambaTools, prefix: &str) -> Result<Vec<String>> {
     Ok(tests.filter(|test| test.starts_with(prefix)).map(str::to_owned).collect())
 }
 
-/// Runs one test, such as `smb2.durable-open.reopen2`, against a server of the site or a proxy in front of
-/// it.
+/// Runs one test, such as `smb2.durable-open.reopen2`. `server` is the address of a server that belongs to
+/// `site`, or of a proxy in front of that server.
 pub async fn run(site: &SambaSite, server: SocketAddr, test: &str, timeout: Duration) -> Result<Report> {
     let program = site.tools().program("smbtorture")?;
     let dir =

@@ -178,9 +178,9 @@ pub fn private_mounts() -> io::Result<()> {
     run("mount", ["--make-rprivate", "/"].map(OsStr::new)).map(drop)
 }
 
-/// A file on which every system call hangs, as on a cluster file system that waits for a dead client. The
-/// file is covered by a FUSE mount whose server never answers. Dropping this value makes the hanging calls
-/// fail.
+/// A file on which every system call hangs, as happens on a cluster file system while it waits for a dead
+/// client. To achieve this, a FUSE file system is mounted over the file, and its server never answers.
+/// Dropping this value makes the hanging calls fail.
 #[derive(Debug)]
 pub struct HangingFile {
     // The FUSE descriptor is declared first, so that it is closed before the unmount. Otherwise `umount`

@@ -121,7 +121,7 @@ impl Volume {
     /// file is clean.
     ///
     /// # Errors
-    /// If the kernel does not count that.
+    /// If the kernel does not count the device's flushes.
     pub fn flushes(&self) -> io::Result<u64> {
         // The position of the flush counter, according to Linux's `Documentation/block/stat.rst`.
         const FLUSH_IOS: usize = 15;
@@ -180,9 +180,9 @@ impl Volume {
         self.mount_again()
     }
 
-    /// Mounts the file system again, and retries while the device is busy. It can be busy if another thread
-    /// forked while [`Self::shut_down`] had the device open exclusively: the child keeps that descriptor
-    /// until it calls exec.
+    /// Mounts the file system again, and retries while the device is busy. It can be busy because
+    /// [`Self::shut_down`] briefly opens it exclusively. If another thread forks at that moment, the child
+    /// inherits the descriptor and keeps it until it calls exec.
     fn mount_again(&self) -> io::Result<()> {
         let options = self.file_system.mount_options();
         let at = &self.mounted_at;

@@ -50,8 +50,9 @@ pub struct PlannedOpen {
 }
 
 impl PlannedOpen {
-    /// Plans an open of the file `{prefix}-{number}`. Consecutive numbers cycle through durable v1 and v2
-    /// handles with leases and batch oplocks. Every third open takes a lock, and every fifth writes data.
+    /// Plans an open of the file `{prefix}-{number}`. Consecutive numbers cycle through four kinds of handle:
+    /// durable v1 or v2, each with either a lease or a batch oplock. Every third open takes a lock, and every
+    /// fifth writes data.
     pub(crate) fn numbered(prefix: &str, number: usize) -> Self {
         let path = format!("{prefix}-{number}");
         let write = number.is_multiple_of(5).then(|| path.clone().into_bytes());
@@ -139,8 +140,9 @@ pub async fn reclaim(share: &Tree, open: &Opened) -> Result<Opened, ReclaimError
     }
 }
 
-/// Opens a file repeatedly until the open is durable with a batch oplock. Leftover records of a dead process
-/// may prevent that for a while. The error describes the last failed attempt.
+/// Opens a file with a batch oplock, and retries until the server makes the open durable. Retries may be
+/// needed while Samba's databases still contain records of a dead process. The error describes the last
+/// failed attempt.
 pub async fn until_durable(share: &Tree, path: &str) -> Result<Opened, String> {
     wait::try_until!(
         match share.create(CreateRequest::durable_v2_with_batch(path)).await {
@@ -214,8 +216,8 @@ impl ClientWithOpens {
         Ok(Self { client, session_id: session.id(), opens })
     }
 
-    /// Connects to another server and reclaims everything. The result contains the session, which holds the
-    /// opens until it is dropped.
+    /// Connects to another server and reclaims all opens of this client. The result contains the new session.
+    /// The reclaimed opens last until that session is dropped.
     pub async fn reclaim_all(&self, server: SocketAddr, share: &str) -> Result<ReclaimedOpens, SmbError> {
         let session = self.client.reconnect(server, self.session_id).await?;
         let share = session.tree_connect(share).await?;

@@ -1,4 +1,5 @@
-//! `holdfast backup` and `holdfast restore`, after the loss of one machine and of all.
+//! Tests `holdfast backup` and `holdfast restore`, both after one machine is lost and after all machines are
+//! lost.
 
 use std::os::unix::fs::PermissionsExt;
 

@@ -1,5 +1,5 @@
-//! Copies of this machine with a systemd of their own (`tests/machine/boot`), on which a test installs the
-//! package and follows the guides in `docs/operating`.
+//! Test machines, each of which is a copy of the host that runs its own systemd (see `tests/machine/boot`). A
+//! test installs the package on these machines and follows the guides in `docs/operating`.
 
 use std::process::{Command, Output, Stdio};
 
@@ -40,7 +40,8 @@ impl Machine {
         Self::boot_with(&[], machine, shared)
     }
 
-    /// Boots a machine with an `eth0` of its own, in the network of [`in_own_network`].
+    /// Boots a machine that has its own `eth0` interface, and connects that interface to the network created
+    /// by [`in_own_network`].
     pub(crate) fn boot_connected(machine: (&'static str, &'static str), shared: &Path) -> Self {
         let machine = Self::boot_with(&["--net"], machine, shared);
         let Self { name, address, pid, .. } = &machine;
@@ -86,7 +87,8 @@ impl Machine {
         machine
     }
 
-    /// Runs a command in the shared directory, as an administrator does.
+    /// Runs a shell command inside the machine, as an administrator would. The working directory is
+    /// `self.shared`.
     pub(crate) fn output(&self, command: &str) -> Output {
         let mut enter = Command::new("nsenter");
         enter.current_dir(self.path("/"));
@@ -107,8 +109,8 @@ impl Machine {
         out
     }
 
-    /// Runs a command, and saves each join token that it prints. The file is named after the token's
-    /// placeholder in the guides.
+    /// Runs a command, and saves each join token that it prints to a file in `self.shared`. Each file is
+    /// named after the placeholder that the guides use for that token, such as `VOTER_TOKEN`.
     #[track_caller]
     fn keep_tokens(&self, command: &str) -> String {
         let printed = self.run(command);
@@ -188,8 +190,8 @@ impl Machine {
     }
 }
 
-/// Carries out a step of a guide on each machine that the step's text names. If several sentences name
-/// machines, only the last of these sentences counts.
+/// Carries out a step of a guide on the machines that are named in `step.text`. If several sentences of that
+/// text name machines, only the last of these sentences counts.
 pub(crate) fn follow(step: &Step, machines: &[Machine]) {
     let named_in = |sentence: &str| {
         machines
@@ -204,8 +206,8 @@ pub(crate) fn follow(step: &Step, machines: &[Machine]) {
         .for_each(|machine| follow_on(machine, step, machines));
 }
 
-/// Carries out a step of a guide on `machine`. This either runs the step's commands, or adds its lines to the
-/// configuration file that its text names.
+/// Carries out a step of a guide on `machine`. `step.block` contains either commands, which are run, or
+/// configuration lines, which are added to the file named in `step.text`.
 pub(crate) fn follow_on(machine: &Machine, step: &Step, machines: &[Machine]) {
     if step.text.contains("to the section `[global]`") {
         let file = machine.path(CONFIGURATIONS[0]);
@@ -229,8 +231,8 @@ pub(crate) fn follow_on(machine: &Machine, step: &Step, machines: &[Machine]) {
             ["holdfast", "status"] | ["holdfast", "dfs" | "settings", "show"] => {
                 until_prints(machine, command, shown, |output| output.status.success());
             }
-            // Skip the guide's changes to the timeouts. The test machines already have long timeouts, and a
-            // change would have to wait for them to expire.
+            // Skip the guide's commands that change the timeouts. The test machines already have long
+            // timeouts, and a change would have to wait until those old timeouts had expired.
             ["holdfast", "settings", ..] if !command.contains("observe") => {}
             _ => {
                 let printed = run_adapted(machine, command, machines);
@@ -257,7 +259,8 @@ fn until_prints(machine: &Machine, command: &str, shown: &str, accepts: fn(&Outp
 
 fn both_file_servers_observe(status: &Output) -> bool {
     let printed = String::from_utf8_lossy(&status.stdout);
-    // Look for each name anywhere in a line, because nodes with equal counts are listed together.
+    // Look for each name anywhere in a line, because `holdfast status` lists several nodes on one line if
+    // they would have self-fenced equally often.
     let observes =
         |name| printed.lines().any(|line| line.contains(name) && line.contains("would have self-fenced"));
     observes("files1") && observes("files2")
@@ -274,7 +277,8 @@ fn run_adapted(machine: &Machine, command: &str, machines: &[Machine]) -> String
             assert!(Command::new("cp").arg("-r").args(paths).status().unwrap().success(), "{command}");
             String::new()
         }
-        // No newer Samba is available, so run only its postinst script: that is the step that could hang.
+        // No newer Samba is available to install. Instead, rerun the postinst script of each installed
+        // package, because that is the step of an upgrade that could hang.
         ["apt", "install", "--only-upgrade", ref packages @ ..] => {
             String::from_iter(packages.iter().map(|package| {
                 machine.run(&format!(
@@ -300,7 +304,8 @@ fn run_adapted(machine: &Machine, command: &str, machines: &[Machine]) -> String
     }
 }
 
-/// Follows one of the procedures that update Samba, and checks that each file server has a new `smbd`.
+/// Updates Samba by following the procedure in `section` of `upgrade.md`, and checks that each file server
+/// then runs a new `smbd` process.
 pub(crate) fn update_samba(section: &str, machines: &[Machine]) {
     let servers = &machines[..2];
     let before = Vec::from_iter(servers.iter().map(|machine| machine.main_pid("smbd")));
@@ -360,7 +365,8 @@ pub(crate) fn in_own_network(test: impl Future<Output = ()>) {
     unshare(CloneFlags::CLONE_NEWNET).expect("root makes namespaces; a container needs CAP_SYS_ADMIN");
     shell("ip link set lo up; ip link add bridge address 02:00:00:00:00:fe up type bridge");
     shell("ip address add 192.0.2.254/24 dev bridge");
-    // Start a new runtime, because only threads spawned from this one inherit the network namespace.
+    // Start a new runtime, because only threads that the current thread spawns from now on inherit the new
+    // network namespace.
     runner::block_on(test);
 }
 

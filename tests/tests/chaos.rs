@@ -10,8 +10,9 @@ use crate::common::separate;
 /// The seed is fixed, so that a failure can be reproduced.
 const SEED: u64 = 4;
 
-/// Injects a hung disk in one round and a blocked log in another. A round also kills a node if `holdfast
-/// status` still says that a node may fail. At least the round with the blocked log is expected to do so.
+/// Injects a hung disk in one round and a blocked log in another. If `holdfast status` still says that the
+/// cluster can tolerate a node failure, the round also kills a node. We expect such a kill at least in the
+/// round with the blocked log.
 #[test(Samba, Long)]
 async fn whenever_status_says_that_a_node_may_fail_its_death_costs_no_handle() {
     let faults = [Fault::HungDisk, Fault::BlockedLog];

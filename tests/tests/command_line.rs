@@ -40,7 +40,8 @@ impl Operator {
         command.output().expect("it was built")
     }
 
-    /// The documents that a command prints with `--output json`. Their fields must be the documented ones.
+    /// Runs a command with `--output json`, and returns the JSON documents that it prints. Asserts that their
+    /// fields match the documentation.
     #[track_caller]
     fn json(&mut self, verb: &str, arguments: &[&str]) -> Vec<Value> {
         let output = self.run(verb, &[arguments, &["--output", "json"]].concat());
@@ -386,7 +387,7 @@ async fn every_command_answers_its_question() {
     assert_eq!(operator.ran, all, "every command is tested here");
 }
 
-/// The directory of a DFS namespace, and a configuration that names it.
+/// A temporary directory for a DFS namespace, and a Holdfast configuration file that uses this namespace.
 struct DfsLinks {
     config: String,
     _dir: TempDir,
@@ -403,8 +404,8 @@ impl DfsLinks {
             dir.path().display()
         );
         fs::write(&printed, format!("#!/bin/sh\nprintf '{smb_conf}'\n")).unwrap();
-        // Let another process write the executable. It could not be run while this process had it open for
-        // writing.
+        // Let another process write the executable, because Linux would refuse to run the file while this
+        // process had it open for writing.
         let copied = Command::new("install").args(["-m", "755"]).args([&printed, &testparm]).status();
         assert!(copied.expect("install").success());
         let samba = format!(

@@ -51,7 +51,7 @@ pub(crate) async fn open_durable(share: &Tree, path: &str) -> Opened {
     open
 }
 
-/// Asserts that the server refuses a reclaim as it does for an unknown open.
+/// Tries to reclaim `open`, and asserts that the server refuses with the same status as for an unknown open.
 pub(crate) async fn assert_no_reclaim(share: &Tree, open: &Opened) {
     let refusal = share.create(open.reconnect_request()).await.expect_err(open.path());
     assert_eq!(refusal.status(), Some(NtStatus::OBJECT_NAME_NOT_FOUND), "{}: {refusal}", open.path());
@@ -192,8 +192,8 @@ impl ConnectedClient {
         Self { client, session, share }
     }
 
-    /// Connects again, with a session that replaces the old one. Repeats that if the connection breaks, which
-    /// may happen while CTDB recovers.
+    /// Connects to `node` with a new session that replaces the old one. Retries if the connection breaks,
+    /// which may happen while CTDB recovers.
     pub(crate) async fn reconnect(&mut self, cluster: &Cluster, node: usize) {
         let connect = async || {
             let session = self.client.reconnect(cluster.smb_address(node), self.session.id()).await?;
@@ -212,7 +212,7 @@ impl ConnectedClient {
         self.share.create(CreateRequest::durable_v2_with_lease(path)).await.unwrap()
     }
 
-    /// Opens a file of each durable kind, with locks and data.
+    /// Opens one file for each kind of durable handle, and also takes locks and writes data.
     pub(crate) async fn open_all_kinds(&self, prefix: &str) -> Vec<GrantedOpen> {
         let request = |name: &str| CreateRequest::new(format!("{prefix}, {name}"));
         let leased = |name| request(name).with_lease(Lease::request(LeaseState::READ_WRITE_HANDLE));
@@ -281,7 +281,7 @@ pub(crate) async fn start_on_small_disks(options: ClusterOptions, mebibytes: u32
     (cluster, disks)
 }
 
-/// Runs a test on the calling thread alone, so that all of it is in that thread's namespaces.
+/// Runs a test entirely on the calling thread, so that every task of the test is in that thread's namespaces.
 pub(crate) fn on_this_thread(test: impl Future<Output = ()>) {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(test);
 }

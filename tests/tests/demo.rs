@@ -61,8 +61,8 @@ async fn wait_for(program: &mut ProcessGroup, output: &Path, text: &str, times: 
     printed()
 }
 
-/// Runs each command that `demo --keep` prints in a shell, as printed, and then presses Ctrl-C. Returns the
-/// names of the commands.
+/// Starts `demo --keep`, which prints some commands to try. Runs each of them unchanged in a shell, and then
+/// stops the demo with Ctrl-C. Returns the names of the commands.
 async fn try_the_printed_commands(arguments: &[&str]) -> Vec<String> {
     let outputs = tempfile::tempdir().unwrap();
     let temporary = tempfile::tempdir().unwrap();
@@ -127,8 +127,8 @@ async fn with_samba_the_commands_for_a_kept_cluster_work_as_printed() {
     assert!(tried.iter().any(|name| name == "smbclient"), "{tried:?}");
 }
 
-/// After each death, the client opens the same files again. This purges the opens that it left on a surviving
-/// node in the previous round.
+/// After each node's death, the client opens the same files again. This purges the opens from the previous
+/// round, which the client left behind on a surviving node.
 #[test(Samba, Long, Alone)]
 fn no_handle_is_lost_when_one_node_after_another_dies() {
     let bench =
@@ -146,8 +146,8 @@ fn the_benchmark_of_everyday_work_runs_with_delayed_round_trips() {
     assert!(output.status.success(), "{output:?}");
     let figures: serde_json::Value = serde_json::from_reader(json).unwrap();
     let figures = &figures["holdfast"]["everyday"][0];
-    // The benchmark's relays delay each round trip by at least a fifth of the requested 2 ms, regardless of
-    // their own overhead.
+    // The test has asked for round trips of 2 ms. Whatever their own overhead is, the benchmark's relays add
+    // a delay of at least a fifth of that, which is 0.4 ms.
     assert!(figures["round_trip_ms"].as_f64() > Some(0.4), "{figures:#}");
     // A save takes seven round trips of at least 0.4 ms. Two clients save in parallel, which halves the time
     // per save.

@@ -80,8 +80,8 @@ fn set_environment(command: &mut Command, name: &str) {
     command.env(RUN_AS, RUN_AS_HOLDFAST).env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
     command.env("HOLDFAST_SHIM", holdfast_tdb::built_library_path().unwrap());
     command.env("HOLDFAST_SECRET", "s".repeat(32)).env("HOLDFAST_PEERS", FOUNDERS.join(","));
-    // Use a longer timeout. A sidecar's restart and an election take several syncs, on a disk that other
-    // tests use too.
+    // Use the `vm` profile, which has a longer timeout. Restarting a sidecar and electing a leader take
+    // several syncs, and other tests use the same disk.
     command.env("HOLDFAST_PROFILE", "vm");
     command.env("HOLDFAST_PREPARE", PREPARE).env("HOLDFAST_UI", "0.0.0.0:8400");
     if !FOUNDERS.contains(&name) {

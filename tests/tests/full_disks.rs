@@ -15,9 +15,9 @@ use crate::prelude::*;
 /// The size of each disk, in MiB. The files of a new node and the entries of these tests need less.
 const DISK_MEBIBYTES: u32 = 128;
 
-/// How long clients open files before the disks are filled. This is long enough for the nodes to begin
-/// acknowledging log entries from `memory_dir` before syncing them, which they do once all nodes have been up
-/// for two seconds.
+/// How long clients open files before the disks are filled. Once all nodes have been up for two seconds, they
+/// acknowledge a log entry as soon as it is in `memory_dir`, before it is synced to disk. This duration is
+/// long enough for them to reach that state.
 const OPEN_FOR: Duration = Duration::from_secs(4);
 
 /// How many reclaims are in progress at the same time.

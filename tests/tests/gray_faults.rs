@@ -4,8 +4,9 @@ use proto::pb::ops::v1::StatusRequest;
 
 use crate::prelude::*;
 
-/// Starts a cluster, and returns it with its leader and its two followers. As the control for each test, it
-/// checks that one node may fail before any fault is injected.
+/// Starts a cluster, and returns it with the indices of its leader and its two followers. First waits until
+/// the status says that the cluster can tolerate the failure of one node. This is the control for each test,
+/// because no fault has been injected yet.
 async fn start() -> (Cluster, [usize; 3]) {
     let mut cluster = Cluster::start(separate().with_wires()).await.unwrap();
     let leader = cluster.leader().await.unwrap();
@@ -84,8 +85,8 @@ async fn if_all_links_drop_large_packets_the_leader_stays_and_no_node_loses_its_
 
     [leader, serving].into_iter().for_each(|node| cluster.drop_large_packets(node, true));
     until_tolerance(&cluster, leader, 0).await;
-    // All links are faulty, so no node should step down or give up its lease. Wait longer than a node would
-    // take to do so if only its own links were faulty.
+    // All links are faulty, so no node should step down or give up its service lease. A node would do so
+    // after a delay if only its own links were faulty. Wait for longer than that delay.
     wait::let_pass("the patience of leaders and followers", Duration::from_secs(7)).await;
     assert_eq!(cluster.status(other).await.unwrap().term, term);
     [leader, serving].into_iter().for_each(|node| cluster.drop_large_packets(node, false));

@@ -1,7 +1,8 @@
 //! Reads the steps of a guide in `docs/operating`, so that a test can follow them.
 //!
-//! An indented block holds commands, or lines for a configuration file. A fenced `text` block shows what the
-//! last command before it prints. [`shows`] has the rule by which that output is compared with the real one.
+//! In a guide, an indented block holds commands, or lines for a configuration file. A fenced `text` block
+//! shows the output of the last command before that block. [`shows`] defines how this output is compared with
+//! the real output.
 
 use std::{fs, mem, path::Path};
 
@@ -66,11 +67,12 @@ fn text_until(end: TagEnd, events: &mut Parser<'_>) -> String {
     text
 }
 
-/// Whether the output that a guide has `shown` is a true excerpt of what the command has `printed`.
+/// Returns whether `shown`, the sample output in a guide, is a correct excerpt of `printed`, the real output
+/// of the command.
 ///
-/// Each shown line must match a printed line, in the same order. `…` and `...` match any text, any number
-/// matches any other, and spacing is ignored. Any node may be the leader. `tests/containers/support.py` has
-/// the same rule.
+/// Each line of `shown` must match a line of `printed`, in the same order. `…` and `...` match any text, any
+/// number matches any other, and spacing is ignored. The words "leader" and "follower" match each other,
+/// because any node may be the leader. `tests/containers/support.py` applies the same rule.
 pub(crate) fn shows(shown: &str, printed: &str) -> bool {
     let mut printed = printed.lines().map(normalise);
     let mut patterns = shown.lines().map(normalise).filter(|line| !line.is_empty() && line != "…");

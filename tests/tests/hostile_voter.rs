@@ -34,7 +34,8 @@ use crate::{all_active::tool, prelude::*, real_storage::Logged};
 const FILE_SERVERS: [usize; 2] = [0, 1];
 const VOTER: usize = 2;
 
-/// The leaders with which each attack is tried: first a file server, then the voter itself.
+/// Each attack is tried twice, with these nodes as the Raft leader: first a file server, then the attacking
+/// voter itself.
 const LEADERS: [usize; 2] = [1, VOTER];
 
 async fn start(options: ClusterOptions) -> Logged {
@@ -69,8 +70,9 @@ struct Attacker {
 
 impl Attacker {
     fn towards(cluster: &Cluster, node: usize) -> Self {
-        // A real attacker would modify the voter's program. The unmodified voter accepts commands only from a
-        // peer, so the test poses as one when it talks to the voter.
+        // A real attacker would modify the program that runs on the voter. The test uses the unmodified
+        // program, which accepts commands only from a peer. So the test poses as node 0 when it talks to the
+        // voter, and as the voter when it talks to a file server.
         let from = node_id(if node == VOTER { 0 } else { VOTER });
         let tls = Tls::load(&cluster.authority().dir().join(format!("node-{from}"))).unwrap();
         let envelope = pb::Envelope {
@@ -184,7 +186,8 @@ impl Attacker {
     async fn order_fence(&self, node: NodeId) {
         let incarnation = self.state().await.node(node).unwrap().incarnation;
         self.propose(Command::NodeDown { node, incarnation, silence: None }).await;
-        // Retry, because a remedy of the real leader may be committed first and make the forged one outdated.
+        // Retry until the fence is ordered. The real leader may commit a remediation step of its own first,
+        // and the forged `Remedy` is then outdated.
         let order = async || {
             let remedy = Remedy {
                 after: self.state().await.remediated_at(),
@@ -287,7 +290,8 @@ async fn neither_a_forged_nor_an_altered_open_deletes_a_file() {
     }
 }
 
-/// The open was granted before the cluster had a key, as after an upgrade from 0.2.0.
+/// The test's open is granted before the cluster has a key, so its record has no authentication tag. This is
+/// the situation after an upgrade from 0.2.0.
 #[test(Samba, Long)]
 async fn tags_become_required_only_when_that_costs_no_handle() {
     let Logged(cluster) = &mut start_without_key().await;
@@ -330,9 +334,10 @@ async fn a_forged_list_of_public_addresses_is_ignored() {
     }
 }
 
-/// Forges a client address that would make `include = .../%I.conf` load a configuration file planted by the
-/// test. The forged open refers to a missing file, so its rehearsal always fails. The reason for the failure
-/// shows whether Samba has loaded the planted configuration.
+/// The attacker forges an open whose client address is a relative path. If Samba substituted that address for
+/// `%I` in `include = .../%I.conf`, it would load a configuration file that the test has planted. The forged
+/// open refers to a missing file, so its rehearsal always fails. The reason for the failure shows whether
+/// Samba has loaded the planted configuration.
 #[test(Samba, Long)]
 async fn a_forged_client_address_reaches_no_include() {
     const PLANTED: &str = "/path-from-the-included-file";
@@ -474,9 +479,9 @@ async fn only_an_unreachable_member_is_fenced(leader: usize) {
     let victim = NodeId(node_id(0));
     let genuine = attacker.state().await.fence_target(victim).unwrap().machine.clone().unwrap();
 
-    // Forge fence targets for two nodes that do not exist. The first names a host outside the cluster. The
-    // second names the victim's host, but with an unreachable address, so that the victim cannot object to
-    // the fence.
+    // Forge fence targets for two nodes that do not exist. The first target names a host outside the cluster.
+    // The second target names the victim's host, but gives an unreachable address for it. The victim
+    // therefore cannot be asked whether it objects to being fenced.
     for (node, host) in [(NodeId(8), "outsider".into()), (NodeId(9), genuine.host.clone())] {
         let machine = Some(FencedMachine { host, address: "127.0.0.1:1".into(), tag: genuine.tag.clone() });
         let instance = Instance(rand::random());

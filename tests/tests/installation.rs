@@ -1,7 +1,9 @@
-//! An administrator follows the guides in `docs/operating`, from the Debian package to an open file that
-//! survives its machine. The commands are read from the guides.
+//! Follows the guides in `docs/operating` as an administrator would. The tests begin by installing the Debian
+//! package, and go as far as checking that an open file survives the death of its server. The commands are
+//! read from the guides.
 //!
-//! The three machines are copies of this one with a systemd of their own (`tests/machine/boot`).
+//! Each of the three machines is a copy of the machine that runs the test, and boots its own systemd (see
+//! `tests/machine/boot`).
 
 use std::sync::{
     Arc,
@@ -139,7 +141,8 @@ fn the_guide_updates_samba_on_separate_servers_under_a_busy_client() {
 pub(crate) fn with_addresses(test: impl Future<Output = ()>) {
     // This thread, and everything that it starts, gets a network of its own.
     unshare(CloneFlags::CLONE_NEWNET).expect("root makes namespaces; a container needs CAP_SYS_ADMIN");
-    // Add one spare address, to which the guide "Change an address" moves a machine.
+    // Also add a spare address. The test moves a machine to that address when it follows the guide's section
+    // "Change an address".
     let addresses = MACHINES.iter().map(|(_, address)| *address).chain(["192.0.2.4"]);
     let addresses: String = addresses.map(|address| format!("ip address add {address}/24 dev lo;")).collect();
     shell(&format!("ip link set lo up; {addresses}"));
@@ -219,8 +222,8 @@ async fn keep_writing(client: Client, writes: Arc<AtomicU64>, is_done: Arc<Atomi
     moves
 }
 
-/// Waits until the DFS link on the server `asked` leads a client to the server `expected`. The argument
-/// `smbclient` is the guide's step with the `smbclient` command that tries the link.
+/// Waits until the DFS link on the server `asked` refers clients to the server `expected`. The parameter
+/// `smbclient` is a step from the guide. It contains the `smbclient` command that is used to follow the link.
 fn wait_for_link(smbclient: &Step, machines: &[Machine], site: &SambaSite, asked: &str, expected: &str) {
     let Credentials { user, password } = site.credentials();
     let command = smbclient.block.replace("files1", asked).replace("alice", &user);
@@ -234,7 +237,8 @@ fn wait_for_link(smbclient: &Step, machines: &[Machine], site: &SambaSite, asked
     );
 }
 
-/// Sets up a DFS namespace, opens a file, and moves the client to the second machine by a drain of the first.
+/// Sets up a DFS namespace and opens a file. Then drains the first machine, so that the client moves to the
+/// second.
 async fn open_and_drain(
     namespace: &[Step],
     smbclient: &Step,
@@ -309,7 +313,7 @@ pub(crate) fn install(site: &SambaSite, options: &str) -> [Machine; 3] {
     machines
 }
 
-/// Sets up a protecting cluster with the commands of release 0.2.0.
+/// Sets up a cluster with protection switched on, using the commands of release 0.2.0.
 fn install_without_tokens(site: &SambaSite) -> [Machine; 3] {
     let machines = MACHINES.map(|machine| Machine::boot(machine, site.dir()));
     follow(&steps("install.md", "Install")[0], &machines);
@@ -363,7 +367,8 @@ async fn install_and_use(samba: SambaTools) {
         steps("nodes.md", section).iter().for_each(|step| follow(step, &machines));
     }
 
-    // An open file survives its machine, and DFS links lead to it.
+    // Check that an open file survives the death of its server, and that the DFS links lead the client to
+    // that file.
     let client = Client::new(site.credentials());
     let mut namespace = steps("dfs.md", "Set it up");
     let smbclient = namespace.pop().unwrap();

@@ -82,7 +82,8 @@ impl Host {
         command
     }
 
-    /// Runs `holdfast`. Returns its standard output, or all its output as the error if it fails.
+    /// Runs `holdfast` with `arguments`. On success, returns its standard output. On failure, the error
+    /// contains both its standard output and its standard error.
     fn run(&self, arguments: &str) -> Result<String, String> {
         let ended = self.command(arguments).output().unwrap();
         let printed = String::from_utf8(ended.stdout).unwrap();
@@ -166,7 +167,8 @@ fn an_expired_revoked_or_misused_token_and_a_false_cluster_are_refused() {
     assert!(new.join(&first.token("file-server")).unwrap_err().contains("this machine is a voter"));
 }
 
-/// The token may be used many times, so that the damaged requests reach the code after the token check.
+/// The token is valid for 1,000 joins. Otherwise it would be used up, and the damaged requests would not
+/// reach the code after the token check.
 #[test]
 async fn no_damaged_request_gets_a_voter_the_key_or_stops_the_sidecar() {
     let first = Host::founder("");

@@ -5,8 +5,8 @@ use crate::prelude::*;
 
 const SHARE: &str = "data";
 
-/// How long after the node's death the storage is mounted. With the default timeout, the first time is before
-/// the node is declared down, and the second is after.
+/// The delays between the node's death and the mounting of its storage on the survivor. With the default
+/// timeout, the first delay ends before the node is declared down, and the second ends afterwards.
 const MOUNTED_AFTER: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(5)];
 
 #[test(Samba, Mounts, Ext4)]

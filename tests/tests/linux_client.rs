@@ -51,8 +51,9 @@ fn with_ctdb_or_without_the_option_an_idle_client_loses_its_lock_and_keeps_a_sta
     }
 }
 
-/// Without the mount option `persistenthandles`, the kernel abandons the cached handles of closed files
-/// without telling the server.
+/// The Linux client keeps a file's handle cached for a while after a program has closed the file. Without the
+/// mount option `persistenthandles`, it abandons these cached handles at a reconnect, and does not tell the
+/// server.
 #[test(EverySamba, Ext4, Linux("old"))]
 fn files_that_were_saved_before_a_death_can_be_renamed_and_opened_and_none_counts_as_lost() {
     in_network(async {

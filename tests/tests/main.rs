@@ -1,5 +1,5 @@
-//! The acceptance tests: real clusters, whose nodes are processes. They are one program, which is linked
-//! once.
+//! The acceptance tests. They run real clusters, in which each node is a set of processes. All these tests
+//! are built into one program, so that the linker runs only once.
 //!
 //! The arguments of `#[test]` say what a test needs: see [`runner::Need`].
 

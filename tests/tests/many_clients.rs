@@ -1,5 +1,5 @@
-//! All clients of a dead node reclaim their files at the next one, and no other node loses its service lease.
-//! `cargo run --release --bin chaos -- --clients 1000` measures the same.
+//! Checks that all clients of a dead node reclaim their files at the next node, and that no other node loses
+//! its service lease. `cargo run --release --bin chaos -- --clients 1000` runs the same measurement.
 
 use std::process::Command;
 

@@ -1,12 +1,13 @@
-//! Work that grows with the number of opens must not cost an SMB server its service lease. `cargo run
-//! --release --bin chaos -- --opens-by-grpc 1000000` is the long version.
+//! Some of a sidecar's work takes longer the more opens there are. Such work must not make an SMB server lose
+//! its service lease. `cargo run --release --bin chaos -- --opens-by-grpc 1000000` is the long version of
+//! this test.
 
 use harness::{
     cluster::ClusterOptions,
     many_opens::{ManyOpens, Step},
 };
 
-/// The number of opens in the control, at which every step is quick.
+/// The number of opens in the control run. With so few opens, every step is quick.
 const FEW: usize = 100;
 
 /// With this many opens, an unoptimised sidecar would need far longer than a lease if it handled them all at

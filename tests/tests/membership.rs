@@ -102,8 +102,8 @@ async fn one_node_and_then_all_nodes_get_other_addresses() {
         cluster.wait_for_members().await.unwrap();
     }
 
-    // Change only the spelling of the address. The change must be noticed although the node still answers at
-    // its old address.
+    // Write the node's address differently, by adding a leading zero to its port. The cluster must notice the
+    // change, although the node still answers at its old address.
     let spelling = listed[2][2].replace(':', ":0");
     let line = |address: &str| format!("address = {address:?}");
     replace_in(cluster.config_file(2), &line(&listed[2][2]), &line(&spelling));

@@ -1,4 +1,5 @@
-//! Service without a majority of the nodes: after clean shutdowns, and by an administrator's command.
+//! Tests how the cluster serves clients without a majority of its nodes. It may do so after the other nodes
+//! have shut down cleanly, or after an administrator has forced a quorum.
 
 use proto::pb::ops::v1::{Failover, FailoverStepKind};
 use tokio::time;
@@ -91,8 +92,9 @@ async fn plain_samba_serves_without_the_others_and_beside_them_when_they_return(
     open(&share, "file").await;
 }
 
-/// A self-fenced `smbd` is declared down only when the quorum returns, but the outage began earlier. In the
-/// control, a node dies while the cluster has a quorum.
+/// When the quorum is lost, `smbd` self-fences, but the cluster can declare it down only after the quorum has
+/// returned. The failover report must show that the outage began earlier, with the loss of the quorum. In the
+/// control, an `smbd` dies while the cluster has a quorum.
 #[test(Samba, Long)]
 async fn the_report_of_a_failover_includes_the_time_without_a_quorum() {
     const OUTAGE: Duration = Duration::from_secs(6);
@@ -176,7 +178,8 @@ async fn nodes_that_return_never_serve_beside_a_forced_node() {
     }
     cluster.smbd_mut(1).start().await.unwrap();
     assert_serves_nothing(&cluster, 1).await;
-    // Once the snapshot has arrived, commit one more entry, which the returning nodes must receive too.
+    // Wait until node 1 has received the snapshot from the forced node. Then commit one more entry, which the
+    // returning nodes must receive too.
     cluster.wait_until("the snapshot", 1, |status| status.leader == Some(node_id(0))).await.unwrap();
     let second = share.create(exclusive("second")).await.unwrap();
     let follows = |status: &StatusResponse| status.leader == Some(node_id(0)) && status.opens == 2;
@@ -194,8 +197,8 @@ async fn nodes_that_return_never_serve_beside_a_forced_node() {
     reclaim_at(&cluster, &client, 1, [&open, &second]).await;
 }
 
-/// The administrator mistakenly forces two nodes. The second forced node has lost its data, and is still
-/// recovering.
+/// The administrator mistakenly runs `holdfast quorum force` on two nodes, one after the other. The second of
+/// these nodes has lost its data directory, and is still recovering when it is forced.
 #[test(Samba, Long)]
 async fn of_two_forced_nodes_the_earlier_one_self_fences_when_they_meet() {
     let mut cluster = Cluster::start(separate().with_wires()).await.unwrap();

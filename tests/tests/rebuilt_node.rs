@@ -1,5 +1,5 @@
-//! A node loses its data directory. It is rebuilt from the others, as `docs/operating/install.md` advises,
-//! while they serve their clients.
+//! A node loses its data directory. It is rebuilt from the other nodes, as `docs/operating/install.md`
+//! advises. The other nodes keep serving their clients during the rebuild.
 
 use crate::prelude::*;
 

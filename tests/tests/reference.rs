@@ -146,7 +146,8 @@ fn the_page_of_settings_matches_the_sample_configuration() {
     assert_current("settings.md", &text);
 }
 
-/// Returns the keys that the program accepts in a section. Its error for an unknown key lists them.
+/// Returns the keys that `holdfast` accepts in `section` of its configuration file. To find them, the
+/// function passes an unknown key, because the resulting error message lists all valid keys.
 fn accepted_keys(section: &str) -> Vec<String> {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("holdfast.toml");

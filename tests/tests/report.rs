@@ -1,4 +1,5 @@
-//! `holdfast report`: names and secrets are planted in a cluster, and searched for in the archive.
+//! Tests that `holdfast report` leaks no names or secrets. The test plants both in a cluster, and then
+//! searches the report's archive for them.
 
 use std::io::Read;
 

@@ -8,8 +8,8 @@ use tokio::time;
 
 use crate::prelude::*;
 
-/// The length of several service leases. A server that is still attached after this time must have had its
-/// lease extended.
+/// A duration that spans several service leases. If a server is still attached after this time, its lease
+/// must have been extended.
 const SEVERAL_LEASES: Duration = Duration::from_secs(3);
 
 /// A cluster, with a server beside each sidecar.

@@ -1,4 +1,5 @@
-//! Rules for code and documents that a machine can check. Each rule has a control: a text that breaks it.
+//! Automatic checks of the rules for code and documents. Each check has a control: a sample text that breaks
+//! the rule, and that the check must reject.
 
 #[macro_use]
 extern crate runner;
@@ -198,8 +199,9 @@ fn crates_depend_on_each_other_in_one_direction() {
     assert_eq!(wrong_layers("[dependencies]\nnode.workspace = true", &["proto"]), ["node"]);
 }
 
-/// Whether cargo would silently skip tests in this file: the folder's `main.rs` lacks the module, or the file
-/// has a doc test in a crate that sets `doctest = false`.
+/// Returns a complaint for each reason why cargo would silently skip tests in this file. One reason is that
+/// the folder's `main.rs` does not declare the file as a module. The other is that the file has a doc test,
+/// but its crate sets `doctest = false`.
 fn tests_that_never_run(path: &str, text: &str) -> Vec<String> {
     let read = |path: &Path| fs::read_to_string(root().join(path)).ok();
     let module = Path::new(path.strip_suffix("/mod.rs").unwrap_or(path));
@@ -240,8 +242,9 @@ fn linked_crates(kinds: &str) -> BTreeSet<String> {
     String::from_utf8_lossy(&output.stdout).lines().map(|line| line.replace(" (*)", "")).collect()
 }
 
-/// Dev-dependencies must not enable additional features of a crate, or the tests would have to rebuild it. If
-/// this test fails, enable the feature at the end of `[dependencies]` in `tests/Cargo.toml` too.
+/// Dev-dependencies must not enable additional features of a crate. Otherwise cargo would have to build that
+/// crate a second time for the tests. If this test fails, also enable the feature at the end of
+/// `[dependencies]` in `tests/Cargo.toml`.
 #[test]
 fn the_tests_reuse_the_build_of_the_demo() {
     let (of_demo, of_tests) = (linked_crates("normal"), linked_crates("normal,dev"));
@@ -357,7 +360,8 @@ fn links_of_documents_lead_somewhere() {
     assert_eq!(broken_links("new.md", text), ["#three", "no.md", "README.md#no"]);
 }
 
-/// The pages below `docs` that a table of contents does not list. mdBook would silently leave them out.
+/// Returns the pages below `docs` that are missing from `summary`, the table of contents. mdBook would
+/// silently leave these pages out.
 fn unlisted_pages(summary: &str) -> Vec<String> {
     let listed = Document::parse(summary).links;
     let paths = files(&["md"]).into_keys().chain(EXCEPTIONS.map(str::to_owned));
@@ -459,8 +463,9 @@ fn commands_of_documents_exist() {
     }
 }
 
-/// Returns the repository paths that `text` mentions as code, but that do not exist. A path may be relative
-/// to any directory above `path`, and a Rust file may be given by its name alone.
+/// Finds the repository paths that `text` mentions in code formatting, and returns those that do not exist.
+/// `path` is the file that contains `text`. A mentioned path may be relative to any directory above that
+/// file, and a Rust file may be mentioned by its name alone.
 fn missing_files(path: &str, text: &str, names: &BTreeSet<String>) -> Vec<String> {
     let text_path = root().join(path);
     let is_there = |code: &String| {
@@ -539,9 +544,9 @@ fn alerts_and_dashboards_fit_the_metrics_and_the_runbook() {
     assert_eq!(unknown.into_iter().collect::<Vec<_>>(), ["holdfast_a_b", "holdfast_b_sum"]);
 }
 
-/// Checks a patch file that plants a deliberate bug, and describes the problem if the file is outdated. Its
-/// first line says what the bug breaks, the second is the test command that must then fail, and the rest is
-/// the diff.
+/// Checks a patch file that plants a deliberate bug. Returns a description of the problem if the file is
+/// outdated. The first line of a patch file says what the bug breaks. The second line is a test command that
+/// must fail once the patch is applied. The rest is the diff.
 fn wrong_patch(patch: &str) -> Option<String> {
     let [_, command, ..] = patch.lines().collect::<Vec<_>>()[..] else {
         return Some("is empty".to_owned());
@@ -558,8 +563,8 @@ fn wrong_patch(patch: &str) -> Option<String> {
     (!git.status.success()).then(|| format!("does not fit the sources any more: {error}"))
 }
 
-/// Whether `row`, from the table of promises in `docs/internals/evidence.md`, names acceptance tests of which
-/// none runs in CI.
+/// `row` is a row of the table of promises in `docs/internals/evidence.md`. Returns true if the row names at
+/// least one file of acceptance tests, but no test in those files runs in CI.
 fn is_left_out_of_the_ci(row: &str, sources: &BTreeMap<String, String>) -> bool {
     let names = Document::parse(row).code;
     let is_named = |path: &str| names.iter().any(|name| format!("/{path}").ends_with(&format!("/{name}")));

@@ -11,8 +11,9 @@ use crate::prelude::*;
 /// A pause that is short enough to be harmless with the default timeout.
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// Waits until the leases from before a pause have ended. Returns true if the client's process is still alive
-/// and grants durable opens, and if no node was ever declared down.
+/// Call this after a pause. It waits until the service leases that were granted before the pause have
+/// expired. Returns true if the client's `smbd` process is still alive and grants durable opens, and no node
+/// was ever declared down.
 async fn is_undisturbed(cluster: &mut Cluster, share: &Tree, open: &Opened) -> bool {
     let node_down_after = Duration::from_millis(TimingConfig::default().node_down_after_ms);
     wait::let_pass("the rest of the timeout", node_down_after.saturating_sub(PAUSE)).await;
@@ -36,8 +37,8 @@ enum Paused {
     AllLinks,
 }
 
-/// Applies each pause to the client's node, and returns whether the cluster stays undisturbed. The flag of
-/// each pause says whether that node is the leader.
+/// Applies each of `pauses` to the client's node, and returns whether the cluster stays undisturbed. The
+/// `bool` in each entry says whether the client's node is made the leader before that pause.
 async fn survives(options: ClusterOptions, pauses: &[(Paused, bool)]) -> bool {
     let mut cluster = Cluster::start(options.with_wires()).await.unwrap();
     let (_, _session, share) = new_client(&cluster, 0).await;
@@ -74,8 +75,8 @@ async fn a_pause_of_two_seconds_self_fences_no_node_of_a_samba_cluster() {
     assert!(survives(all_active(), &pauses).await);
 }
 
-/// This test drops real packets, so the nodes have to reconnect. The relays with which other tests cut links
-/// only delay the data.
+/// This test really drops packets, so the nodes have to reconnect. Other tests cut a link with a relay
+/// between the nodes, and that relay only delays the data.
 #[test(Samba, Networks, Long, Alone)]
 fn a_network_that_fails_for_two_seconds_self_fences_no_node() {
     let options = separate();

@@ -7,8 +7,9 @@ use std::iter;
 use crate::data_safety::scene::{Mode, Scene};
 use crate::prelude::*;
 
-/// The time limit for a tree connect after a death. It is much longer than a client waits once the node is
-/// declared down, and shorter than the 15 s after which a tree connect is refused.
+/// The time limit for a tree connect after a node's death. Once the node is declared down, a client normally
+/// waits for much less than this. The limit is shorter than the 15 s after which Holdfast refuses a waiting
+/// tree connect.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(10);
 
 const TIME_MACHINE: &str = "time machine";
@@ -17,8 +18,8 @@ const TIME_MACHINE: &str = "time machine";
 struct Case {
     share: &'static str,
     options: &'static str,
-    /// The name of the folder that contains the client's file. It may be nested in further folders of the
-    /// same name.
+    /// The name of the folder that contains the client's file. The path to the file consists of `depth`
+    /// nested folders with this name.
     folder: &'static str,
     depth: usize,
     file: &'static str,

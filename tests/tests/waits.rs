@@ -1,4 +1,5 @@
-//! What a client waits for, and what an idle cluster does. `docs/internals/waits.md` explains each number.
+//! Counts the syncs and commits that a client has to wait for, and measures the activity of an idle cluster.
+//! `docs/internals/waits.md` explains each number.
 
 use harness::benchmark::{EverydayBenchmark, IdleDay, Workload};
 use node::cluster::config::Profile;
@@ -35,7 +36,9 @@ async fn everyday_work_waits_for_a_fixed_number_of_syncs_even_while_a_node_is_do
     }
 }
 
-/// Needs an idle machine. Under load, the announcement of a change expires, and its renewal adds a commit.
+/// This test needs an idle machine. `smbd` announces to the cluster that it is about to change a file, and
+/// the announcement is valid for a limited time. Under load it expires, and renewing it takes an extra
+/// commit.
 #[test(Samba, Long, Alone)]
 async fn everyday_work_waits_for_a_bounded_number_of_commits() {
     let benchmark = start(Duration::ZERO).await;

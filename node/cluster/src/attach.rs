@@ -1,8 +1,9 @@
-//! Attaches an SMB server without a shim to this sidecar, and streams its service lease to it.
+//! Lets an SMB server attach to this sidecar directly, without the shim that `smbd` uses. The sidecar then
+//! streams the renewals of the service lease to that server.
 //!
-//! Such a server must do what the shim does for `smbd`: self-fence when its lease expires, and consult the
-//! sidecar before it responds to a client. The cluster also rejects requests from an incarnation that is
-//! down.
+//! An attached server must itself do the two things that the shim does for `smbd`. It must self-fence when
+//! its service lease expires, and it must consult the sidecar before it responds to a client. In addition,
+//! the cluster rejects requests from an incarnation that is down.
 //!
 //! Only one server can be attached. It occupies the sidecar's only slot from its first call to the end of its
 //! incarnation:
@@ -16,9 +17,9 @@
 //! If the stream breaks, the server may still be serving until its lease expires, so it is not declared down
 //! before then. Meanwhile the server can reattach and continue.
 //!
-//! The server gets its lease from this stream, or from the shared page beside the unix socket
-//! (`Config::lease_page`). The liveness thread writes that page, so the
-//! lease is renewed there even while this process is busy or loading its state after a restart.
+//! The server can read its lease from the event stream, or from the shared memory page next to the unix
+//! socket (`Config::lease_page`). The liveness thread writes that page. The lease in the page is therefore
+//! renewed even while the rest of this process is busy, or is loading its state after a restart.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -84,7 +85,8 @@ struct Server {
 #[derive(Debug)]
 struct AttachedInstance {
     instance: Instance,
-    /// Receives the new stream when the server reattaches.
+    /// When the server reattaches, its new event stream is sent through this channel to the task that serves
+    /// it.
     streams: mpsc::Sender<Events>,
     /// The server's incarnation and proposer. This is `None` before the server has registered, and after its
     /// incarnation has ended.
@@ -197,7 +199,8 @@ impl AttachPoint {
         attached.filter(asks).cloned().ok_or_else(|| self.gone())
     }
 
-    /// The error for a server whose incarnation has ended, or for any caller during shutdown.
+    /// Returns the gRPC error for a server whose incarnation has ended. While this process is shutting down,
+    /// returns an error that tells any caller to attach again later.
     #[must_use]
     pub fn gone(&self) -> Status {
         if self.stop.is_cancelled() {
@@ -216,8 +219,8 @@ impl AttachPoint {
         &self.stop
     }
 
-    /// Waits `RETURN_TIMEOUT` for an SMB server that has outlived the previous sidecar. If the server has not
-    /// reattached by then, ends its lease.
+    /// Gives an SMB server `RETURN_TIMEOUT` to reattach after this sidecar has restarted. If the server has
+    /// not reattached by then, ends its service lease.
     pub async fn expect_back(&self, owner: Owner) {
         tokio::time::sleep(RETURN_TIMEOUT).await;
         if self.slot.lock().is_none() {
@@ -261,8 +264,8 @@ impl AttachPoint {
             bytes: Arc::new(Semaphore::new(BYTES_IN_FLIGHT_MAX)),
         });
         self.set_attached(Some(Arc::clone(&attached)));
-        // The incarnation may have been declared down during registration, before `fence` could find it in
-        // the slot, so check the state here.
+        // Check that the incarnation is still up. The cluster may have declared it down during registration.
+        // `self_fence` would have missed it then, because it was not in the slot yet.
         if !self.raft.read(|state| state.is_up(owner)) {
             ended.cancel();
         }
@@ -295,9 +298,9 @@ impl AttachPoint {
                     return registered;
                 }
                 Some(next) = server.streams.recv() => *events = next,
-                // Registration blocks for as long as there is no quorum, so give up if the server
-                // disconnects. Should the registration commit later, the new incarnation never requests a
-                // lease, and the leader declares it down.
+                // Give up if the server disconnects, because registration blocks for as long as there is no
+                // quorum. The registration may still commit later. In that case the new incarnation never
+                // requests a lease, so the leader declares it down.
                 () = events.closed() => return None,
                 () = self.stop.cancelled() => {
                     let _ = events.try_send(Err(self.gone()));
@@ -312,8 +315,8 @@ impl AttachPoint {
     async fn serve_streams(&self, server: &mut Server, attached: &Attached, mut events: Events) -> bool {
         let owner = attached.owner;
         self.lease.begin(owner);
-        // `told` is the latest time until which the server may believe that it has a lease. It starts one
-        // full lease from now, because the previous sidecar may just have renewed the lease.
+        // `told` is the latest lease expiry that the server may have been told. Its initial value is one full
+        // lease period from now, because the sidecar may have renewed the lease just before it restarted.
         let mut told = LeaseInstant::now() + self.raft.timeouts().now().self_fence_after();
         loop {
             let end = self.send_lease_events(server, attached, &events, &mut told).await;

@@ -1,9 +1,10 @@
 //! Authenticates the records that file servers act on.
 //!
-//! A node that only votes can put anything into the log, and as the leader also into a snapshot. So a file
-//! server adds a *tag* to each record: an HMAC-SHA-256 with a key that only file servers have. The tag stays
-//! with the record in the state, and is verified where a file server reads the record from the state.
-//! `State::apply` never checks a tag, because all nodes must have the same state.
+//! A node that only votes, and is not a file server, can still put anything into the log. As the leader, it
+//! can also put anything into a snapshot. So a file server adds a *tag* to each record. The tag is an
+//! HMAC-SHA-256, computed with a key that only file servers have. It is stored with the record in the
+//! replicated state, and a file server verifies it when it reads the record from there. `State::apply` never
+//! checks a tag, because all nodes must have the same state.
 //!
 //! A tag does not prove that a record is current: see `docs/operating/security.md`.
 
@@ -19,23 +20,26 @@ use statedb::{ClusterVersion, DeletePending, FileKey, OpenDescription, Request, 
 /// How long the status keeps reporting that a record was skipped because of an invalid tag.
 const REPORTED_FOR: Duration = Duration::from_secs(15 * 60);
 
-/// The purpose strings for the authentication tags of an open. Every open has an `OPEN` tag. An open that
-/// deletes its file also has a `DELETION` tag, which authenticates the pending deletion.
+/// The values of `purpose` for the authentication tags of an open. Every open has a tag with the purpose
+/// `OPEN`. An open that deletes its file has a second tag with the purpose `DELETION`, which authenticates
+/// the pending deletion.
 const OPEN: &str = "an open";
 const DELETION: &str = "a deletion";
 
 const TAG_LEN: usize = 32;
 
-/// Makes and verifies tags. The default has no key, and accepts every record.
+/// Computes and verifies authentication tags. `Authenticator::default()` has no key, and accepts every
+/// record.
 ///
-/// Each tag has a `purpose`, such as "an open". The purpose names the kind of record in the status, and
-/// prevents the tag from being reused for another kind of record. It is an input of the HMAC, so its text
-/// must never change.
+/// Each tag is computed for a `purpose`, which is a string that names the kind of record, such as "an open".
+/// The status output uses this string. The string is also an input of the HMAC, so a tag cannot be reused for
+/// another kind of record. Because it is an input, its text must never change.
 #[derive(Debug, Default)]
 pub struct Authenticator {
     key: RwLock<Option<hmac::Key>>,
     is_required: AtomicBool,
-    /// For each purpose, when this node last skipped a record because of an invalid tag.
+    /// For each purpose (kind of record), the last time that this node skipped such a record because its tag
+    /// was invalid.
     skipped_at: Mutex<BTreeMap<&'static str, Instant>>,
 }
 
@@ -112,8 +116,9 @@ impl Authenticator {
         }
     }
 
-    /// Verifies the tag of an open from the replicated state. If the tag is rejected, the open is returned
-    /// without its image, so it cannot be placed, reclaimed, rehearsed or updated.
+    /// Verifies the tag of `open`, which comes from the replicated state, and returns `open`. If the tag is
+    /// rejected, `image` is cleared first. Without its image, the open cannot be placed in Samba's databases,
+    /// reclaimed, used in a takeover rehearsal, or updated.
     #[must_use]
     pub fn verified(&self, open: OpenDescription) -> OpenDescription {
         let tag = open.tag.get(..TAG_LEN).unwrap_or_default();
@@ -124,8 +129,8 @@ impl Authenticator {
         }
     }
 
-    /// Whether this node may carry out a pending deletion. The tag proves that a file server has reported an
-    /// open that deletes this file.
+    /// Whether this node may carry out the deletion `pending`, according to its authentication tag. A valid
+    /// tag proves that a file server has reported an open handle that deletes `file`.
     pub fn accepts_deletion(&self, file: FileKey, pending: &DeletePending) -> bool {
         let DeletePending { share, path, image, tag, .. } = pending;
         self.accepts(DELETION, &file_bytes(share, path, file, image), tag.get(TAG_LEN..).unwrap_or_default())

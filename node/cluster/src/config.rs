@@ -8,7 +8,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use statedb::{Limits, Millis};
 use support::config::{is_host, is_host_and_port};
 
-/// The largest valid value of a limit, and the reason that an error message gives for it.
+/// The largest valid value of a limit. If the value is exceeded, the error message gives `why` as the reason.
 struct Bound {
     max: u64,
     why: &'static str,
@@ -21,11 +21,13 @@ struct BoundedLimit {
     bound: Bound,
 }
 
-/// The largest valid value of `state_bytes_max` and `user_bytes_max`. Each open counts as at least 1 KiB, so
-/// this budget keeps a snapshot below its limit of 16 million records.
+/// The largest valid value of `state_bytes_max` and `user_bytes_max`. Each open is charged at least 1 KiB
+/// against these budgets. With at most 12 GiB, a snapshot therefore stays below its limit of 16 million
+/// records.
 const BYTES_MAX_MAX: Bound = Bound { max: 12 << 30, why: "no node has the memory for more" };
 
-/// The upper limit of `locks_max`. That many locks take up to 0.9 MB of a log entry, whose limit is 1 MiB.
+/// The largest valid value of `locks_max`. That many locks take up to 0.9 MB in a log entry, and a log entry
+/// is limited to 1 MiB.
 const LOCKS_MAX_MAX: Bound = Bound { max: 32_768, why: "more would not fit into a message between nodes" };
 
 /// The largest `node_down_after_ms`. No service lease is longer.
@@ -52,7 +54,7 @@ pub struct Peer {
     pub address: String,
 }
 
-/// A named value of the cluster's timeout, `node_down_after_ms`.
+/// A named preset for the cluster's timeout, `node_down_after_ms`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum Profile {
     /// Sets a timeout of 3 s. A node can pause for 2 s without triggering the self-fence.
@@ -98,7 +100,8 @@ pub struct TimingConfig {
     pub node_down_after_ms: u64,
 }
 
-/// Defines the fields of [`Limits`] that are settings. Each has an upper limit, with the reason for it.
+/// Defines `LimitsConfig`, which has the configurable fields of [`Limits`]. Each field is declared with a
+/// `Bound`: its largest valid value, and the reason for that maximum.
 macro_rules! settable_limits {
     ($($(#[$doc:meta])+ $name:ident <= $max:expr,)+) => {
         /// Limits of the replicated state. See [`Limits`]. These are the initial limits of a new cluster.
@@ -266,24 +269,24 @@ impl WrittenTiming {
     /// result may be invalid.
     fn completed(self) -> TimingConfig {
         let mut following = TimingConfig::following(self.or(TimingConfig::default()).node_down_after_ms);
-        // The service lease plus the clock skew must fit within the timeout. If the administrator has set a
-        // larger skew, shorten the lease by the same amount.
+        // The length of the service lease plus the clock skew must not exceed `node_down_after_ms`. If the
+        // administrator has set a larger skew than the derived one, shorten the lease by the difference.
         following.self_fence_after_ms = (following.self_fence_after_ms + following.clock_skew_max_ms)
             .saturating_sub(self.or(following).clock_skew_max_ms);
         self.or(following)
     }
 
-    /// Applies the values that are set in `self` on top of `before`. If `self` sets `node_down_after_ms`, the
-    /// values that it omits are derived from that timeout. Otherwise they are taken from `before`. The result
-    /// may be invalid.
+    /// Returns the timing that results when the change `self` is applied to `before`. Values that are set in
+    /// `self` are used as they are. If `self` sets `node_down_after_ms`, the remaining values are derived
+    /// from that timeout. Otherwise the remaining values are taken from `before`. The result may be invalid.
     pub(crate) fn change(self, before: TimingConfig) -> TimingConfig {
         self.node_down_after_ms.map_or_else(|| self.or(before), |_| self.completed())
     }
 }
 
-/// Completes the values of a configuration file by deriving the missing ones from the timeout. Release 0.1.0
-/// took missing values from [`Profile::Fast`] instead, so a file that is valid only with those defaults still
-/// gets them. The result may be invalid.
+/// Fills in the values that a configuration file omits, by deriving them from `node_down_after_ms`. Release
+/// 0.1.0 took the omitted values from [`Profile::Fast`] instead. That old rule is still used if it gives a
+/// valid timing and the new rule does not. The result may be invalid.
 impl From<WrittenTiming> for TimingConfig {
     fn from(written: WrittenTiming) -> Self {
         let completed = written.completed();

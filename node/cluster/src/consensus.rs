@@ -32,7 +32,7 @@ pub trait Consensus: Debug + Send + Sync {
     fn timeouts(&self) -> &CurrentTimeouts;
     /// Whether this node is the leader, as far as it knows.
     fn is_leader(&self) -> bool;
-    /// Whether a quorum follows this node or its leader.
+    /// Whether a quorum of nodes currently follows this node (if it is the leader) or this node's leader.
     fn has_quorum(&self) -> bool;
     /// Whether this node or one of its reachable peers receives heartbeats from the sidecar of `node`.
     fn is_reachable(&self, node: NodeId) -> bool;
@@ -55,8 +55,9 @@ pub trait Consensus: Debug + Send + Sync {
     ) -> BoxFuture<'a, Answer>;
     /// Waits until a quorum has synced the entry at `index`. Returns false if this node is shutting down.
     fn synced_through(&self, index: u64) -> BoxFuture<'_, bool>;
-    /// Waits until a quorum has synced every entry up to `decided` that revokes caching of `file`. If `file`
-    /// is `None`, the revocations of all files count. Returns false if this node is shutting down.
+    /// Waits until a quorum has synced those log entries that revoke a client's caching of `file`. Only
+    /// entries up to `decided` are considered. If `file` is `None`, waits for the revocations of all files.
+    /// Returns false if this node is shutting down.
     fn revocations_synced(&self, decided: LogId, file: Option<FileKey>) -> BoxFuture<'_, bool>;
     /// Records how long a request of the SMB service has taken.
     fn note_commit(&self, took: Duration);

@@ -1,12 +1,12 @@
 //! The newest events of the cluster, kept in memory for the listeners of this node.
 //!
-//! Every replica gives the same events the same numbers (see [`statedb::Event`]). So a listener can continue
-//! at another node without missing or repeating an event. If events that it has not read were dropped, it
-//! gets [`Missed`].
+//! An event has the same sequence number on every replica (see [`statedb::Event`]). So a listener can
+//! continue at another node without missing or repeating an event. If the node drops events before the
+//! listener has read them, the listener gets the error [`Missed`].
 //!
 //! # What must stay true
 //!
-//! - `first ≤ number of each kept event < next`, without gaps.
+//! - The retained events are numbered without gaps, from `first` up to but not including `next`.
 //! - An event is added only after its log entry is applied, so a listener finds its effects in the state.
 //! - A slow listener delays nothing else: events that it does not read in time are dropped.
 
@@ -28,8 +28,8 @@ const EVENTS_MAX: usize = 65_536;
 /// to delete, whose path can take up to 64 KiB.
 const EVENT_BYTES_MAX: usize = 32 * 1024 * 1024;
 
-/// Events are dropped at this age, so that a burst does not take memory forever. A listener that falls
-/// further behind must read the state again.
+/// The age at which an event is dropped, so that a burst of events does not occupy memory forever. A listener
+/// that lags by more than this misses events, and must read the replicated state again.
 const AGE_MAX: Millis = Millis(10 * 60 * 1000);
 
 /// This many of the newest events are kept regardless of their age, so that operators can inspect them.
@@ -103,8 +103,8 @@ impl EventRing {
     ///
     /// # Panics
     ///
-    /// If the numbers of the events have a gap. A replica that numbers events differently from its peers must
-    /// not report them.
+    /// Panics if there is a gap in the sequence numbers of the events. This replica would then number its
+    /// events differently from its peers, so it must not report them.
     pub fn push(&self, events: Vec<Event>, unix_origin_ms: u64, are_new: bool) {
         if events.is_empty() {
             return;
@@ -133,8 +133,9 @@ impl EventRing {
         self.next.send_replace(next);
     }
 
-    /// Subscribes to the events from number `position` on. That event may not exist here yet, because this
-    /// node may lag behind the node from which the listener got the number.
+    /// Subscribes to the events, starting with the one whose sequence number is `position`. That event may
+    /// not exist on this node yet: the listener may have got `position` from another node that is further
+    /// ahead.
     #[must_use]
     pub fn subscribe(self: &Arc<Self>, position: u64) -> Subscription {
         Subscription { ring: Arc::clone(self), next: self.next.subscribe(), position }
@@ -157,8 +158,8 @@ impl EventRing {
         );
     }
 
-    /// The kept events for which `is_wanted` returns true, in order. Blocks the thread that applies entries
-    /// for less than a millisecond.
+    /// Returns the retained events for which `is_wanted` returns true, in order. The search holds the ring's
+    /// lock, so it blocks the thread that applies log entries, but for less than a millisecond.
     pub fn find(&self, is_wanted: impl Fn(&Event) -> bool) -> Vec<Arc<DatedEvent>> {
         self.kept.lock().events.iter().filter(|dated| is_wanted(&dated.event)).cloned().collect()
     }
@@ -247,7 +248,8 @@ impl Subscription {
     ///
     /// # Errors
     ///
-    /// Fails if events that this listener has not read were dropped. Its position does not change.
+    /// Fails if the ring has dropped events before this listener could read them. The listener's position
+    /// then stays unchanged.
     pub async fn read(&mut self) -> Result<Vec<Arc<DatedEvent>>, Missed> {
         let position = self.position;
         // This cannot fail: the sender lives in `self.ring`.

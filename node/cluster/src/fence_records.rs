@@ -1,5 +1,6 @@
-//! Authenticates the records that identify the target of a storage fence. Each tag covers the id of the node.
-//! Otherwise an attacker could assign a live node's record to a dead node, and have the live node fenced.
+//! Authenticates the records that identify the target of a storage fence. The authentication tag of each
+//! record also covers the id of the node that the record describes. Otherwise an attacker could present a
+//! live node's record as that of a dead node. Fencing the dead node would then fence the live one.
 
 use statedb::{FencedMachine, NodeId, StorageSession};
 
@@ -21,9 +22,10 @@ pub trait FenceRecord: Sized {
         authenticator.tag(Self::PURPOSE, &self.covered(node))
     }
 
-    /// Whether this node may act on a record about `node`. A rejection is not reported here, because it can
-    /// be harmless: `node` may have written the record before it received the key, and will then replace it.
-    /// The caller decides whether to report the rejection.
+    /// Whether this node may act on this record, which describes `node`. This method does not report a
+    /// rejection, and leaves that decision to the caller. A rejection can be harmless: `node` may have
+    /// written the record before it received the authentication key, in which case `node` will replace the
+    /// record.
     fn is_accepted(&self, node: NodeId, authenticator: &Authenticator) -> bool {
         !authenticator.is_required()
             || authenticator.is_authentic(Self::PURPOSE, &self.covered(node), self.tag())

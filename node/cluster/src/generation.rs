@@ -1,14 +1,15 @@
 //! Generations of a cluster: how a node serves without a quorum, and how the others learn of it.
 //!
-//! A node that an administrator forces to serve alone may have missed committed entries, such as those that
-//! break a lease, mark an open as dirty, or close it. So it cannot trust any of its opens. It discards its
-//! state, and begins a new *generation*: a new log, with this node as the only voter. Terms and logs of
-//! different generations cannot be compared, so their nodes refuse each other's messages. A node that meets a
-//! later generation self-fences its SMB service, discards its state, and is rebuilt like a node with a new
-//! disk.
+//! An administrator can force a node to serve alone. That node may have missed committed entries, for example
+//! entries that break a lease, mark an open as dirty, or close an open. So it cannot trust any of its opens.
+//! It discards its state and begins a new *generation*, which is a new log with this node as the only voter.
+//! Raft terms and logs of different generations cannot be compared, so nodes in different generations refuse
+//! each other's messages. When a node learns of a later generation, it self-fences its SMB service and
+//! discards its state. It is then rebuilt like a node with a new disk.
 //!
-//! Both the forced node and the nodes that follow it discard their state when the sidecar next starts, so
-//! that none of the old state stays in memory.
+//! A node discards its state at the next start of its sidecar, so that none of the old state stays in memory.
+//! This applies both to the node that was forced to serve alone and to the nodes that follow it into the new
+//! generation.
 
 use std::fs::{self, File};
 use std::io;
@@ -27,9 +28,9 @@ pub(crate) const FILE: &str = "generation";
 /// are kept, because they list the nodes and record what hooks have done.
 const OF_A_GENERATION: [&str; 6] = ["log", "applied", "applied.next", "vote", "election", "differs"];
 
-/// Identifies a generation of the cluster. When nodes of two generations meet, the greater generation wins.
-/// This is the one that was forced later, unless a clock was wrong. The default value is the first
-/// generation.
+/// Identifies a generation of the cluster. If two nodes are in different generations, the generation that
+/// compares greater wins. Unless a clock was wrong, that is the generation that began later. The default
+/// value is the first generation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
 pub(crate) struct Generation {
     /// When the generation began, in ms since 1970.
@@ -39,7 +40,8 @@ pub(crate) struct Generation {
 }
 
 impl Generation {
-    /// The generation that `node` begins now. It is greater than `self`, even if the clock has gone back.
+    /// Returns a new generation, begun by `node` at the time `unix_ms`. The result compares greater than
+    /// `self`, even if the clock has gone back.
     pub(crate) fn next(self, node: u64, unix_ms: u64) -> Self {
         Self { forced_at_ms: unix_ms.max(self.forced_at_ms.saturating_add(1)), forced_node: node }
     }

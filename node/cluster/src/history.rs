@@ -1,12 +1,14 @@
 //! The replicated history: failovers, lost opens, and the activity of the last hour.
 //!
-//! Like the state, the history is a pure function of the log. It is stored in the same batch as the state,
-//! and is part of every snapshot. So it survives restarts, and is the same on all nodes. Unlike the state, it
-//! affects no decision. So the state digest omits it: a difference must never stop a node.
+//! Like the replicated state, the history is a pure function of the log. It is written to disk in the same
+//! batch as the state, and is part of every snapshot. So it survives restarts, and is the same on all nodes.
+//! Unlike the state, the history affects no decision, so a difference between the histories of two nodes must
+//! never stop a node. For that reason the state digest does not cover the history.
 //!
-//! The size of the history is bounded. Names are truncated so that an open takes less than 1 KiB. The maximum
-//! of 128 failovers with 256 opens each, plus 4096 lost opens, therefore takes less than 36 MiB. In addition,
-//! two numbers are stored for each open that waits for its client.
+//! The size of the history is bounded. Names are truncated, so that the record of one open takes less than 1
+//! KiB. The history keeps at most 128 failovers with 256 opens each, plus 4096 lost opens, so these records
+//! take less than 36 MiB. In addition, it stores two numbers for each open that is waiting to be reclaimed by
+//! its client.
 
 mod failover;
 mod rows;
@@ -36,9 +38,9 @@ const FAILOVERS_MAX: usize = 128;
 /// not count towards this limit.
 const LOST_MAX: usize = 4096;
 
-/// The number of rows over which the opens that wait to be reclaimed are spread, by id. Rows are copied on
-/// write, so having many keeps each copy to a few KiB even with a million opens. The number is prime, so that
-/// evenly spaced ids do not end up in the same rows.
+/// The number of rows in the `waiting` table, which lists the opens that wait to be reclaimed. An open's row
+/// is its id modulo this number. Rows are copied on write. With this many rows, each copy is only a few KiB
+/// even with a million opens. The number is prime, so that evenly spaced ids do not end up in the same rows.
 const WAITING_ROWS: u64 = 4093;
 
 /// The period that one activity sample covers.
@@ -47,13 +49,13 @@ pub const SAMPLE_MS: u64 = 30_000;
 /// How many samples are retained. Together they cover one hour.
 const SAMPLES: u64 = 120;
 
-/// The threshold for detecting that cluster time has stood still. Between two log entries, the wall clock
-/// must advance at least this many milliseconds more than cluster time. A smaller difference may just be
-/// clock skew between two leaders.
+/// The threshold for detecting that cluster time has stood still. A standstill is detected if, between two
+/// log entries, the wall clock has advanced by at least this many milliseconds more than cluster time has. A
+/// smaller difference may just be clock skew between two leaders.
 const STANDSTILL_MIN_MS: u64 = 500;
 
-/// If cluster time stops again less than this many milliseconds after it has resumed, both pauses count as
-/// one outage. An outage can be split up like this because a leader without a quorum may go on appending
+/// Two standstills of cluster time count as one outage if they are less than this many milliseconds apart.
+/// One outage can appear as several standstills, because a leader without a quorum may go on appending
 /// entries.
 const OUTAGE_GAP_MAX_MS: u64 = 3000;
 
@@ -91,7 +93,8 @@ pub(crate) struct Input<'a> {
 pub enum FailoverProgress {
     /// A failover has begun.
     Began(Cause),
-    /// An open was reclaimed or closed. The number is an index into the command's transitions.
+    /// An open was reclaimed or closed. The `usize` is the index of the corresponding transition in
+    /// `Input::transitions`.
     Resolved(usize, OpenResult),
     /// A client has tried to reclaim an open that was closed during a failover.
     Lost,
@@ -127,7 +130,8 @@ impl ReplicatedHistory {
         self.waiting.get(open.0 % WAITING_ROWS)?.failovers.get(&open.0).copied()
     }
 
-    /// Returns the most recent record of the cluster closing `open`, if the history still has such a record.
+    /// Returns the most recent history record which says that the cluster closed `open`, or `None` if no such
+    /// record is retained.
     #[must_use]
     pub fn loss_of(&self, open: DurableFileId) -> Option<&FailoverOpen> {
         let in_failovers = self.failovers.values().rev().flat_map(|failover| &failover.opens);
@@ -204,8 +208,9 @@ impl ReplicatedHistory {
         let mut progress = Vec::new();
         self.note_time(input.unix_ms, state.now().0);
         self.position.clients_wait = state.clients_wait();
-        // When a drained node leaves Samba's clustered databases, its `smbd` is expected to exit. Do not
-        // record the resulting `NodeDown` as another failover.
+        // Do not record this `NodeDown` as another failover if it is the planned result of a drain. When a
+        // drained node leaves Samba's clustered databases, its `smbd` is expected to exit, and that exit
+        // causes a `NodeDown`.
         let is_planned = matches!(input.command, Command::NodeDown { node, silence: None, .. } if state.is_drained_from_databases(*node));
         let lost_clients = input.lost_clients.filter(|_| !is_planned);
         if let Some(died) = lost_clients {
@@ -273,9 +278,9 @@ impl ReplicatedHistory {
         let counted = now_ms.saturating_sub(position.now_ms);
         position.unix_ms = unix_ms;
         position.now_ms = now_ms;
-        // While `clients_wait` is set, cluster time stands still even though the nodes keep committing their
-        // periodic test entries (canaries). Use the higher threshold in that case, so that the normal
-        // interval between these entries is not mistaken for an outage.
+        // Use the higher threshold while `clients_wait` is set. The leader then stops cluster time on
+        // purpose, although the nodes keep committing their periodic test entries (canaries). With the lower
+        // threshold, the normal interval between two of these entries would be mistaken for an outage.
         let shortest = if position.clients_wait { OUTAGE_MIN_MS } else { STANDSTILL_MIN_MS };
         if before_ms == 0 || unix_ms.saturating_sub(before_ms).saturating_sub(counted) < shortest {
             return;
@@ -297,8 +302,8 @@ impl ReplicatedHistory {
         }
     }
 
-    /// Records when the cluster loses its last SMB service, and when a service returns. `began` is the id of
-    /// the failover that the current command has begun, if any.
+    /// Adds a step to a failover when the cluster loses its last SMB service, and another step when it has a
+    /// service again. If the current command has started a failover, `began` is the id of that failover.
     fn note_service(&mut self, began: Option<u64>, has_service: bool) {
         let since = &mut self.position.without_service_since;
         let (id, kind) = match (has_service, *since, began) {
@@ -339,8 +344,9 @@ impl ReplicatedHistory {
         *self.failovers.entry(id) = failover;
 
         while self.failovers.keys().len() > FAILOVERS_MAX {
-            // Failovers without opens are evicted first once they fill half of the list. Otherwise an `smbd`
-            // in a restart loop would displace the failovers that have affected clients.
+            // Evict the oldest failover that affected no opens, if such failovers fill more than half of the
+            // list. Otherwise evict the oldest failover of all. Without this preference, an `smbd` in a
+            // restart loop would displace the failovers that have affected clients.
             let without_opens = self.failovers.values().rev().filter(|failover| opens_of(failover) == 0);
             let oldest = without_opens.skip(FAILOVERS_MAX / 2).last().or(self.failovers.values().next());
             let Some(id) = oldest.map(|oldest| oldest.id) else { break };
@@ -348,9 +354,10 @@ impl ReplicatedHistory {
         }
     }
 
-    /// Records an open's state transition in the failover that affects the open. Returns the failover's id
-    /// and the outcome for the open, or `None` if there is no such failover or the open is still waiting for
-    /// its client. If a drained SMB service has disconnected the open, `drained` is that service.
+    /// Records `transition`, a state change of one open, in the failover that affects this open. Returns the
+    /// id of that failover and the outcome for the open. Returns `None` if no failover affects the open, or
+    /// if the open is still waiting for its client. `drained` is set if a drained SMB service has
+    /// disconnected the open, and identifies that service.
     fn note_in_failover(
         &mut self,
         transition: &Transition,
@@ -369,9 +376,9 @@ impl ReplicatedHistory {
             TransitionKind::ClaimedAhead => return None,
             TransitionKind::Reclaimed { .. } | TransitionKind::Closed { .. } => None,
         };
-        // Remove the open from the failover in which it has been waiting, which need not be the one that gets
-        // this transition. If a drained node dies before the open is reclaimed, the open moves from the
-        // drain's failover to the failover for the node's death.
+        // Remove the open from the failover in which it has been waiting. This transition may be recorded in
+        // a different failover. That happens if a drained node dies before the open is reclaimed: the open
+        // then moves from the failover for the drain to the failover for the node's death.
         let waited_in = self.end_wait(transition.open);
         let id = match from {
             Some(_) => self.failovers.values().rev().find(|failover| failover.died == from)?.id,
@@ -446,7 +453,8 @@ impl ReplicatedHistory {
         note_step(failover, kind, self.position.unix_ms, Some(*node), opens);
     }
 
-    /// Adds a step to the failover of `node` if the entry at `index` has advanced the node's storage fence.
+    /// If the log entry at `index` has changed the progress of the storage fence against `node`, records that
+    /// change as a step in the node's failover.
     fn note_storage(&mut self, node: NodeId, index: u64, state: &State) {
         use StepKind::{FenceBegun, FenceFailed, StorageFenced, StorageReleased};
 
@@ -461,8 +469,9 @@ impl ReplicatedHistory {
         let died = Some(Owner { node, incarnation: client.incarnation }.into());
         let id =
             self.failovers.values().rev().find(|failover| failover.died == died).map(|failover| failover.id);
-        // Record the step only if the failover has no result of the fence yet. Any later change of the
-        // storage state is about the node regaining access, which is not part of the failover.
+        // Record the step only if the failover has no `StorageFenced` or `FenceFailed` step yet. After either
+        // result, any further change of the storage state is part of the node regaining access, which does
+        // not belong to the failover.
         if let Some(failover) = id.and_then(|id| self.failovers.get_mut(id))
             && !failover.steps.iter().any(|step| matches!(step.kind(), StorageFenced | FenceFailed))
         {

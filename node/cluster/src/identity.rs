@@ -131,9 +131,10 @@ impl Identity {
         let theirs = Generation::from(generation);
         let own = self.generation;
         let members = self.members.now();
-        // Check the generation before the membership. A node that was forced to serve alone does not know the
-        // nodes that joined while it was down, but must still tell them about its new generation. Skip the
-        // check for a removed sender, which must not be able to make this node discard its state.
+        // Check the generation before checking that the sender is a member. If this node was forced to serve
+        // alone, it does not know the nodes that joined while it was down, but it must still tell them about
+        // its new generation. Skip the generation check if the sender has been removed from the cluster,
+        // because a removed node must not be able to make this node discard its state.
         if theirs != own && !members.is_removed(from) {
             return Err(RefusedSender::OtherGeneration { theirs, own });
         }

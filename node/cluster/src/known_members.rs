@@ -1,4 +1,5 @@
-//! The newest committed membership that this node knows. Every part of the sidecar reads the nodes here.
+//! Holds the newest committed membership that this node knows. Every part of the sidecar gets the list of the
+//! cluster's nodes from this module.
 //!
 //! The membership usually comes from this node's log. It can also come from a peer, because a node that was
 //! down must learn who its peers are before it can receive entries from them. A copy in the data directory
@@ -55,8 +56,8 @@ impl KnownMembers {
         self.newest.subscribe()
     }
 
-    /// Adopts a committed membership if it is newer than the known one. A membership from before this node
-    /// was added is ignored.
+    /// Adopts `members`, a committed membership, if it is newer than the one that this node knows. Ignores a
+    /// membership that dates from before this node was added to the cluster.
     pub(crate) fn adopt(&self, mut members: Members) {
         members.update(&self.own);
         self.change(|known| {
@@ -104,9 +105,9 @@ impl KnownMembers {
     }
 }
 
-/// If a node in `members` has an invalid name or address, replaces both with the values from `known`. This
-/// keeps invalid text out of file names, metrics and printed commands. Validating during decoding instead
-/// would let one invalid name make the whole log unreadable.
+/// Checks the name and the address of each node in `members`. If either is invalid, replaces both with that
+/// node's values from `known`. This keeps invalid text out of file names, metrics and printed commands. The
+/// check is not done during decoding, because one invalid name would then make the whole log unreadable.
 fn skip_invalid_entries(members: &mut Members, known: &Members) {
     for (id, member) in &mut members.nodes {
         let entry = Peer { id: *id, name: member.name.clone(), address: member.address.clone() };

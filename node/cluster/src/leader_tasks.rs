@@ -1,9 +1,10 @@
-//! The leader's tasks: it declares nodes down, orphans their opens, expires opens, and requests state
-//! digests. It transfers its leadership if it is drained, or if another node makes most of the requests.
+//! The leader's background tasks. The leader declares nodes down, turns the opens of those nodes into
+//! orphans, closes expired opens, and requests state digests. It transfers its leadership if its own node is
+//! drained, or if another node makes most of the requests.
 //!
-//! One log entry handles a bounded number of opens, because all requests wait while it is applied. Other
-//! requests are applied between these entries. If the leader dies, the next one continues: the state shows
-//! what is left to do.
+//! The work on opens is split into log entries that each handle a bounded number of opens, because all
+//! requests have to wait while an entry is applied. Other requests are applied between these entries. If the
+//! leader dies, the next leader continues the work, because the replicated state shows what is left to do.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,20 +36,21 @@ const CHECKS_PER_HEARTBEAT: u32 = 2;
 /// it is the busiest in two consecutive windows, so a short burst has no effect.
 const LOAD_WINDOW: Duration = Duration::from_secs(10);
 
-/// The leadership moves to the busiest node only if at least this many entries were applied in a window.
-/// Under a lighter load a transfer does not pay: it pauses commits for one leader lease (0.6 s by default),
-/// and saves only about 0.2 ms of forwarding per request.
+/// The minimum number of entries that must be applied in one `LOAD_WINDOW` before the leadership moves to the
+/// busiest node. Under a lighter load, a transfer is not worth its cost: it pauses commits for one leader
+/// lease (0.6 s by default), and saves only about 0.2 ms of forwarding per request.
 const LOAD_MIN: u64 = 1000;
 
-/// The leader's background task, which commits the log entries that expire opens, orphan the opens of dead
-/// nodes, and request state digests.
+/// A background task of the leader. It commits the log entries that close expired opens, turn the opens of
+/// dead nodes into orphans, and request state digests.
 pub struct DueWork {
     applied: Arc<AppliedState>,
     leadership: Arc<Leadership>,
     proposals: Arc<Proposals>,
 }
 
-/// When the leader has to commit its next entry.
+/// The leader's next piece of work: a command to commit now, the time until a command becomes due, or
+/// `NotLeading`.
 enum Due {
     Now(Command),
     In(Duration),
@@ -67,7 +69,8 @@ impl DueWork {
         }
     }
 
-    /// Orphans and expires opens, and requests digests. Never returns.
+    /// While this node is the leader, turns the opens of dead nodes into orphans, closes expired opens, and
+    /// requests state digests. Never returns.
     pub async fn run(self) {
         loop {
             self.leadership.until_elected().await;
@@ -198,9 +201,9 @@ impl LeaderPlacement {
         }
     }
 
-    /// Measures the load for one window, and returns the node that made most requests. Returns `None` while a
-    /// peer is unhealthy or opens wait to be reclaimed, because an election would then be an unnecessary
-    /// risk.
+    /// Measures the load for one `LOAD_WINDOW`, and returns the node that made most of the requests. Returns
+    /// `None` if a peer is unhealthy, or if any opens are waiting to be reclaimed. Moving the leadership to
+    /// the busiest node needs an election, which would be an unnecessary risk at such a time.
     async fn busiest_in_next_window(&self) -> Option<NodeId> {
         let calm_term = || {
             let is_healthy = |peer: &PeerStatus| peer.is_reachable && !peer.is_stalled && !peer.is_recovering;
@@ -219,7 +222,8 @@ impl LeaderPlacement {
     }
 }
 
-/// Counters of the applied entries, and of the requests of each SMB service that is up.
+/// A sample of the load counters. `entries` counts the applied log entries. `requests` counts the requests of
+/// each SMB service that is up.
 struct Load {
     entries: u64,
     requests: BTreeMap<Owner, u64>,
@@ -234,8 +238,8 @@ impl Load {
         Self { entries: state.applied().map_or(0, |applied| applied.index), requests: requests.collect() }
     }
 
-    /// Returns the node whose requests account for more than two thirds of the entries since `before`.
-    /// Returns `None` if there were fewer than [`LOAD_MIN`] entries.
+    /// Returns the node whose requests make up more than two thirds of the entries applied since the sample
+    /// `before` was taken. Returns `None` if fewer than [`LOAD_MIN`] entries were applied in that time.
     fn busiest_since(&self, before: &Self) -> Option<NodeId> {
         let entries = self.entries.saturating_sub(before.entries);
         let mut busy = self.requests.iter().filter(|(owner, now)| {
@@ -304,8 +308,9 @@ impl DownDeclarations {
         let silence = self.silence(leading, node);
         warn!(node_id = %node, %incarnation, silent_for = %silence.lasted, "the SMB service of a node has not renewed its lease; declaring it down");
         let declaration = Command::NodeDown { node, incarnation, silence: Some(silence) };
-        // If this process was paused, healthy nodes look silent to it. To guard against that, tie the
-        // proposal to this leader's term, so that it fails if another leader was elected during the pause.
+        // Tie the proposal to this leader's term. If this process was paused, healthy nodes look silent to
+        // it. If another leader was elected during that pause, the term has changed, and the proposal fails
+        // instead of declaring a healthy node down.
         match self.proposals.in_term(leading.term, declaration).await {
             Ok((_, Outcome::NodeDown { disconnected, closed })) => info!(
                 node_id = %node, %incarnation, disconnected = disconnected.len(), closed = closed.len(),
@@ -316,8 +321,8 @@ impl DownDeclarations {
         }
     }
 
-    /// How long an overdue node has been unreachable. If this process has never heard from the node,
-    /// `node_down_after` is reported.
+    /// Returns how long `node`, which is about to be declared down, has been unreachable. If this process has
+    /// never heard from `node`, the duration is given as `node_down_after`.
     fn silence(&self, leading: &Leading, node: NodeId) -> Silence {
         let peer = self.liveness.peers().into_iter().find(|peer| peer.node == node);
         let lasted = peer.and_then(|peer| peer.silent_for);

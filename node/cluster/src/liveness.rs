@@ -1,8 +1,9 @@
-//! Which nodes are alive, which one leads, and how long the SMB service beside this node may serve.
+//! Tracks three things: which nodes are alive, which node is the leader, and how long this node's SMB service
+//! may keep serving.
 //!
-//! A separate thread, the *liveness thread*, tracks all three. Many times a second it exchanges a short
-//! message, a *heartbeat*, with every other node. A storm of tree connects, the death of a node with many
-//! opens, or a slow disk may delay commits, but never delays a heartbeat.
+//! This work runs on a separate thread, the *liveness thread*. Many times a second, the thread exchanges a
+//! short message, a *heartbeat*, with every other node. A burst of tree connects, the death of a node with
+//! many opens, or a slow disk may delay commits, but none of them delays a heartbeat.
 //!
 //! ```text
 //!  liveness thread                                    other threads
@@ -15,23 +16,25 @@
 //!
 //! # The two leases
 //!
-//! - The **leader lease**: a follower that accepts a heartbeat of its leader votes for no other node for
-//!   `leader_lease_ms`. So no other node can lead while a quorum has accepted a heartbeat within that time.
-//! - The **service lease**: the leader tells each SMB service how long ago a quorum last accepted a
-//!   heartbeat of the leader. The service may serve until `self_fence_after_ms` after that moment
-//!   ([`crate::service_lease`]). While no leader responds, a majority of the nodes prolongs the
-//!   lease (`interim`).
+//! - The **leader lease**: after a follower accepts a heartbeat from its leader, it votes for no other node
+//!   for `leader_lease_ms`. So if a quorum has accepted a heartbeat within the last `leader_lease_ms`, no
+//!   other node can be the leader.
+//! - The **service lease**: the leader tells each SMB service how long ago a quorum last accepted one of the
+//!   leader's heartbeats. Counted from that moment, the service may serve for `self_fence_after_ms`
+//!   ([`crate::service_lease`]). While no leader responds, a majority of the nodes prolongs the lease (see
+//!   the module `interim`).
 //!
 //! # What must stay true
 //!
-//! - Other threads hold the locks that this thread needs only for a few instructions. The lock of the
-//!   replicated state may be held for longer, so this thread never reads the state.
+//! - The liveness thread takes only those locks that other threads hold for just a few instructions. The lock
+//!   of the replicated state may be held for longer, so the liveness thread never reads the state.
 //! - A node votes, even for itself, only if `Liveness::may_vote` allows it. openraft's own leases and
 //!   election timers are switched off.
 //! - If the rest of the sidecar hangs, its heartbeats stop, too, and the other nodes take over
 //!   (`STUCK_AFTER`).
-//! - Heartbeats do not prove that a node works, so they also carry its [`Stalls`]. A leader that commits
-//!   nothing steps down, and a node gives up its service lease if only its own commits are stalled.
+//! - A node can send heartbeats and still be unable to work, so each heartbeat also lists the sender's
+//!   stalled operations ([`Stalls`]). A leader that commits nothing steps down. A node gives up its service
+//!   lease if its commits are stalled while the other nodes still commit.
 
 mod detector;
 mod heartbeats;
@@ -107,7 +110,8 @@ pub(crate) trait RaftView: Send + Sync {
     /// Whether `term` is plausible, so that this node may accept it from a peer.
     fn accepts_term(&self, term: u64) -> bool;
 
-    /// Whether this node still has all its votes and acknowledged entries.
+    /// Whether this node's Raft state is complete: the node has lost neither a vote that it has cast nor an
+    /// entry that it has acknowledged.
     fn state_is_intact(&self) -> bool;
 
     /// Whether this node may vote. It may if its state is intact and every leader lease from before its
@@ -116,8 +120,8 @@ pub(crate) trait RaftView: Send + Sync {
 
     /// The voters, according to the newest membership in the log.
     fn voters(&self) -> Voters;
-    /// The nodes that normally vote, according to the newest membership in the log. The set is empty if this
-    /// node has no log yet.
+    /// The regular nodes (those that are neither joining nor retiring), according to the newest membership in
+    /// the log. These nodes normally vote. The set is empty if this node has no log yet.
     fn regular_nodes(&self) -> BTreeSet<u64>;
     /// Whether the membership lets this node campaign.
     fn may_campaign(&self) -> bool;
@@ -193,8 +197,8 @@ impl Drop for Liveness {
 /// The leader's response to the lease request of an SMB service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LeaseResponse {
-    /// The lease is granted. `quorum_age` is the age of the leader's newest heartbeat that a quorum has
-    /// accepted.
+    /// The lease is granted. `quorum_age` is the time since the leader sent the newest heartbeat that a
+    /// quorum has accepted.
     LeaseGranted {
         quorum_age: Duration,
         /// The length of the lease. The lease starts `quorum_age` in the past, not at the time of the
@@ -203,7 +207,8 @@ enum LeaseResponse {
     },
     /// The incarnation is not up: it was declared down or superseded.
     Fenced,
-    /// The leader does not know all committed entries yet, or is declaring the incarnation down.
+    /// No lease is granted for now. Either the leader does not know all committed entries yet, or it is in
+    /// the process of declaring the incarnation down.
     RetryLater,
     /// This node does not lead.
     NotLeader,
@@ -246,14 +251,15 @@ struct Shared {
     /// Wakes the task on the main runtime that updates `progress_at`.
     ask_progress: watch::Sender<()>,
     is_stuck: AtomicBool,
-    /// Whether this node has tried to reach every peer since the last outage. Until it has, it must not
-    /// campaign, propose, or request a service lease. See [`listening`].
+    /// Whether this node has tried to reach every peer since it was last without a quorum. While this is
+    /// false, the node must not campaign, propose entries, or request a service lease. See [`listening`].
     has_listened: AtomicBool,
     is_leaving: AtomicBool,
     /// Set when this node must discard its state and enter a new generation of the cluster. From then on, the
     /// node does not campaign, propose or serve clients.
     next_generation: watch::Sender<Option<NextGeneration>>,
-    /// Whether this node has stopped requesting service leases because it cannot commit while its peers can.
+    /// True if this node cannot commit although its peers can, and has therefore stopped requesting service
+    /// leases.
     is_left_behind: AtomicBool,
     /// After stepping down, this node must not act as the leader until this time, which is a [`LeaseInstant`]
     /// in nanoseconds.
@@ -264,7 +270,7 @@ struct Shared {
     beat: watch::Sender<()>,
     /// For each peer, the queue of lease requests that this node forwards to it.
     forwards: Mutex<BTreeMap<u64, mpsc::Sender<Forwarded>>>,
-    /// When the leader last responded to a lease request of this node's SMB service.
+    /// The time of the leader's last response to a lease request from this node's SMB service.
     responded_at: Mutex<Option<LeaseInstant>>,
     /// How long each peer takes to respond to a heartbeat.
     round_trips: Series<Histogram>,
@@ -272,8 +278,8 @@ struct Shared {
 }
 
 impl Liveness {
-    /// Starts the thread, which extends the service lease from now on. The thread participates in elections
-    /// after [`Self::participate`].
+    /// Starts the liveness thread, which renews the service lease from now on. The thread takes part in
+    /// elections only after [`Self::participate`] has been called.
     ///
     /// # Errors
     ///
@@ -352,8 +358,9 @@ impl Liveness {
     /// Returns a task that runs on the main runtime and regularly tells the liveness thread that this runtime
     /// is not hung. The task ends when the liveness thread stops.
     ///
-    /// A busy runtime must not count as hung. A timer alone would put the task at the end of a long run
-    /// queue, so the liveness thread also wakes it. Tokio runs a task sooner if another thread has woken it.
+    /// The task must run promptly even on a busy runtime, or the runtime would wrongly count as hung. If only
+    /// a timer woke the task, it would wait at the end of a long run queue. So the liveness thread wakes it
+    /// too, because Tokio runs a task sooner if another thread has woken it.
     pub(crate) fn report_progress(&self) -> impl Future<Output = ()> + use<> {
         let weak = Arc::downgrade(&self.shared);
         let mut asked = self.shared.ask_progress.subscribe();
@@ -366,8 +373,9 @@ impl Liveness {
         }
     }
 
-    /// Whether this leader has stepped down to let another node be elected. While this is true, the node must
-    /// not append to its log, because a candidate whose log is behind might lose the election.
+    /// Whether this node has stepped down as the leader to let another node be elected. While this is true,
+    /// the node must not append to its log. New entries would leave the other candidates' logs behind, and
+    /// such a candidate might lose the election.
     pub(crate) fn has_stepped_down(&self) -> bool {
         let until = LeaseInstant::from_ns(self.shared.aside_until.load(Ordering::Relaxed));
         !until.left().is_zero()
@@ -385,13 +393,15 @@ impl Liveness {
         self.shared.table().may_vote(term, LeaseInstant::now())
     }
 
-    /// The send time of this leader's newest heartbeat in `term` that a quorum has accepted, if any.
+    /// Returns the time at which this leader sent the newest heartbeat that a quorum has accepted. Only
+    /// heartbeats of `term` count. Returns `None` if there is no such heartbeat.
     pub(crate) fn quorum_followed_at(&self, term: u64) -> Option<LeaseInstant> {
         self.shared.table().quorum_followed_at(term, LeaseInstant::now())
     }
 
-    /// When this node last received a heartbeat from its leader or, if it is the leader, when a quorum last
-    /// followed it. This node may not yet know of opens that other nodes have granted since then.
+    /// Returns the last time that this node was in contact with the leader. On a follower, this is when the
+    /// leader's last heartbeat arrived. On the leader, it is when a quorum last followed it. If other nodes
+    /// have granted opens since that time, this node may not know of them yet.
     #[must_use]
     pub fn heard_leader_at(&self) -> Option<LeaseInstant> {
         match self.shared.leads_in() {
@@ -412,8 +422,8 @@ impl Liveness {
         self.shared.sees_quorum()
     }
 
-    /// Whether [`Self::sees_quorum`] has been false for longer than it takes for a service lease to expire
-    /// and an election to complete.
+    /// Whether [`Self::sees_quorum`] has been false for at least `node_down_after` plus `LISTEN_MAX`. That is
+    /// long enough for a service lease to expire and for an election to complete.
     pub(crate) fn is_quorum_lost(&self) -> bool {
         let table = self.shared.table();
         table.quorum_seen_at.is_some_and(|at| at.elapsed() >= table.timeouts.node_down_after() + LISTEN_MAX)
@@ -424,8 +434,9 @@ impl Liveness {
         self.shared.table().others_form_quorum(LeaseInstant::now())
     }
 
-    /// Whether this node has tried to contact every peer since the last outage, to find out whether a peer
-    /// was forced to serve alone. The node must not propose entries until it has done so.
+    /// Whether this node has tried to contact every peer since it was last without a quorum. These attempts
+    /// reveal whether a peer was forced to serve alone in the meantime. The node must not propose entries
+    /// until this returns true.
     pub(crate) fn has_listened(&self) -> bool {
         self.shared.has_listened()
     }
@@ -497,8 +508,9 @@ impl Liveness {
     }
 
     /// Returns the incarnations in `up` that this leader must declare down, and stops granting leases to
-    /// them. `is_forced` is true if this node was forced to serve alone. In that case we rely on the
-    /// administrator's guarantee that no node holds an interim lease (a lease prolonged without a leader).
+    /// them. `is_forced` is true if this node was forced to serve alone. The usual check for interim leases
+    /// (leases prolonged without a leader) is then skipped, because the administrator has guaranteed that no
+    /// node holds one.
     pub(crate) fn overdue(
         &self,
         leading: &Leading,
@@ -535,8 +547,8 @@ impl Shared {
         loop {
             self.round();
             let heartbeat = self.identity.timeouts.now().heartbeat_interval();
-            // If the leader's lease expires before the next heartbeat is due, shorten the sleep. The peers
-            // then learn at once that this node is ready to vote.
+            // If the leader lease expires before the next heartbeat is due, sleep only until it expires. This
+            // node is then free to vote, and the early heartbeat tells the peers so at once.
             let followed_at = self.table().followed_at();
             let promised_for = followed_at
                 .map(|followed_at| (followed_at + self.identity.timeouts.now().leader_lease()).left());
@@ -647,9 +659,9 @@ impl Shared {
     }
 
     fn end_generation(&self, next: Generation, entry: Entry) {
-        // Ignore `next` unless it is newer than this node's generation. Also ignore it if the node that began
-        // it has been removed from the cluster. We can still hear of such a generation from a current member
-        // that has entered it.
+        // Ignore `next` unless it is newer than this node's generation. Also ignore it if `next.forced_node`,
+        // which began that generation, has been removed from the cluster. Such a generation can still be
+        // reported to this node, by a current member that has entered it.
         if next <= self.identity.generation || self.identity.members.now().is_removed(next.forced_node) {
             return;
         }
@@ -660,8 +672,8 @@ impl Shared {
             }
             is_later
         });
-        // Copy the owner into a variable to release the borrow of the watch channel. `fence` writes to the
-        // same channel, and would deadlock if the borrow were still held.
+        // Copy the owner into a variable to release the borrow of the watch channel. `self_fence` writes to
+        // the same channel, and would deadlock if the borrow were still held.
         let owner = *self.lease.renewed().owner().borrow();
         owner.into_iter().for_each(|owner| self.lease.renewed().self_fence(owner));
     }
@@ -736,16 +748,16 @@ impl Shared {
         let mut detector = self.detector(&leading, &timeouts);
         let may_go_on = detector.heard(owner, LeaseInstant::now(), timeouts.node_down_after());
         // Keep the detector locked while checking `is_up`, so that the incarnation cannot be declared down
-        // while we grant its lease. `NodeDown` is only proposed after `overdue` has marked the incarnation,
-        // which needs the same lock.
+        // while we grant its lease. The leader proposes `NodeDown` only after `overdue` has marked the
+        // incarnation in the detector, and `overdue` needs this same lock.
         match raft.is_up(owner) {
             true if may_go_on => {
                 LeaseResponse::LeaseGranted { quorum_age, lease: timeouts.self_fence_after() }
             }
             true => LeaseResponse::RetryLater,
-            // The incarnation is down, so respond with `Fenced` whatever `may_go_on` says. Merely withholding
-            // the lease is not enough: a service that never had a lease would see no expiry, and would never
-            // learn that it is down.
+            // The incarnation is down, so respond with `Fenced` regardless of `may_go_on`. Merely withholding
+            // the lease is not enough. A service that has never had a lease cannot see one expire, so it
+            // would never learn that it is down.
             false => LeaseResponse::Fenced,
         }
     }
@@ -766,9 +778,9 @@ impl Shared {
         }
     }
 
-    /// Whether the next heartbeat to `peer` should request a service lease. Normally only the leader is
-    /// asked. If the leader is unknown or stops responding, every peer is asked to forward the request to the
-    /// leader.
+    /// Whether the next heartbeat to `peer` should request a service lease. Normally only heartbeats to the
+    /// leader carry the request. If the leader is unknown or stops responding, the heartbeats to all peers
+    /// carry it, and each peer forwards it to the leader.
     fn asks_for_lease(&self, peer: u64, now: LeaseInstant) -> bool {
         let is_answered = self.responded_at.lock().is_some_and(|responded_at| {
             now.since(responded_at)
@@ -872,7 +884,7 @@ fn raise_priority() {
     /// This priority is above all ordinary processes, and one step above the lowest real-time priority.
     const PRIORITY: libc::sched_param = libc::sched_param { sched_priority: 2 };
 
-    // SAFETY: the parameter outlives the call, which concerns the calling thread alone.
+    // SAFETY: `PRIORITY` outlives the call. The pid 0 means that the call affects only the calling thread.
     #[expect(unsafe_code, reason = "no crate that is used here sets the scheduling of one thread")]
     let set = unsafe { libc::sched_setscheduler(0, libc::SCHED_RR | libc::SCHED_RESET_ON_FORK, &PRIORITY) };
     if set != 0 {

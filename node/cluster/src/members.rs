@@ -26,7 +26,8 @@ pub struct Members {
     pub(crate) position: Option<LogId>,
     /// The id of the cluster, which the first leader chooses at random. It is 0 before that.
     pub cluster_id: u64,
-    /// The greatest id that a node has ever had. Ids are not reused, because certificates name them.
+    /// The greatest id that any node of the cluster has ever had. Ids are not reused, because each node's
+    /// certificate contains its id.
     pub last_node_id: u64,
     pub(crate) voters: Voters,
     pub(crate) nodes: BTreeMap<u64, Member>,
@@ -39,7 +40,7 @@ pub struct Member {
     pub name: String,
     /// The `host:port` at which the node is reached.
     pub address: String,
-    /// Selects the range from which the node allocates Samba's persistent ids. The slot is less than
+    /// The index of the range from which the node allocates Samba's persistent ids. It is less than
     /// `NODES_MAX`, and never changes.
     pub slot: u8,
     /// Whether the node is joining, is a regular member, or is being removed.
@@ -85,8 +86,8 @@ impl Members {
         }
     }
 
-    /// The nodes that may exchange messages. This excludes removed nodes, which stay listed until they are
-    /// declared down.
+    /// Returns the nodes that may exchange messages. A removed node is not returned, although it stays in
+    /// `self.nodes` until it is declared down.
     pub fn active(&self) -> impl Iterator<Item = (u64, &Member)> + Clone {
         self.nodes.keys().filter_map(|id| Some((*id, self.get(*id)?)))
     }
@@ -103,8 +104,8 @@ impl Members {
         self.position.is_some() && (1..=self.last_node_id).contains(&id) && self.get(id).is_none()
     }
 
-    /// The nodes that are neither joining nor retiring. All of them vote, unless the voters were reduced
-    /// because most nodes were stopped.
+    /// Returns the regular nodes, which are those that are neither joining nor retiring. Normally all of them
+    /// vote. The exception is when most nodes were stopped and the set of voters was reduced as a result.
     pub fn regular(&self) -> BTreeSet<u64> {
         self.with_standing(Standing::Regular).collect()
     }
@@ -119,8 +120,9 @@ impl Members {
         self.nodes.iter().filter(move |(_, member)| member.standing == standing).map(|(id, _)| *id)
     }
 
-    /// Updates a node's address to the one in that node's own configuration. The name is updated too, unless
-    /// another node already uses it.
+    /// Updates a node's entry in the membership from the given `Peer`, which comes from that node's own
+    /// configuration. The address is always updated. The name is updated only if no other node already uses
+    /// it.
     pub(crate) fn update(&mut self, Peer { id, name, address }: &Peer) {
         let is_new_name = !name.is_empty() && self.nodes.values().all(|member| member.name != *name);
         let Some(member) = self.nodes.get_mut(id) else { return };
@@ -202,18 +204,19 @@ impl Members {
         self.voters.next(&self.regular().into_iter().map(presence).collect())
     }
 
-    /// Makes the next automatic membership change, if one is due: it adjusts the voters, deletes a removed
-    /// node, or promotes a joining node. `is_up` says whether a node's SMB service is still recorded as up.
-    /// For `is_settled`, see [`Self::remove`].
+    /// Makes the next automatic membership change, if one is due. The change is one of three: adjusting the
+    /// set of voters, deleting a removed node from the list, or promoting a joining node. `is_up` says
+    /// whether a node's SMB service is still recorded as up. For `is_settled`, see [`Self::remove`].
     pub(crate) fn advance(
         &mut self,
         presences: &BTreeMap<u64, Presence>,
         is_settled: bool,
         is_up: impl Fn(u64) -> bool,
     ) {
-        // Delete a removed node from the list only after it has been declared down. Until then its smbd may
-        // still run, so its range of persistent ids (slot) must not be reused. Also, to declare a node down,
-        // the leader needs the followers' reports on its lease, and these cover only listed nodes.
+        // Delete a removed node from the list only after it has been declared down. There are two reasons.
+        // First, its `smbd` may run until then, so its range of persistent ids (its slot) must not be reused.
+        // Second, the leader needs the followers' reports on the node's lease in order to declare it down,
+        // and followers report only on nodes that are in the list.
         let gone = self.with_standing(Standing::Retiring).find(|id| self.get(*id).is_none() && !is_up(*id));
         let is_steady =
             |id: &u64| matches!(presences.get(id), Some(Presence::Staying { is_steady: true, .. }));

@@ -1,7 +1,8 @@
 //! The node's interface to the operating system: connections, threads, and the log store.
 //!
-//! Unit tests replace all of it, and the clocks, with a simulation (`simulation.rs`), and run the rest of the
-//! node unchanged. So code that is simulated must use these facilities only through this module.
+//! Unit tests replace everything in this module, as well as the clocks, with a simulation (`simulation.rs`).
+//! They run the rest of the node unchanged. So code that runs in the simulation must use connections, threads
+//! and the log store only through this module.
 
 pub(crate) use support::os::unix_ms;
 

@@ -12,13 +12,14 @@ pub struct Pauses {
     found: Found,
 }
 
-/// What has happened since the last [`Pauses::take`].
+/// The lease expiries and renewal delays seen since the last call of [`Pauses::take`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Found {
     /// How many times the lease has expired.
     pub ends: u64,
-    /// How late the slowest renewal was, in nanoseconds after the expiry of the lease. It is negative if all
-    /// renewals came in time.
+    /// The greatest lateness of any renewal, in nanoseconds. Lateness is the time of the renewal minus the
+    /// expiry time of the lease that it renewed. The value is negative if every renewal came before the
+    /// expiry.
     pub latest_renewal: Option<i64>,
     /// How long ago the lease expired, if it is still not renewed.
     pub overdue: Option<Duration>,

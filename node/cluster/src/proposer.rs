@@ -1,8 +1,9 @@
 //! Proposes the requests of this node's SMB service. Each request is applied exactly once.
 //!
 //! If the leader changes or there is no quorum, a request is retried with the same sequence number until
-//! there is a definite response. The replicated state remembers the first response. So the caller learns
-//! either the decision, or that this incarnation is over.
+//! there is a definite response. The replicated state stores its first response to each request, and a retry
+//! gets that same response. So the caller either learns the outcome of the request, or learns that its
+//! incarnation is over.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -48,13 +49,14 @@ pub enum RequestError {
         /// The reason for the refusal.
         reason: String,
     },
-    /// The cluster no longer has the response, because a later run of this sidecar has made requests.
+    /// The cluster no longer stores the response to this request, because this sidecar has since restarted
+    /// and made further requests.
     #[error("the response to the request is no longer stored")]
     AnswerLost,
 }
 
-/// The outcome of a request, together with a log id at or after the entry that contained the request. Once
-/// this node has applied the log up to that id, its state shows the effects of the request.
+/// A log id and the outcome of a request. The log id is that of the entry that contained the request, or of a
+/// later entry. Once this node has applied the log up to that id, its state shows the effects of the request.
 pub type Decided = (LogId, Outcome);
 
 /// Makes requests for one incarnation.
@@ -140,8 +142,9 @@ impl Proposer {
         Ok(decided)
     }
 
-    /// Like [`Self::propose`], but also waits until a quorum has synced the decision. Use it for a request
-    /// that revokes a client's caching in a way that the replicated state cannot detect.
+    /// Like [`Self::propose`], but also waits until a quorum has synced the request's log entry. Use this
+    /// method if a request revokes a client's caching, but the replicated state cannot tell that from the
+    /// request.
     ///
     /// # Errors
     ///
@@ -201,13 +204,13 @@ impl Proposer {
     }
 }
 
-/// Whether a request must be synced to disk before the response, so that it survives a power failure of all
-/// nodes.
+/// Whether the response to `request` must wait until the request's log entry is synced to disk. This is
+/// needed for requests that must survive a power failure of all nodes.
 fn must_outlive_power_failure(state: &State, request: &Request) -> bool {
     match request {
-        // A request that marks opens as dirty must not be lost, or a client could reclaim an open whose
-        // unsynced changes are gone. `relaxed` opens are exempt, because they all count as dirty if the log
-        // may have lost entries.
+        // A request that marks opens as dirty must survive a power failure. Otherwise a client could reclaim
+        // an open although its unsynced changes to the file are gone. Opens with `relaxed` durability are
+        // exempt: whenever the log may have lost entries, all such opens are treated as dirty anyway.
         Request::FileChanging(report) => report.is_dirty && !state.are_relaxed(&report.opens),
         // `KeepFile` cancels a pending deletion. If the request were lost, a file that a client has saved
         // would be deleted.

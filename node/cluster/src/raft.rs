@@ -22,12 +22,14 @@
 //!
 //! # What must stay true
 //!
-//! - A command is answered only after its entry was applied, here or on the leader. *Commit before response.*
+//! - *Commit before response*: a command is answered only after its log entry has been applied, either on
+//!   this node or on the leader.
 //! - `purged ≤ applied on disk ≤ applied ≤ committed`.
 //! - A restarted node votes only after every leader lease from before its restart has expired (`voting.rs`).
 //! - A node that may have lost votes or entries neither votes nor acknowledges entries until it is
 //!   rebuilt from the others (`recovery.rs`).
-//! - No SMB server gets a response while a power failure could undo an earlier break (`revocations.rs`).
+//! - After a log entry has revoked a client's right to cache a file (an oplock or lease break), requests
+//!   about that file get no response until a power failure can no longer undo the entry (`revocations.rs`).
 //! - Cluster time never runs faster than a leader's monotonic clock, and stands still while no client can be
 //!   served (`clock.rs`).
 
@@ -114,8 +116,9 @@ pub use self::watched::RaftStatus;
 pub const COMMAND_LEN_MAX: usize = 1024 * 1024;
 
 /// A log filter that suppresses messages which do not help an operator. openraft logs each step of an
-/// election at `info`, and warns of each failed attempt to reach a peer, hundreds of times a second.
-/// `network` logs once when a peer becomes unreachable, and once when it is reached again.
+/// election at `info`. It also logs a warning for each failed attempt to reach a peer, hundreds of times a
+/// second. Holdfast's own `network` module logs just one message when a peer becomes unreachable, and one
+/// when the peer is reachable again.
 pub const NOISY_TARGETS_FILTER: &str = "openraft=warn,openraft::core::heartbeat=error,\
     openraft::replication=error,openraft::engine::handler::replication_handler=error,raft_log=warn,\
     chunked_wal=warn";

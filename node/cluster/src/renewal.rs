@@ -1,8 +1,9 @@
 //! Renews this node's certificate before it expires.
 //!
-//! The CA is *online* if some node has the CA's directory, including the key, next to its own certificates.
-//! That node signs for the others. No private key is sent, and a node can request only its own certificate:
-//! the name comes from the connection.
+//! The CA is *online* if some node stores the CA's directory, including the CA's key, next to its own
+//! certificates. That node signs the renewed certificates of the other nodes. No private key is ever sent. A
+//! node can request only its own certificate, because the signing node takes the name for the certificate
+//! from the authenticated connection.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,8 +38,8 @@ pub async fn run(transport: Transport, here: NodeId, peers: PeerClient) {
     }
 }
 
-/// Asks this node and then each reachable peer to sign a renewed certificate, and installs the first usable
-/// one.
+/// Asks for a renewed certificate: first this node itself, then each reachable peer. Installs the first
+/// usable certificate that one of them signs.
 async fn renew(
     transport: &Transport,
     tls: &Arc<Tls>,

@@ -51,8 +51,9 @@ impl Replica {
         &self.authenticator
     }
 
-    /// A [verified](Authenticator::verified) copy of an open. Always get an open in this way before using its
-    /// image.
+    /// Returns a copy of the open `id`, with its authentication tags [verified](Authenticator::verified).
+    /// Always use this method to get an open before using its image (the data from which Samba's records are
+    /// rebuilt).
     #[must_use]
     pub fn verified_open(&self, id: DurableFileId) -> Option<Open> {
         self.read(|state| state.open(id).cloned()).map(|open| self.verified(open))
@@ -98,9 +99,9 @@ impl Replica {
     /// Waits until this node has applied every entry that was committed before this call. That includes all
     /// entries that this node acknowledged before a restart.
     ///
-    /// This is a read barrier: it commits a new entry, and waits until that entry is applied. Asking for the
-    /// leader's commit index would not be enough: a message with that index may date from before this node's
-    /// restart.
+    /// This is a read barrier: it commits a new entry, and waits until that entry is applied. Waiting for the
+    /// leader's commit index instead would not be enough, because the message that carries the index may have
+    /// been sent before this node restarted.
     pub async fn caught_up(&self) {
         match self.propose_until_answered(Command::Barrier).await {
             Some((log_id, _)) => self.applied_through(log_id.index).await,
@@ -135,12 +136,13 @@ impl Replica {
         self.propose_until(&|| command.clone(), is_definite).await.ok()
     }
 
-    /// Registers an instance of this node's SMB service, and waits until this node has applied the
-    /// registration. Returns the proposer of its incarnation, or `None` if the cluster refuses the instance,
-    /// which must then exit. An instance that is already registered keeps its arbiter.
+    /// Registers `instance`, a run of this node's SMB service, and waits until this node has applied the
+    /// registration. The cluster assigns the instance an incarnation number. Returns the `Proposer` for that
+    /// incarnation. Returns `None` if the cluster refuses the instance, and the instance must then exit. If
+    /// the instance is already registered, it keeps its earlier arbiter, and `arbiter` is ignored.
     ///
-    /// While this process is shutting down, this does not return: the instance registers with the next
-    /// sidecar.
+    /// If this sidecar is shutting down, the call never returns. The instance then registers with the next
+    /// sidecar process instead.
     pub async fn register(&self, instance: Instance, arbiter: Arbiter) -> Option<Arc<Proposer>> {
         let node = self.id();
         let registration = Command::RegisterNode { node, instance, arbiter };
@@ -167,8 +169,8 @@ impl Replica {
         ))
     }
 
-    /// Declares an incarnation of this node down. The caller must ensure that none of its processes still
-    /// serves.
+    /// Declares that `owner`, an incarnation (run) of this node's SMB service, is down. The caller must
+    /// ensure that no process of that incarnation is still serving clients.
     pub async fn declare_down(&self, owner: Owner) {
         let declaration =
             Command::NodeDown { node: owner.node, incarnation: owner.incarnation, silence: None };

@@ -1,13 +1,15 @@
 //! The service lease: the time until which this node's SMB service may serve.
 //!
-//! The lease prevents split brain: two nodes that serve the same open. A node extends its lease with each
-//! response from a leader that has a quorum. Its SMB service ends when the lease expires. The leader declares
-//! a node down only after all leases of the node have expired. A lease is measured from when the node *sent*
-//! its request, which is before the leader received it. So a slow response shortens a lease, and never
-//! lengthens it. While no leader responds, a majority of the nodes can prolong a lease that still runs.
+//! The lease prevents split brain, in which two nodes serve the same open. A node extends its lease with each
+//! response from a leader that has a quorum. The node's SMB service ends when the lease expires. The leader
+//! declares a node down only after all leases of that node have expired. A lease is measured from the moment
+//! at which the node *sent* its request, which is before the leader received it. So a slow response leaves
+//! the node less of the lease, and never more. While no leader responds, a majority of the nodes can prolong
+//! a lease that has not expired yet.
 //!
-//! The liveness thread ([`crate::liveness`]) extends the lease. Nothing here waits: the locks are
-//! held for a few instructions, and the page that `smbd` reads is written by atomic stores.
+//! The liveness thread ([`crate::liveness`]) extends the lease. No function in this module waits: locks are
+//! held for only a few instructions, and the shared-memory page from which `smbd` reads the lease is written
+//! with atomic stores.
 
 use std::ops::{Add, Sub};
 use std::path::{Path, PathBuf};
@@ -27,13 +29,13 @@ use tracing::{error, info, warn};
 
 use crate::pauses::Pauses;
 
-/// How long a restarted sidecar may renew the lease of a running SMB service while it is still loading its
-/// state. The time accumulates across restarts, so that another node takes over if the sidecar cannot start.
-/// For comparison, loading a million opens takes 10 s.
+/// How long a restarted sidecar may keep renewing the lease of a running SMB service while the sidecar is
+/// still loading its state. A further restart does not reset this time. So if the sidecar keeps failing to
+/// start, the lease ends and another node takes over. For comparison, loading a million opens takes 10 s.
 const RESUMED_FOR_MAX: Duration = Duration::from_secs(30);
 
-/// An instant on the lease clock ([`lease_clock_ns`]), which the page shared with `smbd` also uses. The
-/// clock is the same for all processes of a machine.
+/// An instant on the lease clock ([`lease_clock_ns`]). The memory page that the sidecar shares with `smbd`
+/// uses this clock too. The clock is the same for all processes of a machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LeaseInstant(u64);
 
@@ -74,13 +76,15 @@ impl LeaseInstant {
         self.since(Self::now())
     }
 
-    /// The same instant on the clock of [`Instant`], for timers.
+    /// Converts this instant to an `Instant`, for use with timers. If it has already passed, returns the
+    /// current time.
     #[must_use]
     pub fn instant(self) -> Instant {
         Instant::now() + self.left()
     }
 
-    /// The same instant on `CLOCK_MONOTONIC`, in nanoseconds, for SMB servers that attach over gRPC.
+    /// Converts this instant to nanoseconds on `CLOCK_MONOTONIC`. If it has already passed, returns the
+    /// current time. The result is meant for SMB servers that attach over gRPC.
     ///
     /// # Panics
     ///
@@ -141,8 +145,8 @@ pub struct PublishedLease {
     pub until: LeaseInstant,
 }
 
-/// The incarnation of this node's SMB service that may serve, and the end of its lease. By default, no
-/// service may serve yet.
+/// The service lease of this node. It records which incarnation (run) of the node's SMB service may serve,
+/// and until when. In the default value, no service may serve yet.
 #[derive(Debug, Default)]
 pub struct ServiceLease {
     owner: watch::Sender<Option<Owner>>,
@@ -150,8 +154,8 @@ pub struct ServiceLease {
     /// The most recent incarnation that the cluster declared down while this node was still trying to renew
     /// its lease.
     fenced: watch::Sender<Option<Owner>>,
-    /// How often the service has self-fenced. The count is also kept in the page, to survive a sidecar
-    /// restart.
+    /// How often the SMB service has self-fenced, that is, was ended because it lost its lease. The count is
+    /// also kept in the shared `page`, so that it survives a restart of the sidecar.
     self_fences: Counter,
     /// The page from which the SMB service reads its lease. The value is `None` until there is a service.
     page: Mutex<Option<Page>>,
@@ -161,8 +165,9 @@ pub struct ServiceLease {
     trial: OnceLock<Box<Self>>,
 }
 
-/// A marker file that records when a restarted sidecar first resumed the lease. It is removed once a sidecar
-/// is ready. It is a symbolic link with the time as its target, so it can be written in a full file system.
+/// A marker file that records the time at which a restarted sidecar first resumed the lease. It is removed
+/// once a sidecar is ready. The marker is a symbolic link whose target is that time, so that it can be
+/// created even if the file system is full.
 #[derive(Debug)]
 struct ResumeMarker(PathBuf);
 
@@ -209,8 +214,8 @@ struct Page {
     writer: Box<dyn LeasePage>,
     /// The incarnation whose lease the page shows.
     bound: Option<Owner>,
-    /// Whether the lease expired before it was extended. If so, the kernel has killed the service's
-    /// processes.
+    /// Whether an extension arrived only after the lease had already expired. If so, the kernel has killed
+    /// the service's processes.
     has_lapsed: bool,
 }
 
@@ -241,9 +246,10 @@ impl ServiceLease {
         self.pauses.lock()
     }
 
-    /// Resumes the lease that an earlier sidecar has left in `page`, the file at `path`, if the SMB service
-    /// is still running. The service can then continue while this process loads its state. Returns the
-    /// incarnation and its main process. The caller must watch for the exit of that process.
+    /// Resumes the lease that an earlier sidecar has left in the shared `page`, provided that the SMB service
+    /// is still running. `path` is the file behind `page`. The service can then keep serving while this
+    /// sidecar loads its state. Returns the incarnation that holds the lease, and the id of its main process.
+    /// The caller must watch for the exit of that process.
     pub fn resume(&self, path: &Path, page: Option<impl LeasePage>, node: NodeId) -> Option<(Owner, u32)> {
         let resumed = self.resumed.get_or_init(|| ResumeMarker::beside(path));
         let writer = page?;
@@ -302,7 +308,8 @@ impl ServiceLease {
         self.resumed.get().into_iter().for_each(|marker| marker.begin(LeaseInstant::now() - RESUMED_FOR_MAX));
     }
 
-    /// Removes the resume marker, because this sidecar now handles the requests of the SMB service again.
+    /// Removes the resume marker. Call this once this sidecar is handling the requests of the SMB service
+    /// again.
     pub fn serves_again(&self) {
         if let Some(resumed) = self.resumed.get() {
             resumed.end();
@@ -316,8 +323,8 @@ impl ServiceLease {
         *page = Some(Page { writer: Box::new(writer), bound, has_lapsed });
     }
 
-    /// Lets the processes of an instance serve as long as the lease of `owner` lasts. Does nothing if `owner`
-    /// is not the current incarnation.
+    /// Binds the shared page to `instance`, so that its processes may serve for as long as the lease of
+    /// `owner` lasts. Does nothing if `owner` is not the current incarnation.
     pub fn bind(&self, owner: Owner, instance: Instance, main_process: u32) {
         let main_process_started_at = process_start_time(main_process).unwrap_or(0);
         let mut page = self.page.lock();
@@ -353,8 +360,8 @@ impl ServiceLease {
         Some(lease.main_process).filter(|pid| *pid != 0)
     }
 
-    /// Starts an incarnation, which may serve once the leader has granted its first lease. Does nothing if
-    /// `owner` is already the current incarnation.
+    /// Makes `owner` the current incarnation of the SMB service. It may serve once the leader has granted its
+    /// first lease. Does nothing if `owner` is already the current incarnation.
     pub fn begin(&self, owner: Owner) {
         // Hold the page lock while resetting `until` and `owner`, so that a concurrent extension of the
         // previous incarnation's lease cannot come in between.
@@ -365,8 +372,9 @@ impl ServiceLease {
         }
     }
 
-    /// Ends an incarnation. Does nothing if another incarnation has begun. Returns the expiry of the lease: a
-    /// process that has already read the lease from the page may serve until then.
+    /// Ends the incarnation `owner`. Does nothing if another incarnation has begun since. Returns the expiry
+    /// time of the lease. A process that has already read the lease from the shared page may keep serving
+    /// until that time.
     pub fn end(&self, owner: Owner) -> Option<LeaseInstant> {
         self.end_as(owner, false)
     }
@@ -426,9 +434,10 @@ impl ServiceLease {
 
     /// Extends the lease of `owner` after the leader has granted a request.
     ///
-    /// `asked_at` is when this node asked. `quorum_age` is how long before the response a quorum had last
-    /// confirmed the leader. `length` is the length of the lease, counted from that confirmation. A response
-    /// is ignored if it would shorten the lease, or if its incarnation is over.
+    /// `asked_at` is the time at which this node sent the request. `quorum_age` is the time from the last
+    /// confirmation of the leader by a quorum until the leader's response. `length` is the length of the
+    /// lease, counted from that confirmation. The call has no effect if it would shorten the lease, or if the
+    /// incarnation `owner` has ended.
     pub fn extend(&self, owner: Owner, asked_at: LeaseInstant, quorum_age: Duration, length: Duration) {
         self.offer(owner, asked_at - quorum_age + length);
     }
@@ -438,9 +447,9 @@ impl ServiceLease {
         self.until.borrow().is_some_and(|until| !until.left().is_zero())
     }
 
-    /// Extends the lease of `owner` to `until`, based on an interim lease, which a majority of the nodes
-    /// grants while no leader responds. Does nothing if the lease has expired, because the leader may already
-    /// have declared the incarnation down.
+    /// Extends the lease of `owner` to `until`, the end of an interim lease. A majority of the nodes grants
+    /// an interim lease while no leader responds. Does nothing if the current lease has already expired,
+    /// because the leader may then have declared `owner` down.
     pub(crate) fn prolong(&self, owner: Owner, until: LeaseInstant) {
         if self.runs() {
             self.offer(owner, until);
@@ -448,7 +457,8 @@ impl ServiceLease {
     }
 
     fn offer(&self, owner: Owner, offered: LeaseInstant) {
-        // The lock is held until the new expiry is set, so that [`Self::end`] cannot race with this.
+        // Hold the `page` lock until the new expiry time is set, so that [`Self::end`] cannot race with this
+        // function.
         let mut page = self.page.lock();
         if *self.owner.borrow() != Some(owner) {
             return;
@@ -480,8 +490,8 @@ impl ServiceLease {
         self.until.subscribe()
     }
 
-    /// Calls `fence` for each incarnation that the cluster declares down. Its lease is over by then, and
-    /// `fence` must end its processes. Never returns.
+    /// Calls `fence` for each incarnation that the cluster declares down. The incarnation's lease is over by
+    /// then, and `fence` must end the incarnation's processes. Never returns.
     pub async fn run_self_fence(&self, fence: impl Fn(Owner)) {
         let mut fenced = self.fenced.subscribe();
         // The sender lives in `self`, so the wait cannot end with an error.

@@ -1,8 +1,9 @@
 //! The cluster's settings at this node: the timeouts and limits in effect, and how they change.
 //!
-//! The settings are part of the replicated state. Module `settings` of [`statedb::state`] explains why
-//! changing them is safe. `[cluster.timing]` and `[cluster.limits]` of the configuration are only the initial
-//! settings of a new cluster. The leader proposes them, and also completes later changes.
+//! The settings are part of the replicated state. The `settings` module of [`statedb::state`] explains why
+//! changing them is safe. The sections `[cluster.timing]` and `[cluster.limits]` of the configuration file
+//! only provide the initial settings of a new cluster. The leader proposes those initial settings. When the
+//! settings are changed later, the leader also proposes the step that completes the change.
 //!
 //! The liveness thread needs the timeouts, but must never wait for the state. So [`CurrentTimeouts`] has a
 //! copy of the newest timeouts, and of the cluster version.
@@ -63,8 +64,9 @@ impl Values {
         self.fields().map(|(name, value)| (name, *value)).collect()
     }
 
-    /// Returns a copy of these settings with the name-value pairs in `changed` applied. If `changed` includes
-    /// `node_down_after_ms`, any timeouts that it does not include are derived from that value.
+    /// Returns a copy of these settings with the name-value pairs in `changed` applied. If `changed` sets
+    /// `node_down_after_ms`, the timeouts that are missing from `changed` are derived from the new
+    /// `node_down_after_ms`.
     ///
     /// # Errors
     ///
@@ -156,9 +158,11 @@ impl Timeouts {
 
     /// How long a newly elected leader must wait before it declares a silent node down.
     ///
-    /// This is shorter than `node_down_after` by `leader_lease`. A lease from the old leader starts when a
-    /// quorum confirmed that leader. One member of that quorum voted for the new leader, and it waited at
-    /// least `leader_lease` before it voted. So that much time has already passed at the election.
+    /// This wait is `node_down_after` minus `leader_lease`. The subtraction is safe for the following reason.
+    /// A service lease from the old leader is counted from the moment at which a quorum confirmed that
+    /// leader. At least one member of that quorum voted for the new leader, and it waited at least
+    /// `leader_lease` after the confirmation before it voted. So by the time of the election, at least
+    /// `leader_lease` of the service lease has already elapsed.
     #[must_use]
     pub fn node_down_after_election(&self) -> Duration {
         Duration::from_millis(self.node_down_after_election.0)
@@ -227,8 +231,8 @@ impl CurrentTimeouts {
         self.0.borrow().version
     }
 
-    /// Whether the cluster has settings, as far as this node has applied its log. Without them no lease is
-    /// granted.
+    /// Whether this node has applied the cluster's settings from the log. No lease is granted until there are
+    /// such settings.
     #[must_use]
     pub fn are_agreed(&self) -> bool {
         self.0.borrow().is_agreed

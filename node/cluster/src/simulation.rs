@@ -13,11 +13,12 @@
 //! what it has not written. Most clusters have short logs, so that nodes need snapshots. After every
 //! simulated millisecond, the simulator checks that:
 //!
-//! - no granted open is lost, and neither is any acknowledged change of its lease or its locks. If most
-//!   machines have lost power, that holds for persistent opens, and for those that a quorum had synced;
-//! - no client reclaims an open whose cache is stale or whose writes are not synced, even if the cluster has
-//!   lost entries;
-//! - an open belongs to the SMB server that has granted it as long as the lease of that server lasts;
+//! - the cluster has not lost any open that it granted, nor any acknowledged change to the lease or the locks
+//!   of such an open. If most machines have lost power, this check covers only persistent opens and the opens
+//!   that a quorum had synced;
+//! - a client never succeeds in reclaiming an open that has a stale cache or unsynced writes. This must hold
+//!   even if the cluster has lost log entries;
+//! - an open stays with the SMB server that granted it until that server's service lease expires;
 //! - nodes that have applied the same entries have the same state, and its invariants hold.
 //!
 //! If a node's files are damaged, the node must either detect the damage or be unaffected by it. A node that
@@ -29,18 +30,19 @@
 //!
 //! # Gray faults and membership changes
 //!
-//! Seeds from one million on have lasting *gray* faults instead, which heartbeats do not show: links that
-//! drop large packets, and disks that hang. These seeds check that the cluster survives the death of a node
-//! whenever `holdfast status` says that it would (`world/gray.rs`). Seeds from two million on add and remove
-//! nodes during the faults (`world/resize.rs`).
+//! Seeds from one million upwards inject *gray* faults instead of the faults above. A gray fault is a lasting
+//! fault that heartbeats do not reveal, such as a link that drops large packets or a disk that hangs. These
+//! seeds check that `holdfast status` is right: whenever it says that the cluster would survive the death of
+//! a node, the cluster must survive it (`world/gray.rs`). Seeds from two million upwards add and remove nodes
+//! while faults are injected (`world/resize.rs`).
 //!
 //! # What is simulated
 //!
-//! The nodes run the real code of `holdfast run`, from the stores up to the handling of an SMB server's
-//! requests, with either the `default` or the `fast` timing profile. [`crate::os`] gives them connections,
-//! threads and the log. The libc functions for clocks and random numbers are replaced (`tests/seeds`). Each
-//! node has its own tokio runtime, whose time passes only when the simulator advances it. One simulated
-//! second takes about a second of processor time.
+//! The nodes run the real code of `holdfast run`, from the storage layer up to the code that handles an SMB
+//! server's requests. They use either the `default` or the `fast` timing profile. They get their connections,
+//! their threads and their Raft log from [`crate::os`]. The libc functions for clocks and random numbers are
+//! replaced (`tests/seeds`). Each node has its own tokio runtime, and the clock of that runtime moves only
+//! when the simulator advances it. One simulated second takes about a second of processor time.
 //!
 //! # What a seed reproduces
 //!
@@ -49,13 +51,15 @@
 //!
 //! # What is left out
 //!
-//! - A second lost disk in one run: it could lose a quorum.
-//! - An old copy of a data directory whose later start no running peer knows (`docs/operating/limits.md`).
-//! - Failed writes of the votes and of the stored state. The data directories are real files, and only the
-//!   log notices a full or failing disk.
-//! - A log file that has lost synced entries at its end. If the leader is lost too, nobody can notice that
-//!   (`docs/operating/limits.md`), and random faults can take the leader at any time. A node that has lost
-//!   entries while the leader is still running is tested in `raft/tests.rs`.
+//! - Losing a second disk in the same run, because the cluster could then lose the data of a whole quorum.
+//! - Restoring an old copy of a data directory in a situation where the peers cannot detect it. A running
+//!   peer can detect the copy only if it knows that the node was started again after the copy was made
+//!   (`docs/operating/limits.md`).
+//! - Errors while a node writes its Raft vote or its stored state. The data directories consist of real
+//!   files, and a simulated full or failing disk affects only the Raft log.
+//! - A log file that has lost synced entries at its end. If the leader fails as well, no node can detect that
+//!   loss (`docs/operating/limits.md`), and the random faults can kill the leader at any time.
+//!   `raft/tests.rs` tests the case in which a node loses entries while the leader keeps running.
 //! - TLS and Samba. The `smb-service` crate has its own simulator for the code that serves Samba.
 
 mod clients;
@@ -69,9 +73,9 @@ use seeds::{assert_all_pass, run};
 
 use self::world::{GRAY_SEEDS, RESIZE_SEEDS, SLOW_ELECTION_SEED, World};
 
-/// The seeds that `cargo test` runs. There are only a few, because each takes about 15 s in a debug build.
-/// Seed 12 detects `entries-not-in-tail` and `purged-before-stored`, two of the bugs that we inject on
-/// purpose to check the tests.
+/// The seeds that `cargo test` runs. There are only a few, because each takes about 15 s in a debug build. To
+/// check the tests themselves, we inject bugs on purpose. Seed 12 detects two of those bugs:
+/// `entries-not-in-tail` and `purged-before-stored`.
 const SEEDS: [u64; 2] = [2, 12];
 
 /// The seeds that `make test-long` runs in addition to the seeds with gray faults. One of them has faults

@@ -9,9 +9,10 @@
 //! - If no majority agrees on one state, it is unknown which state is right. All nodes continue and report
 //!   the difference. If they stopped, every client would lose its opens.
 //!
-//! The digest covers the stored form of the records. A field that an older release does not know is omitted
-//! while it has its default value. So nodes of two releases compute the same digest. For the same reason, a
-//! stored field that an older release sets must stay, even if no rule reads it any more.
+//! The digest is computed from the stored form of the records. Nodes that run different releases must compute
+//! the same digest. A field that an older release does not know is therefore omitted as long as it has its
+//! default value. For the same reason, a stored field must not be removed if an older release sets it, even
+//! if the state machine no longer reads it.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -63,7 +64,7 @@ pub(crate) fn compare(own: StateDigest, peers: &BTreeMap<NodeId, StateDigest>, n
     }
 }
 
-/// What a node learns from the digests of its peers.
+/// The result of comparing this node's digest with the digests of its peers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Comparison {
     /// No peer has a different state, or a majority has the same state as this node.
@@ -83,7 +84,8 @@ struct Newest {
     digest: Option<StateDigest>,
     /// When a digest was last requested, or when this process was started.
     requested_at: Instant,
-    /// The newest state whose digest is still to be computed, and the index of its newest entry.
+    /// The most recent request that is still waiting for its digest. It holds a copy of the state, and the
+    /// index of the last entry that was applied to that state.
     next: Option<Requested>,
     /// Whether a thread computes digests.
     is_computing: bool,
@@ -186,8 +188,9 @@ mod tests {
 
     use super::*;
 
-    /// During an upgrade, two releases apply the same log, exchange commands, outcomes and snapshots, and
-    /// compare their digests. The test file was written by release 0.1.0. It has random commands of the kinds
+    /// Checks that this release applies a log in the same way as release 0.1.0. This matters during an
+    /// upgrade, when two releases apply the same log, exchange commands, outcomes and snapshots, and compare
+    /// their digests. The test file was written by release 0.1.0. It contains random commands of the kinds
     /// that nodes with Samba propose, including non-default settings. Each `ProposedCommand` is followed by
     /// its `Outcome`, and by the 8-byte digest of the resulting state.
     #[test]

@@ -15,7 +15,7 @@ pub(crate) struct Voters(pub(crate) Vec<BTreeSet<u64>>);
 pub(crate) enum Presence {
     /// The node is unreachable, stalled, recovering, or catching up.
     Absent,
-    /// The node's sidecar is being stopped, and still acknowledges entries.
+    /// The node's sidecar is shutting down, but still acknowledges log entries.
     Leaving,
     /// The node participates, and is not being stopped.
     Staying {
@@ -65,9 +65,9 @@ impl Voters {
         Self(self.0.last().cloned().into_iter().chain([to]).collect())
     }
 
-    /// Returns the joint configuration that starts to remove `node` from the voters, or to add it if it is
-    /// not a voter. Returns `None` if another change is in progress, or if the `Staying` nodes would not form
-    /// a quorum.
+    /// Returns the joint configuration that is the first step of toggling `node`: a voter is removed from the
+    /// voters, and any other node is added to them. Returns `None` if another change is in progress, or if
+    /// the `Staying` nodes would not form a quorum of that joint configuration.
     pub(crate) fn toggled(&self, node: u64, nodes: &BTreeMap<u64, Presence>) -> Option<Self> {
         let joint = self.joint_with(&self.ids() ^ &[node].into());
         let stays = |node| matches!(nodes.get(&node), Some(Presence::Staying { .. }));
@@ -92,8 +92,9 @@ impl Voters {
         let present = those(|node| node != Presence::Absent);
         let loses_quorum =
             self.is_quorum(|node| present.contains(&node)) && !self.is_quorum(|node| staying.contains(&node));
-        // Reduce the voters only if that keeps an SMB service running. A reduction is risky, because the
-        // cluster then cannot restart without the remaining voters.
+        // Shrink the set of voters only if that keeps an SMB service running on one of the staying nodes.
+        // Shrinking is risky, because afterwards the cluster can restart only if the few remaining voters are
+        // available.
         let keeps_service = nodes.values().any(|node| matches!(node, Presence::Staying { serves: true, .. }));
         (loses_quorum && keeps_service).then(|| self.joint_with(staying))
     }

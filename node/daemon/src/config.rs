@@ -1,4 +1,6 @@
-//! The configuration: [`ClusterConfig`], on which all nodes must agree, and [`NodeConfig`], which may differ.
+//! The configuration. `ClusterConfig` describes the whole cluster, and `NodeConfig` describes this node
+//! alone. The cluster's name must be the same on all nodes, but initial values such as timeouts and limits
+//! may differ.
 //!
 //! One TOML file holds both. It is read once and checked as a whole: [`Config::load`] reports all problems
 //! together. The configuration is passed as a value; nothing here is global. Each component defines and
@@ -54,8 +56,8 @@ pub struct ClusterConfig {
     /// The id of an existing cluster, as `holdfast nodes` shows it. If the id is set, this node joins no
     /// other cluster, and never forms a new one.
     pub id: Option<String>,
-    /// The initial members of a new cluster. Once the cluster exists, this node still takes its own address
-    /// from the list, but uses the other entries only to find the cluster.
+    /// The initial members of a new cluster. After the cluster has been formed, this node still reads its own
+    /// address from this list. The other entries then serve only to find the cluster.
     #[serde(default)]
     pub nodes: Vec<Peer>,
     /// The initial public addresses. They apply only until the cluster has a list of its own.
@@ -221,10 +223,11 @@ impl Config {
         timeout.map_or_else(|| self.cluster.timing.into(), TimingConfig::following)
     }
 
-    /// Returns the nodes that the DFS and public address settings may mention without failing validation. If
-    /// `node.toml` exists, every mentioned node is accepted. The node list in that file follows the cluster's
-    /// membership, so a strict check would keep the remaining sidecars from starting after a mentioned node
-    /// has been removed.
+    /// Returns the nodes that the DFS settings and the public address settings are allowed to refer to. If
+    /// `node.toml` exists, the result includes every node that those settings mention, so this validation
+    /// always passes. We are lenient because a node that is removed from the cluster also disappears from the
+    /// list in `node.toml`. If the settings still mentioned that node, a strict check would keep the
+    /// remaining sidecars from starting.
     fn nameable_nodes(&self) -> Vec<Peer> {
         let dfs = self.samba.iter().flat_map(|samba| &samba.dfs);
         let servers = dfs.flat_map(|dfs| &dfs.servers).map(|server| server.node);
@@ -263,8 +266,8 @@ impl Config {
         self.clusterd().map_or_else(|_| self.node.tls.with_file_name("clusterd.key"), |(_, key)| key)
     }
 
-    /// The path of the marker file that makes this node accept only records that are authenticated with the
-    /// file servers' key. After an upgrade from 0.2.0, the marker does not exist at first.
+    /// The path of a marker file. If the file exists, this node accepts only records that are authenticated
+    /// with the file servers' key. After an upgrade from 0.2.0, the file does not exist at first.
     #[must_use]
     pub fn key_required_file(&self) -> PathBuf {
         self.key_file().with_extension("key.required")

@@ -68,8 +68,9 @@ use crate::config::Config;
 /// The version of this program. In a release build, it includes the commit.
 pub const VERSION: &str = env!("HOLDFAST_VERSION");
 
-/// The sidecar uses mimalloc, because an open causes hundreds of small allocations on each node. With glibc's
-/// allocator, a commit takes 25 % more CPU time. `Cap` only counts the bytes in use.
+/// The sidecar uses mimalloc, because each SMB open causes hundreds of small allocations on every node. With
+/// glibc's allocator, a commit takes 25 % more CPU time. The `Cap` wrapper sets no limit, and is used only to
+/// count the allocated bytes.
 #[global_allocator]
 static ALLOCATOR: cap::Cap<mimalloc::MiMalloc> = cap::Cap::new(mimalloc::MiMalloc, usize::MAX);
 
@@ -79,8 +80,9 @@ const SELF_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Grace period for open connections at shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// File mode of the lease page beside the unix socket for SMB servers. Every user with access to the socket
-/// may read the page.
+/// The file mode of the lease page, which is the shared file from which an SMB server reads its service
+/// lease. The page is stored beside the unix socket for SMB servers, and every user with access to that
+/// socket may read it.
 const LEASE_PAGE_MODE: u32 = 0o640;
 
 /// Runs this node until a signal ends it. `newest_version` is the newest cluster version that it supports.
@@ -93,11 +95,12 @@ pub fn run(config: Config, newest_version: ClusterVersion) -> anyhow::Result<()>
     allow_all_descriptors();
     avoid_huge_pages();
     raise_priority();
-    // One thread runs all tasks. An update of an open is a chain of short steps, and each handoff between
-    // threads would cost a system call. Slow work has its own threads: the disk, libtdb, snapshots.
+    // One thread runs all tasks. Updating an SMB open takes a chain of short steps, and each handoff between
+    // threads would cost a system call. Slow work (disk I/O, libtdb and snapshots) runs on separate threads.
     //
-    // The current-thread scheduler is FIFO, so all pending requests are batched into the next write. The
-    // multi-thread scheduler runs the newest task first, so each request would get its own write.
+    // We use tokio's current-thread scheduler because it runs tasks in FIFO order. All pending requests
+    // therefore run before the next write, and are batched into it. The multi-thread scheduler runs the
+    // newest task first, so each request would get its own write.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     // Run the node as a task, so that a panic becomes an error.
     let result =
@@ -256,8 +259,9 @@ async fn run_until_stopped(
     ended
 }
 
-/// If the SMB server has kept running while the sidecar restarted, continues its service lease and returns
-/// its incarnation.
+/// Handles the case in which the SMB server has kept running while the sidecar restarted. This function then
+/// resumes the server's service lease, and returns the `Owner` that identifies the server. Otherwise it
+/// returns `None`.
 fn resume_lease(config: &Config, lease: &Arc<ServiceLease>) -> anyhow::Result<Option<Owner>> {
     let Some(page) = config.lease_page() else { return Ok(None) };
     let opened = LeaseWriter::open(&page)?.map(ShimPage);
@@ -300,8 +304,9 @@ async fn start_parts(
         observers: vec![Arc::clone(&history) as _],
     })
     .await
-    // If Raft cannot start and a retry will not help, let the SMB server's service lease expire. Otherwise
-    // each restart of the sidecar would extend the lease, and the clients would never fail over.
+    // If Raft cannot start and a retry will not help, stop resuming the SMB server's service lease, so that
+    // the lease expires. Otherwise the sidecar would extend the lease each time that it is restarted, and the
+    // clients would never fail over.
     .inspect_err(|error| {
         if error.is_lasting() {
             lease.resume_no_more()
@@ -453,8 +458,8 @@ fn start_tasks(parts: &Arc<Parts>, stop: &CancellationToken) {
     spawn_until(stop, "failover-reports", report);
 }
 
-/// Starts the tasks of observe mode. A node without Samba runs them too, because the cluster waits for all
-/// nodes when it leaves observe mode.
+/// Starts the tasks that implement observe mode. They run even on a node without Samba, because the cluster
+/// waits for every node when it switches observe mode off.
 fn follow_mode(parts: &Parts, stop: &CancellationToken) -> Arc<Switch> {
     let Config { node, samba, .. } = &*parts.config;
     let files = |run_dir| ModeFiles { data_dir: node.data_dir.clone(), run_dir };
@@ -507,7 +512,8 @@ async fn serve_smb(
         spawn_until(stop, "self-fence", self_fence);
         return std::future::pending().await;
     };
-    // Catch up first: the state loaded from disk may lack entries that this node acted on before its restart.
+    // Wait until the local replica has caught up with the cluster. The state that was loaded from disk may
+    // lack some log entries, even though this node already acted on them before it restarted.
     parts.smbd.replica.caught_up().await;
     if let service::Context { clusterd: Some(clusterd), lease, survey, .. } = parts.smbd.clone() {
         let serve = async move { clusterd.run(&lease, &survey).await };

@@ -1,8 +1,8 @@
 //! The file `node.toml`, which holds a machine's identity in the cluster. Keeping the identity there lets
 //! `holdfast.toml` be the same on all nodes.
 //!
-//! The file is not in the data directory, because a node that has lost its data must find its cluster again,
-//! and must not form another one.
+//! The file is kept outside the data directory, so that it survives the loss of that directory. A node that
+//! has lost its data needs the file to find its cluster again, and must not form a new cluster instead.
 
 use std::fmt;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! Connects the storage with the SMB service, so that neither crate has to depend on the other.
+//! Connects the `storage` crate to the `smb-service` crate, so that neither has to depend on the other.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -11,7 +11,8 @@ use statedb::Owner;
 use storage::context::{Context, SmbServer};
 use support::checks::{Demand, Probe};
 
-/// Builds the context of the storage. `service` is set later, when Samba's configuration has been read.
+/// Builds the `Context` that the `storage` crate needs. The cell `service` is filled later, once Samba's
+/// configuration has been read.
 pub(crate) fn new(context: &service::Context, service: &Arc<OnceLock<Arc<SmbService>>>) -> Context {
     Context {
         replica: context.replica.clone(),

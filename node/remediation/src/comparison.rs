@@ -1,6 +1,6 @@
-//! Decides whether a fault is specific to one node. That is the case if a probe used to work on the node,
-//! fails there now, and currently works on another node. Nodes are compared probe by probe, never by their
-//! number of faults.
+//! Decides whether a fault is specific to one node. That is the case if a probe used to work on the node, now
+//! fails there, and currently works on another node. We always compare the results of the same probe on two
+//! nodes, and never the total number of faults that each node has.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,24 +10,26 @@ use support::checks::{Check, CheckResult, Demand, Probe, Suspects};
 
 use crate::view::{Cluster, Report};
 
-/// A fault is attributed to a node only after the probe has failed there for this long while it worked on
-/// another node. The delay leaves time for a daemon to restart, for a switch to reconverge, and for a
-/// cluster-wide fault to reach every node.
+/// We blame a node for a fault only after the probe has been failing on that node, and working on another
+/// node, for this long. The delay leaves time for a daemon to restart, for a network switch to reconverge,
+/// and for a cluster-wide fault to reach every node.
 const CONFIRMED_AFTER: Duration = Duration::from_secs(3);
 
 /// Replaces `CONFIRMED_AFTER` if the probe hangs instead of failing. We wait longer because slow storage or a
 /// snapshot may delay one node more than the others. Clients tolerate a wait of 35 s or more.
 const HANG_CONFIRMED_AFTER: Duration = Duration::from_secs(10);
 
-/// Replaces `CONFIRMED_AFTER` if the healthy node in the comparison may just have recovered from the same
-/// fault. We wait longer because the nodes reconnect at different times after a storage outage.
+/// The confirmation time that is used instead of `CONFIRMED_AFTER` if the node on which the probe works may
+/// itself just have recovered from the same fault. We wait longer because, after a storage outage, some nodes
+/// reconnect later than others.
 const LATE_RECOVERY_CONFIRMED_AFTER: Duration = Duration::from_secs(15);
 
 /// Probe results older than this are ignored when nodes are compared. The limit leaves room for a `monitor`
 /// hook, which may run for 30 s.
 const ATTEMPT_AGE_MAX: Duration = Duration::from_secs(45);
 
-/// After a probe begins to fail on any node, all nodes repeat it at short intervals for this long.
+/// When a probe begins to fail on any node, it counts as a new fault for this long. During that time, all
+/// nodes repeat the probe at short intervals.
 const NEW_FOR: Duration = Duration::from_secs(8);
 
 /// The result of comparing a node's fault with the other nodes. The variants are ordered from the weakest
@@ -40,8 +42,8 @@ pub(crate) enum Comparison {
     NoBetterNode,
     /// It is too early to tell whether the fault is specific to this node.
     Unconfirmed,
-    /// The given node is a standby whose `smbd` a cluster manager could start. The clients would be no worse
-    /// off there.
+    /// The given node is a standby whose `smbd` is stopped, but could be started by a cluster manager. Moving
+    /// the clients there would not make things worse for them.
     StoppedStandby(NodeId),
     /// The given node is a standby that cannot run the probe, because it does not have the storage. The
     /// clients would be no worse off there.
@@ -50,7 +52,8 @@ pub(crate) enum Comparison {
     WorksOn(NodeId),
 }
 
-/// Compares a fault in a node's report with the best of the other nodes.
+/// Compares node `id`, whose report `own` contains `fault`, with each other node that could take its clients.
+/// Returns the result that gives the strongest reason to act.
 pub(crate) fn compare(cluster: &Cluster<'_>, id: NodeId, own: &Report, fault: &Check) -> Comparison {
     if fault.has_lasted() < CONFIRMED_AFTER {
         return Comparison::Unconfirmed;
@@ -76,8 +79,8 @@ fn compare_with(state: &State, own: &Report, fault: &Check, other: NodeId, their
     let nothing_to_lose = own.fails_all_clients(fault);
     match theirs.check(&fault.probe) {
         Some(check) if check.is_fault() => Comparison::NoBetterNode,
-        // The probe works on the other node, but its share of this name is a different directory, so the
-        // clients would not find their files there.
+        // The probe works on the other node, but there the share with the same name points to a different
+        // directory. The clients would not find their files on that node.
         Some(check) if check.works() && check.identity != fault.identity => Comparison::NoBetterNode,
         Some(check) if check.works() && !is_confirmed(fault, check) => Comparison::Unconfirmed,
         Some(check) if check.works() && is_stopped => Comparison::StoppedStandby(other),
@@ -88,15 +91,16 @@ fn compare_with(state: &State, own: &Report, fault: &Check, other: NodeId, their
     }
 }
 
-/// Whether the node that reports `theirs` would serve the clients better than the node that reports `own` and
-/// has `fault`.
+/// Whether another node would serve the clients better than their current node. `own` is the report of the
+/// current node, and `fault` is its failed probe. `theirs` is the report of the other node.
 pub(crate) fn does_better(own: &Report, fault: &Check, theirs: &Report) -> bool {
     theirs.check(&fault.probe).is_some_and(|check| check.works() && is_confirmed(fault, check))
         && !is_worse_elsewhere(own, fault, theirs)
 }
 
-/// Whether a probe has been failing on one node while it worked on another. The overlap must be recent, and
-/// must have lasted for the confirmation time.
+/// Whether the same probe has been failing on one node (`fault`) while it was working on another (`success`).
+/// The period in which both were true must be recent, and must have lasted for `CONFIRMED_AFTER` or one of
+/// its longer variants.
 fn is_confirmed(fault: &Check, success: &Check) -> bool {
     let has_had_it = success.has_recovered && success.changed_ago < fault.changed_ago;
     // If the other node was too busy to run probes, it may have missed a cluster-wide storage outage. Treat

@@ -1,4 +1,4 @@
-//! The rules that hold back a step even though it might help.
+//! The rules that delay or block a remediation step, even though the step might help.
 
 use std::time::Duration;
 
@@ -10,8 +10,9 @@ use crate::comparison::Comparison;
 use crate::steps::Wanted;
 use crate::view::{Cluster, wait_after};
 
-/// If a fault appears on a node within this time after clients were moved, the clients may have caused it.
-/// The time allows for them to reconnect, and for a probe to notice the fault.
+/// If a fault appears on a node within this time after clients were moved to it, those clients may have
+/// caused the fault. The time is long enough for the clients to reconnect, and for a probe to notice the
+/// fault.
 const FOLLOWS_WITHIN: Duration = Duration::from_secs(20);
 
 /// A drain that has been running for this long no longer holds back actions on other nodes.
@@ -60,12 +61,14 @@ pub(crate) fn hold(cluster: &Cluster<'_>, id: NodeId, wanted: &Wanted<'_>) -> Op
     pending_wait(cluster, id, wanted.step).map(Hold::Wait)
 }
 
-/// Detects a fault that moves with the clients: it ended on their previous node when they left, and began on
-/// this node when they arrived. Returns the previous node.
+/// Detects whether `fault` has followed the clients to node `id`. That is the case if the same fault ended on
+/// their previous node when they left it, and began on node `id` when they arrived. If so, returns the
+/// previous node.
 fn followed_from(cluster: &Cluster<'_>, id: NodeId, fault: &Check) -> Option<NodeId> {
     let own = cluster.reports.get(&id)?;
-    // If the node returns errors to all its clients, assume that they did not cause the fault, because their
-    // load could only make the node slow. Such clients also lose nothing by being moved again.
+    // If the node returns errors to all its clients, assume that the clients did not cause the fault. Their
+    // load could make the node slow, but could not make it return errors. Besides, clients that get only
+    // errors lose nothing by being moved again.
     let is_broken = fault.result == CheckResult::Fails && own.fails_all_clients(fault);
     if is_broken || own.is_idle() || cluster.state.is_drained(id) {
         return None;
@@ -73,8 +76,9 @@ fn followed_from(cluster: &Cluster<'_>, id: NodeId, fault: &Check) -> Option<Nod
     let (from, moved) = cluster.state.last_move().filter(|(from, _)| *from != id)?;
     let began_after = cluster.age(moved).checked_sub(fault.changed_ago)?;
     let has_followed = Probe::named(&cluster.state.remediation(from)?.moved_for)? == fault.probe
-        // The fault must have begun soon after the move. The allowed delay grows with each repeated move, so
-        // that we eventually also recognise a fault that the clients take a long time to cause.
+        // The fault must have begun soon after the move. Clients may take a long time to cause a fault, so
+        // the allowed delay grows each time that the move is repeated. That way, we eventually recognise such
+        // a slow fault too.
         && began_after < FOLLOWS_WITHIN + wait_after(moved)
         && !cluster.reports.get(&from).and_then(|theirs| theirs.check(&fault.probe)).is_some_and(Check::is_fault);
     has_followed.then_some(from)
@@ -107,8 +111,9 @@ fn other_action(cluster: &Cluster<'_>, id: NodeId, step: Step) -> Option<NodeId>
 
 /// Returns the backoff that still holds a step back, if any.
 ///
-/// A step that moves clients waits after the previous move anywhere in the cluster. Other steps wait only
-/// after the previous step on the same node, so that a flapping spare cannot delay moves elsewhere.
+/// If the step moves clients, the backoff starts at the last move of clients anywhere in the cluster. For any
+/// other step, it starts at the last step on the same node. A spare node that keeps failing and recovering
+/// therefore cannot delay the moves of other nodes' clients.
 fn pending_wait(cluster: &Cluster<'_>, id: NodeId, step: Step) -> Option<Duration> {
     if cluster.moves_clients(id, step) {
         return cluster.pending_wait(cluster.state.last_move()?.1);

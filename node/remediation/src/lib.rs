@@ -1,8 +1,9 @@
-//! Remediation: what the cluster does by itself about a node's fault.
+//! Remediation: the steps that the cluster takes automatically when a node has a fault.
 //!
-//! Probes only report. [`decide`] runs on the leader, and chooses the mildest step that helps. The step
-//! becomes a log entry with its reason, and only then does a node carry it out. Nothing here reads a clock or
-//! does I/O. `docs/operating/remediation.md` has the rules for administrators.
+//! Probes only report faults, and never act on them. [`decide`] runs on the leader, and chooses the mildest
+//! step that helps. The step and its reason are committed to the Raft log, and only then does a node carry
+//! the step out. This crate never reads a clock or does I/O. `docs/operating/remediation.md` describes the
+//! rules for administrators.
 //!
 //! | module | question |
 //! |---|---|
@@ -10,8 +11,8 @@
 //! | `steps` | Which steps would help? |
 //! | `holds` | May a step be taken now? |
 //!
-//! This crate does not cover what a node must do on its own to avoid a split brain: stopping `smbd` when its
-//! service lease expires, or when it is excluded from Samba's cluster databases.
+//! To avoid a split brain, a node must stop its `smbd` when its service lease expires, or when the node is
+//! excluded from Samba's cluster databases. Each node does that on its own, and it is not part of this crate.
 
 #![cfg_attr(not(test), warn(clippy::missing_errors_doc, clippy::too_many_lines))]
 

@@ -24,15 +24,17 @@ const PARTIAL_DRAIN_STALLS_AFTER: Duration = Duration::from_secs(30);
 /// How long an `smbd` is expected to take to restart, provided that its sidecar is still alive.
 const SMBD_RESTARTS_WITHIN: Duration = Duration::from_secs(10);
 
-/// How long the storage must have failed on a living node before that node is fenced or remounted. Both steps
-/// discard buffered writes, so they wait longer than a drain does.
+/// If a node is still alive, its storage must have been failing for this long before we fence the node or
+/// remount the storage. Both steps discard buffered writes, so we wait longer than we do before a drain.
 const STORAGE_FAILS_FOR: Duration = Duration::from_secs(15);
 
-/// After `smbd` has ended, a node gets this long to release a volume that moves between nodes, and is then
-/// fenced. We cannot wait much longer, because clients give up after about a minute.
+/// This timeout applies to a volume that moves between nodes. After a node's `smbd` has ended, the node has
+/// this long to release the volume. If it does not, it is fenced. We cannot wait much longer, because clients
+/// give up after about a minute.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// For how long a probe must work again before its node is restored.
+/// A node is returned to service (`Step::Restore`) only after its failed probe has been working again for
+/// this long.
 const HEALTHY_FOR: Duration = Duration::from_secs(10);
 
 /// A step that would help.
@@ -106,12 +108,13 @@ fn fence_without_release<'a>(cluster: &Cluster<'_>, id: NodeId) -> Option<Wanted
         return (cluster.ages.of_silence(id) >= grace)
             .then(|| Wanted::because(Step::Fence, "it is down, and its writes may still reach the storage"));
     }
-    // The node is still reachable, so its storage may just be slow, and we wait longer before fencing it. The
-    // code below handles only nodes without probed mounts. For nodes with such mounts,
-    // `step_against_storage_client` decides.
+    // The node is still reachable, so its storage may just be slow, and we wait longer before fencing it. If
+    // the node's report has probe results for mounts, return here, because `step_against_storage_client`
+    // decides about such nodes.
     let report = cluster.reports.get(&id).filter(|report| !report.has_mounts())?;
     // If remediation itself ended `smbd`, assume that the storage is still faulty, and use the shorter
-    // timeout. We cannot check, because a node without a mount can probe its storage only through `smbd`.
+    // timeout. We cannot verify that assumption: a node without a mount can probe its storage only through
+    // `smbd`, which is no longer running.
     let was_ended = cluster
         .state
         .step_in_force(id)
@@ -170,8 +173,8 @@ impl<'a> Server<'a> {
         steps
     }
 
-    /// Whether new clients should be kept away. This is pointless for a node that serves shares exclusively,
-    /// because their clients have nowhere else to go.
+    /// Whether to cordon this node, that is, to keep new clients away from it. That is pointless if this node
+    /// is the only one that serves some share, because the clients of that share have no other node to go to.
     fn should_cordon(&self) -> bool {
         let serves_shares = self.cluster.state.shares().any(|(_, serving)| serving.node == self.id);
         self.cluster.is_in_service(self.id) && !serves_shares
@@ -210,15 +213,16 @@ impl<'a> Server<'a> {
         let patience = if serves_some { PARTIAL_DRAIN_STALLS_AFTER } else { DRAIN_STALLS_AFTER };
         let has_stalled = self.cluster.ages.of_drain(drain, self.report.clients) >= patience;
         if self.report.clients == 0 {
-            // The SMB clients have left, but this node's broken mount may still hold their locks at the
-            // storage. End `smbd` anyway, so that the mount is released or fenced.
+            // The drain has moved all SMB clients away, but this node's broken mount may still hold their
+            // locks on the shared storage. End `smbd` even though it has no clients, because the mount is
+            // then released or fenced.
             let last_move = self.node.remediation.as_ref().and_then(|record| record.last_move);
             let has_moved_clients = last_move.is_some_and(|moved| moved.index == drain);
             return has_moved_clients && is_attached && has_stalled && matches!(fault.probe, Probe::Mount(_));
         }
-        // If the node is attached to storage that fails for all its clients, end `smbd` without waiting for
-        // the drain to stall. The node may have writes in flight, and the cluster does not make the other
-        // nodes wait for those writes until `smbd` has ended.
+        // If the node is attached to the storage, and the storage fails for all of the node's clients, end
+        // `smbd` without waiting for the drain to stall. This node may still have writes in flight. The other
+        // nodes must wait for those writes, but the cluster makes them wait only once `smbd` has ended.
         let cannot_end = is_attached && !serves_some;
         fault.demand == Demand::InUse && (has_stalled || cannot_end)
     }
@@ -244,14 +248,14 @@ impl<'a> Server<'a> {
 
     fn step_against_storage_client(&self, fault: &Check) -> Option<Step> {
         let is_mount = matches!(fault.probe, Probe::Mount(_));
-        // With Samba's VFS modules there is no mount to probe, so take a hung share as the sign that the
-        // storage is unreachable.
+        // If Samba accesses the storage through a VFS module, the node has no mount that we could probe. In
+        // that case, take a hanging share as the sign that the storage is unreachable.
         let is_cut_off = !self.report.has_mounts() && fault.result == CheckResult::Hangs;
         if !(is_mount || is_cut_off) || fault.has_lasted() < STORAGE_FAILS_FOR {
             return None;
         }
-        // Replace only a mount that returns errors and is not in use. A mount that merely hangs may recover
-        // with its buffered writes intact.
+        // Remount only if the mount returns errors and is not in use. If the mount merely hangs, it may still
+        // recover and keep its buffered writes.
         let is_replaceable = fault.result == CheckResult::Fails && fault.demand != Demand::InUse;
         match self.cluster.storage_state(self.id)? {
             StorageState::Due => Some(Step::Fence),
@@ -291,9 +295,9 @@ impl<'a> Server<'a> {
         let is_restarting = |other: NodeId| {
             cluster.reports.contains_key(&other) && cluster.ages.of_outage(other) < SMBD_RESTARTS_WITHIN
         };
-        // If a standby could start its `smbd` and take the clients, this node need not return to service. We
-        // ignore standbys if this node is drained, because no node would accept clients until the standby is
-        // up.
+        // This node need not return to service if a standby could start its `smbd` and take the clients.
+        // However, a standby does not count if this node is drained. In that case, no node at all would
+        // accept clients until the standby's `smbd` has started.
         let has_standby = self.node.drained_at.is_none()
             && cluster.others(self.id).any(|(other, theirs)| {
                 cluster.is_in_service(other) && theirs.could_serve && !cluster.state.is_service_up(other)
@@ -311,8 +315,9 @@ impl<'a> Server<'a> {
         let cause = self.in_force.and_then(|in_force| self.report.check(&Probe::named(&in_force.probe)?));
         let is_cause_gone = cause.is_none_or(|check| match check.result {
             CheckResult::Works => check.changed_ago >= HEALTHY_FOR,
-            // An unknown result does not show that the fault is gone. The exception is a node without a
-            // running `smbd`, which cannot run the probe until it is restored.
+            // `Unspecified` means that the result of the probe is unknown, which does not show that the fault
+            // is gone. We accept it only if the node's `smbd` is not running, because such a node cannot run
+            // the probe until it has been restored.
             CheckResult::Unspecified => !self.cluster.state.is_service_up(self.id),
             CheckResult::Standby => true,
             // The probe still fails, but this node is not to blame if another node reports the same fault.

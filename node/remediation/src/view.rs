@@ -27,8 +27,8 @@ pub struct Cluster<'a> {
     pub ages: &'a Ages,
 }
 
-/// What a file server reports about itself. `NodeReport` in `ops.proto` describes the fields of the same
-/// names.
+/// The status that a file server reports about itself. `NodeReport` in `ops.proto` has fields with the same
+/// names, and documents them.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
     /// The results of the node's probes.
@@ -64,7 +64,8 @@ impl Report {
         self.clients == 0 && !self.has_connections
     }
 
-    /// Whether a fault makes all clients of this node fail, so that no step can make it worse for them.
+    /// Whether `fault` affects every client of this node. If so, no remediation step can make things worse
+    /// for those clients.
     pub(crate) fn fails_all_clients(&self, fault: &Check) -> bool {
         let serves_others = |check: &Check| {
             let is_of_same_kind =
@@ -84,7 +85,8 @@ impl Cluster<'_> {
         self.reports.iter().map(|(other, report)| (*other, report)).filter(move |(other, _)| *other != id)
     }
 
-    /// Whether neither an operator nor remediation keeps clients away from a node.
+    /// Whether node `id` is in service: it is not drained, and no remediation step keeps clients away from
+    /// it.
     pub(crate) fn is_in_service(&self, id: NodeId) -> bool {
         !self.state.is_drained(id) && self.state.step_in_force(id).is_none()
     }
@@ -170,7 +172,8 @@ impl Ages {
         self.of(Seen::Entry { index })
     }
 
-    /// How long the drain that began at log index `index` has been stuck at this number of remaining clients.
+    /// Returns how long a drain has made no progress. `index` is the log index at which the drain began, and
+    /// `clients` is the number of clients that are still on the node.
     pub(crate) fn of_drain(&self, index: u64, clients: u64) -> Duration {
         self.of(Seen::Drain { index, clients })
     }

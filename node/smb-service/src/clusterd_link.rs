@@ -29,13 +29,14 @@ use crate::key_filter::KeyFilter;
 /// How often the sidecar checks for failed members, and retries the connection to `clusterd`.
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// An unresponsive `clusterd` whose `smbd` is up is expelled after `node_down_after` plus this grace period.
-/// The extra time lets the cluster first declare a dead node down, and first expel any unresponsive
-/// `clusterd` that has no `smbd`.
+/// The grace period for an unresponsive `clusterd` on a node where `smbd` is up. Such a `clusterd` is
+/// expelled after `node_down_after` plus this time. The delay lets two other things happen first: the cluster
+/// declares the node down if it is dead, and any unresponsive `clusterd` without an `smbd` is expelled.
 const SILENT_GRACE: Duration = Duration::from_secs(2);
 
-/// A `clusterd` that lags in applying changes while its `smbd` is up is expelled after `node_down_after` plus
-/// this grace period. The extra time allows for a restart of its sidecar, or for a slow disk.
+/// The grace period for a `clusterd` that is slow to apply changes, on a node where `smbd` is up. Such a
+/// `clusterd` is expelled after `node_down_after` plus this time. The delay allows for a restart of that
+/// node's sidecar, or for a slow disk.
 const BEHIND_GRACE: Duration = Duration::from_secs(10);
 
 /// `holdfast status` warns about a peer's `clusterd` once it has been unresponsive or lagging for this many
@@ -64,7 +65,7 @@ pub struct Clusterd {
     mirror_sender: mpsc::UnboundedSender<MirrorRequest>,
     mirror_receiver: Mutex<mpsc::UnboundedReceiver<MirrorRequest>>,
     key_filter: watch::Sender<Option<Arc<KeyFilter>>>,
-    /// The nodes on which a check has failed that affects clients.
+    /// The nodes that have failed a health check in a way that affects clients.
     pub unhealthy: watch::Sender<BTreeSet<u64>>,
     /// The IP address for the `host:port` of each node.
     ips: watch::Sender<BTreeMap<String, String>>,
@@ -101,8 +102,8 @@ impl Clusterd {
         }
     }
 
-    /// Gives this link access to the shared page. The link uses the page to warn `smbd` when a dead node's
-    /// opens may be missing from Samba's records.
+    /// Gives this link access to the page that is shared with `smbd`. The link sets a flag in that page while
+    /// the opens of a dead node may be missing from Samba's records.
     pub(crate) fn show_deaths_in(&self, key_filter: Arc<KeyFilter>) {
         self.key_filter.send_replace(Some(key_filter));
     }
@@ -176,9 +177,9 @@ impl Clusterd {
 
 /// Replaces [`Clusterd::run`] on a node that is configured without `clusterd`. Never returns.
 ///
-/// If the node used to be a file server, it may still be listed as a member, and every joining `clusterd`
-/// would wait for it. This function expels the obsolete member. A joining node cannot do so, because it never
-/// expels a member whose sidecar is reachable.
+/// If this node used to be a file server, its old `clusterd` may still be listed as a member. Every
+/// `clusterd` that tries to join would then wait for that obsolete member, so this function expels it. The
+/// joining nodes cannot expel it themselves, because they never expel a member whose sidecar is reachable.
 pub async fn stay_out(replica: Replica) {
     let node = replica.id();
     replica.caught_up().await;

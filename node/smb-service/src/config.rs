@@ -13,8 +13,9 @@ use support::config::too_long_for_a_socket;
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct SambaConfig {
-    /// The directory in which the shim finds this sidecar. `smbd` gets it in `HOLDFAST_RUN_DIR`. It should be
-    /// in memory: every `smbd` process reads the shared page in it many times a second.
+    /// The directory in which the shim finds this sidecar. `smbd` gets the path from the environment variable
+    /// `HOLDFAST_RUN_DIR`. The directory should be on a memory-backed file system, because it contains the
+    /// shared page, which every `smbd` process reads many times a second.
     pub run_dir: PathBuf,
     /// The `smb.conf` of this node's `smbd`.
     pub smb_conf: PathBuf,
@@ -32,7 +33,7 @@ pub struct SambaConfig {
     /// is only reported.
     #[serde(default = "default_end_unprotected_smbd")]
     pub end_unprotected_smbd: bool,
-    /// The links of a DFS namespace that lead clients to the node that serves their share.
+    /// The settings for the DFS namespace. Each DFS link refers clients to the node that serves the share.
     pub dfs: Option<DfsConfig>,
     /// The settings for `holdfast clusterd`, if it serves Samba's clustering socket.
     pub clusterd: Option<ClusterdConfig>,
@@ -96,8 +97,8 @@ impl SambaConfig {
             clusterd::Paths { run_dir: self.run_dir.clone(), data_dir: PathBuf::new() }.samba_socket();
         let smb_conf = self.smb_conf.display();
         let clustering = conf.clustering.as_ref();
-        // Follow a symbolic link, because the systemd unit of `clusterd` puts one in place of ctdbd's default
-        // socket.
+        // If `ctdbd_socket` is a symbolic link, use its target. The systemd unit of `clusterd` creates such a
+        // link at the path of ctdbd's default socket.
         let used = clustering
             .map(|options| options.ctdbd_socket.read_link().unwrap_or_else(|_| options.ctdbd_socket.clone()));
         let uses_clusterd = used.as_ref() == Some(&socket);

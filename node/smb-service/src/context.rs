@@ -1,4 +1,4 @@
-//! What the SMB service gets from the rest of the sidecar.
+//! The `Context`, through which the SMB service uses the rest of the sidecar.
 
 mod rehearsals;
 
@@ -39,9 +39,9 @@ const REQUEST_HANGS_AFTER: Duration = Duration::from_secs(30);
 /// Once a client has waited for this long, the timeouts of disconnected opens are paused.
 const CLIENT_WAITS_AFTER: Duration = Duration::from_secs(1);
 
-/// During a failover, the timeouts of disconnected opens are paused for this long after each reclaim, because
-/// the client may have more handles to reclaim. Refused reclaims and reclaims outside a failover cause no
-/// pause, because a client could repeat them indefinitely.
+/// During a failover, each reclaim pauses the timeouts of disconnected opens for this long, because the
+/// client may have more handles to reclaim. There is no pause if the reclaim is refused or is not part of a
+/// failover, because a client could repeat such reclaims indefinitely.
 const NEXT_RECLAIM_WITHIN: Duration = Duration::from_secs(1);
 
 /// Gives the SMB service access to the other parts of the sidecar. It is cheap to clone.
@@ -64,7 +64,7 @@ pub struct Context {
     /// Passes jobs and results between the task that rehearses takeovers and the `smbd` processes that run
     /// the jobs.
     pub rehearsals: Arc<Rehearsals>,
-    /// Counts how often this node would have self-fenced, while the cluster is in observe mode.
+    /// In observe mode, counts the self-fences that would have happened on this node if protection were on.
     pub observed: Arc<Observed>,
     /// Counts the opens that are not protected.
     pub degraded: Arc<Degraded>,
@@ -74,8 +74,9 @@ pub struct Context {
     pub waits: Histogram,
     /// The requests of `smbd` that have no response yet.
     pub requests: Pending,
-    /// The tree connects and reclaims that are waiting for the storage, for CTDB, or for a dead node's opens
-    /// to be restored here. Clients that have merely connected to the wrong node are not included.
+    /// The tree connects and reclaims that are currently waiting. They wait for the storage, for CTDB, or
+    /// until a dead node's opens are restored on this node. Requests that wait only because the client has
+    /// connected to the wrong node are not included.
     pub waiting_clients: Pending,
     /// When a client last reclaimed an open on this node during a failover.
     pub reclaimed_at: Arc<Mutex<Option<Instant>>>,
@@ -152,8 +153,9 @@ impl Context {
         ))
     }
 
-    /// Records the time of a reclaim if the open is part of a failover. Call this before the reclaim is
-    /// committed as granted, because the history then no longer links the open to the failover.
+    /// If `open` is waiting for its client after a failover, records the current time in `reclaimed_at`. Call
+    /// this before the grant of the reclaim is committed. After that commit, the history no longer links the
+    /// open to the failover.
     pub(crate) fn note_reclaim(&self, open: DurableFileId) {
         if self.replica.history().failover_of(open).is_some() {
             *self.reclaimed_at.lock() = Some(Instant::now());

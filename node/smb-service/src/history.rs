@@ -21,13 +21,13 @@ use self::reclaims::Reclaims;
 /// This node's history of opens, failovers and reclaims.
 #[derive(Debug, Default)]
 pub struct History {
-    /// Closed opens, and reclaim attempts at this node: what `holdfast handles explain` prints.
+    /// Recently closed opens, and the reclaim attempts at this node. `holdfast handles explain` prints them.
     pub opens: OpenHistory,
     /// Counts of failovers, and this node's steps in them.
     pub failovers: FailoverReports,
     /// Counts of reclaims.
     pub reclaims: Reclaims,
-    /// Maps each node to the last time that another node tried to take over one of its shares and was
+    /// For each node, the last time that a different node asked to take over one of its shares and was
     /// refused.
     pub wanted_from: watch::Sender<BTreeMap<NodeId, Instant>>,
 }

@@ -31,9 +31,10 @@ use tracing::{info, warn};
 /// The total time allowed for an event's hooks, unless disconnected clients are waiting for them.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The total time allowed for the hooks of an event that disconnected clients are waiting for. Most clients
-/// have 60 s to reclaim their opens. Within that time, their old processes must exit (about 1 s), the
-/// [`HookEvent::Released`] hooks must run, and the [`HookEvent::TakeOver`] hooks must be able to run twice.
+/// The total time allowed for an event's hooks while disconnected clients are waiting for them. Most clients
+/// have 60 s to reclaim their opens. Three things must fit into those 60 s: the exit of the clients' old
+/// `smbd` processes (about 1 s), one run of the [`HookEvent::Released`] hooks, and two runs of the
+/// [`HookEvent::TakeOver`] hooks.
 const FAILOVER_HOOK_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// The pause between two runs of the `monitor` hooks.
@@ -62,7 +63,7 @@ const READ_INTERVAL: Duration = Duration::from_millis(100);
 /// The mode bits that give write permission to the group and to others.
 const OTHERS_MAY_WRITE: u32 = 0o022;
 
-/// How long the results of hooks may take to reach the cluster.
+/// The timeout for reporting the results of hooks to the cluster.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An event for which the hooks are run.
@@ -110,8 +111,9 @@ impl HookEvent {
 pub struct Hooks {
     dir: PathBuf,
     replica: Replica,
-    /// The incarnation (run of `smbd`) for which the `takeover` hooks have acquired the storage, or `None` if
-    /// the storage is released. The mutex is held while `released` or `takeover` hooks run.
+    /// The incarnation (run of `smbd`) that holds the storage, which the `takeover` hooks have acquired for
+    /// it. The value is `None` if the storage is released. The mutex stays locked while `released` or
+    /// `takeover` hooks run.
     storage: Mutex<Option<Incarnation>>,
     taken_over: Notify,
     in_use: Mutex<()>,
@@ -220,8 +222,8 @@ impl Hooks {
         !programs(&self.dir).is_empty()
     }
 
-    /// Returns the drain for which the [`HookEvent::Undrained`] hooks still have to run. A drain is
-    /// identified by its [`drained_at`](statedb::Node::drained_at).
+    /// Returns the id of the drain whose [`HookEvent::Undrained`] hooks have not run yet, if there is one.
+    /// The id of a drain is its [`drained_at`](statedb::Node::drained_at) value.
     pub(crate) fn known_drain(&self) -> Option<u64> {
         noted(&self.drained)
     }
@@ -231,7 +233,8 @@ impl Hooks {
         note(&self.drained, known);
     }
 
-    /// The incarnation for which hooks have taken over storage. Waits while storage hooks are running.
+    /// Returns the incarnation that holds the storage, which the `takeover` hooks have acquired for it. If
+    /// `takeover` or `released` hooks are running, this first waits for them to finish.
     pub async fn storage_user(&self) -> Option<Incarnation> {
         *self.storage.lock().await
     }
@@ -274,9 +277,9 @@ impl Hooks {
             HookEvent::TakeOver(_, incarnation) => {
                 let mut storage = self.storage.lock().await;
                 if *storage != Some(*incarnation) {
-                    // If storage is still held for an earlier run of `smbd`, release it first, because
-                    // another node may serve its shares by now. Ignore a failure, which may only mean that
-                    // this node is using the storage again.
+                    // If an earlier run of `smbd` still holds the storage, release the storage first, because
+                    // another node may be serving those shares by now. Ignore a failure of the `released`
+                    // hooks, because the cause may simply be that this node is using the storage again.
                     if storage.is_some() {
                         self.release(&mut storage).await;
                     }
@@ -362,8 +365,9 @@ impl Hooks {
         has_succeeded
     }
 
-    /// Runs the hooks for SMB services that go up or down, until `stop` is cancelled. Events from before this
-    /// sidecar has caught up are skipped: a late hook could kill a server that has recovered.
+    /// Runs the hooks whenever a node's SMB service goes up or down, until `stop` is cancelled. Events are
+    /// skipped if they happened before this sidecar caught up with the log. Running a hook for such an old
+    /// event could kill a server that has since recovered.
     pub async fn follow_nodes(self: Arc<Self>, stop: CancellationToken) {
         if stop.run_until_cancelled(self.replica.caught_up()).await.is_none() {
             return;
@@ -393,8 +397,8 @@ impl Hooks {
 /// Reads the number from a file that [`note`] has written.
 fn noted(path: &Path) -> Option<u64> {
     let noted = fs::read_to_string(path).ok()?;
-    // A power failure may leave the file empty. Return 0 in that case, which callers treat like the number of
-    // a drain or incarnation that has long ended.
+    // A power failure may leave the file empty. Return 0 in that case. Callers treat 0 as the id of a drain
+    // or incarnation that ended long ago.
     Some(noted.parse().unwrap_or_default())
 }
 

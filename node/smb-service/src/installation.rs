@@ -35,7 +35,7 @@ pub enum SmbServiceError {
     /// libtdb is missing.
     #[error("cannot write to the databases of the smbd on this node")]
     Libtdb(#[from] samba::tdb::LibtdbError),
-    /// smb.conf is missing, or its options do not allow durable handles to survive.
+    /// smb.conf is missing, or durable handles cannot survive with the options that it sets.
     #[error("cannot serve the smbd on this node as it is configured")]
     Configuration(#[from] samba::config::ConfigError),
     /// smb.conf and the sidecar's configuration contradict each other.
@@ -78,8 +78,9 @@ pub(crate) struct SmbdSetup {
 }
 
 impl SmbdSetup {
-    /// Reads the configuration by running `testparm`, which may take seconds. If an `smbd` has outlived the
-    /// previous sidecar, its clients are waiting, so the saved configuration is used instead.
+    /// Reads Samba's configuration by running `testparm`, which may take seconds. If an `smbd` is still
+    /// running from before this sidecar restarted, the saved configuration is used instead, because the
+    /// clients of that `smbd` are waiting.
     ///
     /// # Errors
     ///

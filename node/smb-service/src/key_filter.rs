@@ -1,5 +1,6 @@
-//! Keeps the bits in the shared page in sync with the replicated state. The bits tell the shim for which keys
-//! it must ask the sidecar.
+//! Keeps the key filter in sync with the replicated state. The filter is a set of bits in the shared page. It
+//! tells the shim which database keys are *tracked*, meaning that the shim must ask the sidecar about their
+//! records.
 //!
 //! Changes to a record are replicated only if its key is tracked. Tracking must therefore begin before the
 //! client gets its CREATE response, and continue until the open is closed everywhere.
@@ -14,7 +15,7 @@ use statedb::{DurableFileId, FileKey, OpenDescription};
 
 use crate::drop_one;
 
-/// Owns the shared page, and remembers which opens each of its keys belongs to.
+/// Owns the shared page. For each key that is tracked in the page, it remembers the opens that use the key.
 #[derive(Debug)]
 pub(crate) struct KeyFilter {
     inner: Mutex<Inner>,
@@ -31,7 +32,8 @@ struct Inner {
     deleted: BTreeSet<FileKey>,
 }
 
-/// The keys of an open that the shim checks.
+/// The database keys that belong to one open. The shim checks these keys against the filter in the shared
+/// page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Keys {
     file: FileKey,

@@ -45,12 +45,14 @@ mod simulation;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The longest time for which the sidecar delays a client until its share is ready. It is below the shortest
-/// client timeout, which is 20 s in Samba's own tools. If the cluster takes longer than this to detect a dead
-/// node, a client that arrives early is refused and has to retry.
+/// The longest time that the sidecar makes a client wait for its share to become ready. The value is below
+/// the shortest client timeout, which is 20 s in Samba's own tools. The cluster may take longer than this to
+/// detect a dead node. In that case, a client that connects soon after the failure is refused and has to
+/// retry.
 pub const HELD_MAX: Duration = Duration::from_secs(15);
 
-/// How often another process or node is polled while a client waits for it.
+/// The interval at which the sidecar polls another process or node while a client is waiting for that process
+/// or node.
 const CLIENT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Decrements the count of `key`, and removes it at zero. Returns the count that is left.
@@ -63,8 +65,9 @@ fn drop_one<K: Ord>(counts: &mut BTreeMap<K, usize>, key: &K) -> usize {
     *count
 }
 
-/// Writes an executable shell script. A child process does the writing. If this process opened the file,
-/// another test's child could inherit the descriptor, and running the script would fail with ETXTBSY.
+/// Writes an executable shell script, using a child process. If the test process opened the file itself, a
+/// child process of another test could inherit the open file descriptor. Running the script would then fail
+/// with ETXTBSY.
 #[cfg(test)]
 pub(crate) fn write_script(path: &std::path::Path, script: &str) {
     let write = r#"printf '#!/bin/sh\n%s\n' "$1" >"$0" && chmod 755 "$0""#;

@@ -43,9 +43,9 @@ use crate::process::{admission, strangers, unprotected};
 /// The pause after a connection could not be accepted.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How often each `smbd` process resets its self-fence timer when little of the service lease remains. A
-/// shorter interval would be expensive, because each tick wakes a real-time thread in what may be thousands
-/// of processes.
+/// The interval at which each `smbd` process resets its self-fence timer when the service lease is close to
+/// expiry. A shorter interval would be expensive: each tick wakes a real-time thread in every process, and
+/// there may be thousands of processes.
 const SELF_FENCE_TICK_NS: u64 = 100_000_000;
 
 /// How long a shutdown waits for pending commits. Without a quorum they would never complete.
@@ -80,7 +80,8 @@ pub struct SmbService {
 }
 
 impl SmbService {
-    /// Waits until the Samba on this node can be served, and starts the probes that examine it.
+    /// Waits until the sidecar is able to serve the Samba on this node, and starts the probes that examine
+    /// Samba.
     ///
     /// # Errors
     ///
@@ -225,9 +226,9 @@ impl SmbService {
         tasks::spawn_until(stop, "unprotected-smbd", watch.run(context.clone()));
     }
 
-    /// The opens of `smbd` that are not durable. `None` if its databases cannot be read. A durable open looks
-    /// non-durable while its CREATE is in progress, so if an open is very new, the databases are read again
-    /// after a pause.
+    /// Returns the opens of `smbd` that are not durable, or `None` if the databases of `smbd` cannot be read.
+    /// A durable open looks non-durable while its CREATE is in progress. So if one of the opens is very new,
+    /// this pauses and then reads the databases again.
     pub async fn non_durable_opens(&self) -> Option<Vec<NonDurableOpen>> {
         let before = self.read_non_durable_opens().await?;
         let age =
@@ -274,8 +275,8 @@ impl SmbService {
                 earlier.clear();
                 running.gate.tree_connects().relaxed_shares()
             }
-            // After a restart of this sidecar, `smbd` may be serving clients before it has reconnected, so
-            // use the shares that the previous sidecar recorded.
+            // This node is up, but `smbd` has not reconnected since this sidecar restarted. `smbd` may be
+            // serving clients all the same, so use the shares that the sidecar recorded before its restart.
             None if node == Some(NodeState::Up) => earlier.clone(),
             None => BTreeSet::new(),
         })
@@ -292,7 +293,7 @@ impl SmbService {
         Some(self.registrar.running()?.gate.processes().len())
     }
 
-    /// Whether any process that a drain has killed has still not exited.
+    /// Returns whether a drain has killed a process that has not exited yet.
     pub fn has_stuck_processes(&self) -> bool {
         let running = self.registrar.running();
         running.is_some_and(|smbd| {
@@ -312,8 +313,9 @@ impl SmbService {
         self.registrar.running().is_some_and(|smbd| smbd.are_writers_settled(writers))
     }
 
-    /// Waits, with a timeout, until each CLOSE that `smbd` has acknowledged is committed. Without this wait,
-    /// the next sidecar might grant a new open of a file before it closes the old open.
+    /// Waits, with a timeout, until every CLOSE that `smbd` has acknowledged to a client is committed.
+    /// Without this wait, the restarted sidecar might grant a new open of a file before it has closed the old
+    /// open of that file.
     pub async fn settle(&self) {
         if let Some(incarnation) = self.registrar.running() {
             let _ = tokio::time::timeout(SETTLE_TIMEOUT, incarnation.opens.settled()).await;
@@ -348,8 +350,9 @@ impl SmbService {
             .collect()
     }
 
-    /// Returns the reply for a process that belongs to a different `smbd`, or `None` if it belongs to this
-    /// node's `smbd`. Registering a different `smbd` would end the current incarnation.
+    /// Checks whether the process that sent `hello` belongs to this node's `smbd`. Returns `None` if it does,
+    /// and otherwise the reply to send to it. A different `smbd` must not be registered, because that would
+    /// end the current incarnation.
     async fn reply_to_stranger(&self, hello: &Hello) -> Option<Reply> {
         let pid = hello.pid;
         let main_process = hello.main_process;
@@ -362,8 +365,8 @@ impl SmbService {
         let pid_directory = self.registrar.smbd.shares.config().pid_directory.clone();
         os::run_blocking(move || {
             if may_differ && admission::has_other_smb_conf(main_process, &theirs, &ours) {
-                // If this node's PID file names the smbd, accept it despite the different smb.conf. Otherwise
-                // it would run without a self-fence.
+                // If this node's PID file names `main_process`, accept this smbd even though it has a
+                // different smb.conf. If it were not accepted, it would run without a self-fence.
                 if samba::running::pid_in(&pid_directory) == Some(main_process) {
                     if pid == main_process {
                         warn!(main_process, smb_conf = %theirs.display(), "the smb.conf of this node's smbd differs from [samba] smb_conf");
@@ -461,8 +464,9 @@ pub(crate) async fn protect(
     incarnation.unconnected.connected(pid);
     let served = serve_requests(&incarnation, connection).await;
     incarnation.unconnected.closed(pid);
-    // If the process has already exited, clean up again: its last request may have added an open after
-    // the first cleanup. A process that is still exiting is cleaned up when it has exited.
+    // If the process has already exited, call `process_has_ended` once more. The last request of the process
+    // may have added an open after the first cleanup. If the process is still exiting, nothing is needed
+    // here, because the cleanup runs when it has exited.
     if !incarnation.processes.has(pid) {
         incarnation.process_has_ended(pid).await;
     }

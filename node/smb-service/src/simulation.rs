@@ -6,14 +6,17 @@
 //!                    └──► model of the storage ◄── fences ──┘
 //! ```
 //!
-//! Three separate servers have a `strict` and a `relaxed` share. A *script* (`node/smb-service/scripts`)
-//! plays one scenario, and shows each response and each log entry. A *seed* produces a random run with random
-//! requests and delays. Between any two messages, it may kill a process, an `smbd`, a sidecar or a machine,
-//! partition a node, or drain a node. Both kinds of run check that:
+//! The simulation has three separate servers, with one `strict` share and one `relaxed` share. A run is
+//! driven by either a script or a seed. A *script* (`node/smb-service/scripts`) plays one scenario, and shows
+//! each response and each log entry. A *seed* produces a run with random requests and delays. Between any two
+//! messages, such a random run may kill a process, an `smbd`, a sidecar or a machine. It may also partition
+//! or drain a node. Both kinds of run check that:
 //!
-//! - a reclaim returns every acknowledged write and lock, and no lease that another client has broken;
+//! - a reclaimed handle still has every acknowledged write and lock, and does not get back a lease that
+//!   another client has broken;
 //! - a reclaim is refused only if its open was dirty or deferred, or if another client has taken the file;
-//! - no file is open twice, and no write arrives after another node has its file.
+//! - no file is open twice, and no write from one node reaches the storage after another node has taken the
+//!   file.
 //!
 //! Once the faults of a random run have ended, every client must be served. After the clients have left, no
 //! open or share may remain in use.
@@ -21,9 +24,9 @@
 //! # What is left out
 //!
 //! - Raft, which the crate `cluster` simulates. This log never loses its quorum or an entry.
-//! - Samba clusters, hooks, deletions, breaks that are acknowledged, and a node's own mounts.
-//! - The shim's code. Its check for a changed file is not modelled either, because it would hide sidecar
-//!   bugs.
+//! - Samba clusters, hooks, deletions, lease breaks that a client acknowledges, and a node's own mounts.
+//! - The shim's code. The model also omits the shim's check for a changed file, because that check would hide
+//!   bugs in the sidecar.
 
 mod clients;
 mod sidecar;
@@ -46,8 +49,9 @@ const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts");
 /// The number of clients in a random run. Clients with even numbers use the `relaxed` share.
 const CLIENTS: u64 = 4;
 
-/// Seeds from this number on add a reader and a writer that share one file. Lower seeds leave them out, so
-/// that they still reproduce the bugs that they once found.
+/// Runs with this seed or a higher one have two extra clients: a reader and a writer that share one file.
+/// Runs with lower seeds omit these clients, so that each of those seeds still reproduces the bug that it
+/// once found.
 const SEEDS_WITH_BREAKS: u64 = 1_000_000;
 
 /// The number of faults in a random run.
@@ -178,9 +182,10 @@ impl Simulation<'_> {
     }
 }
 
-/// Runs one script command. A command names an event and a node, names a request and a client, or is `wait`.
-/// By default, the simulation then runs until all clients are idle. With `until`, it runs until the given
-/// text appears in the output. With `ms`, it runs for that many milliseconds.
+/// Runs one script command. There are three kinds: an event followed by a node, a request followed by a
+/// client, and `wait`. By default, the simulation then runs until all clients are idle. If the command has an
+/// `until` argument, the simulation runs until that text appears in the output. If it has an `ms` argument,
+/// the simulation runs for that many milliseconds.
 impl goldenscript::Runner for Simulation<'_> {
     type Command = goldenscript::Command;
 
@@ -214,10 +219,11 @@ fn each_script_has_its_golden_output() {
 
 #[test]
 fn no_fault_on_sambas_path_breaks_a_promise() {
-    // The individually listed seeds reproduce specific races. In seed 314, a process is killed between the
-    // commit of a disconnect and its store. In 288, a claim reaches a restarted sidecar before the report of
-    // its deferred open. In 540, a process dies at the gate. In 59, a killed process's dirty mark is
-    // committed late. In 1799, a killed process's grant is committed late.
+    // The individually listed seeds reproduce specific races. In seed 314, a process is killed after a
+    // disconnect has been committed, but before the process has stored the disconnect in Samba's database. In
+    // 288, a restarted sidecar receives a claim for a deferred open before that open has been reported. In
+    // 540, a process dies at the gate. In 59, a dirty mark from a killed process is committed late. In 1799,
+    // a grant for a killed process is committed late.
     seeds::assert_all_pass(seeds::named_or(
         (0..20).chain(SEEDS_WITH_BREAKS..SEEDS_WITH_BREAKS + 10).chain([59, 288, 314, 540, 1799]),
     ));

@@ -1,8 +1,8 @@
 //! Puts a new node into service under systemd, after `holdfast init` or `holdfast join`.
 //!
-//! Samba is changed only with the administrator's consent. Starting the sidecar can need consent too, because
-//! outside observe mode it would terminate an `smbd` that runs without the shim. Steps that are not carried
-//! out are printed for the administrator.
+//! Samba is changed only with the administrator's consent. Starting the sidecar can need consent too: unless
+//! the cluster is in observe mode, the sidecar terminates any `smbd` that runs without the shim. If the
+//! command does not carry out a step, it prints the step for the administrator.
 
 use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
@@ -30,13 +30,13 @@ use super::machine::PACKAGED_CONFIG;
 use super::output::print;
 use super::samba_check::RUNNING_SMBD;
 
-/// How long a step may take. This covers the 90 s that systemd allows a service, and the minute that a new
-/// node may need before it votes.
+/// The timeout for one step. It allows for the 90 s that systemd gives a service, and for the minute that a
+/// new node may need to become a voter.
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// What the command may do to this machine.
+/// The options that control what the command may change on this machine.
 #[derive(Debug, Args)]
 pub(super) struct Consent {
     /// Adds the required lines to smb.conf without asking. By default, the command shows the lines and, if it
@@ -133,8 +133,9 @@ impl<'a> Activation<'a> {
             })
             .ok();
         let uses_other_daemon = |conf: &SambaConfig| {
-            // On the first node, treat Samba as using CTDB even if CTDB is stopped. Otherwise the node would
-            // import its local databases instead of CTDB's.
+            // If `smb.conf` enables clustering on the first node, assume that Samba uses CTDB even if CTDB is
+            // stopped and its socket is missing. Otherwise this node would import its local databases instead
+            // of CTDB's.
             let is_clustered = conf
                 .clustering
                 .as_ref()
@@ -166,8 +167,8 @@ impl<'a> Activation<'a> {
 
     fn steps_with_samba(&self, site: &Site, conf: Option<&SambaConfig>) -> Vec<Step> {
         // If CTDB is still in use or the cluster is in observe mode, the sidecar can start before `smb.conf`
-        // is edited. If we lack consent for the edit, put it after the start step, so that it does not block
-        // the start.
+        // is edited. The steps run only up to the first one that lacks consent. So if the administrator has
+        // not consented to the edit, put the edit after `start`, where it cannot prevent the start.
         let with_lines = |start| {
             if self.may_write { vec![Step::WriteSmbConf, start] } else { vec![start, Step::WriteSmbConf] }
         };
@@ -189,8 +190,9 @@ impl<'a> Activation<'a> {
         let pid = conf.and_then(|conf| running::pid_in(&conf.pid_directory));
         let smbd_runs = is_active(smbd) || pid.is_some_and(|pid| !matches!(RunningSmbd::of(pid), Ok(None)));
         let runs = smbd_runs || units.iter().copied().any(is_active);
-        // On a domain member, start winbindd even if its unit is neither active nor enabled. It needs the
-        // machine account, which this server only now receives from the cluster.
+        // If this server is a domain member, start winbindd even if its unit is neither active nor enabled.
+        // winbindd needs the domain's machine account, which this server is only now receiving from the
+        // cluster.
         if has_clusterd && conf.is_some_and(|conf| conf.domain.is_some()) && !units.contains(&"winbind") {
             units.push("winbind");
         }

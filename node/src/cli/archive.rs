@@ -19,8 +19,8 @@ pub(super) const LEN_MAX: u64 = 4 * statedb::DATABASE_BYTES_MAX;
 /// The name prefix for temporary files and directories that are still being written.
 pub(super) const TEMPORARY: &str = ".holdfast-partial-";
 
-/// The mask for the permissions of an entry. It removes setuid and similar bits, and write access for anyone
-/// but the owner.
+/// The permission bits that an archive entry may have. Applying this mask clears setuid and similar bits. It
+/// also clears the write bits for the group and for others.
 const MODE_MAX: u32 = 0o755;
 
 /// Files and directories, by their relative paths. A directory comes before its content.
@@ -65,7 +65,8 @@ impl Archive {
         compress(&tar.into_inner()?)
     }
 
-    /// Reads a whole archive, and verifies its checksum. Refuses links, devices, and paths that lead outside.
+    /// Reads a whole archive, and verifies its checksum. Fails if an entry is a link or a device, or if its
+    /// path points outside the archive's root.
     pub(super) fn decode(packed: impl Read, len_max: u64) -> anyhow::Result<Self> {
         let mut bytes = Vec::new();
         MultiGzDecoder::new(packed).take(len_max + 1).read_to_end(&mut bytes)?;

@@ -87,7 +87,8 @@ pub(super) fn run(backup: &Backup) -> anyhow::Result<()> {
     let databases = collected.add_databases(&config)?;
     let authority = Authority::beside(&config.node.tls);
     let has_ca = !config.node.plain_text && authority.has_key();
-    // Warn about damaged keys. Otherwise backup rotation would silently discard the last good copy of a key.
+    // Warn if a key is damaged, so that the administrator keeps the older backups. Otherwise backup rotation
+    // would silently discard the last good copy of the key.
     let checks = [
         has_ca.then(|| authority.check_key()),
         config.key_file().exists().then(|| clusterd::Key::load(&config.key_file()).map(drop)),
@@ -98,8 +99,9 @@ pub(super) fn run(backup: &Backup) -> anyhow::Result<()> {
     }
     let own = node_certificate(config.node.id);
     let is_of_other_node = |issued: &Issued| issued.name.role == Role::Node && issued.name != own;
-    // Warn if the CA has not issued a certificate to any other node, because the backup then predates their
-    // joining. Skip the warning in a container, where each node issues its own certificate.
+    // Warn if the CA has not issued a certificate to any other node, because this backup then dates from
+    // before the other nodes joined. Skip the warning in a container, where each node issues its own
+    // certificate.
     if has_ca
         && !super::in_container::is_inside()
         && authority.list().is_ok_and(|issued| !issued.iter().any(is_of_other_node))
@@ -153,7 +155,8 @@ impl Backup {
 }
 
 impl Collected {
-    /// Adds the whole configuration directory, and the files outside it to which the configuration refers.
+    /// Adds the whole configuration directory to the archive. If the configuration refers to files outside
+    /// that directory, adds those too.
     fn add_configuration(&mut self, file: &Path, config: &Config) -> anyhow::Result<()> {
         let Config { node, samba, storage, .. } = config;
         let mut wanted = vec![

@@ -84,7 +84,8 @@ fn show(query: &Query, with_origin: bool) -> anyhow::Result<()> {
     query.print(documents, &table)
 }
 
-/// The effective values by name, each with its origin. The cluster's settings override those of the file.
+/// Returns the configuration values that are in effect, keyed by name. Each value is paired with its origin.
+/// The cluster's settings override the values in the configuration file.
 fn effective(
     config: &NodeConfig,
     written: &toml::Table,

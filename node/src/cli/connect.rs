@@ -41,8 +41,9 @@ pub struct Target {
     pub config: PathBuf,
 }
 
-/// The environment variable that supplies the default for `--address`. Returns `None` in a container, where
-/// `HOLDFAST_ADDRESS` holds the node's own address and commands use the local socket.
+/// Returns the name of the environment variable that supplies the default for `--address`. Returns `None` in
+/// a container. There, `HOLDFAST_ADDRESS` has another meaning: it holds the node's own address. Commands in a
+/// container use the local socket.
 fn address_variable() -> Option<&'static str> {
     (!super::in_container::is_inside()).then_some("HOLDFAST_ADDRESS")
 }

@@ -1,8 +1,9 @@
 //! `holdfast container`: runs a whole node without systemd. See `docs/operating/entry-point.md`.
 //!
-//! The daemons exit as a normal part of a self-fence or a drain. This process stays alive and restarts them
-//! itself, because a container engine would restart the container only after a back-off. It exits only on a
-//! signal, or if it finds a configuration error before Samba first starts.
+//! The daemons exit as a normal part of a self-fence or a drain. This process then stays alive and restarts
+//! them itself. If it exited too, the container engine would restart the container only after a back-off
+//! delay. This process exits in only two cases: it receives a signal, or it finds a configuration error
+//! before Samba has started for the first time.
 
 mod daemons;
 mod drain;
@@ -193,8 +194,9 @@ async fn listen(address: SocketAddr, purpose: &str) -> anyhow::Result<TcpListene
     TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address} for {purpose}"))
 }
 
-/// Returns the wildcard address for `port`. The IPv6 wildcard also accepts IPv4, but is used only if there is
-/// a routable IPv6 address, because many containers have no IPv6.
+/// Returns the wildcard address for `port`. The IPv6 wildcard would accept both IPv6 and IPv4, but many
+/// containers have no IPv6. So this function returns the IPv6 wildcard only if the container has a routable
+/// IPv6 address, and the IPv4 wildcard otherwise.
 fn on_all_addresses(port: u16) -> SocketAddr {
     let is_routable_ipv6 = |address: &IpAddr| match address {
         IpAddr::V4(_) => false,

@@ -1,4 +1,4 @@
-//! `holdfast dfs`: where this machine's DFS links refer clients, and why.
+//! `holdfast dfs`: shows the servers to which this machine's DFS links refer clients, and explains why.
 //!
 //! The links are read from local files. The command asks the local sidecar which nodes are up, and which
 //! nodes serve the shares.

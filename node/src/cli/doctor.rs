@@ -33,8 +33,8 @@ pub(super) fn run(doctor: &Doctor) -> anyhow::Result<Severity> {
     Ok(severity)
 }
 
-/// Runs the checks, and returns the severity and summary of the status. If no status is available, the error
-/// is the command that the operator should run next.
+/// Runs the checks, and returns the severity and the summary of the cluster's status. If the status cannot be
+/// obtained, returns `Err` with the command line that the operator should run next.
 fn examine(doctor: &Doctor, findings: &mut Findings) -> Result<(Severity, String), &'static str> {
     let path = &doctor.query.target.config;
     let config = Config::load(path).map_err(|error| {

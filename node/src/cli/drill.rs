@@ -14,8 +14,8 @@ use super::nodes::{OneNode, POLL_INTERVAL, follow, request_drain};
 use super::output::{Output, printable};
 use super::{names, status};
 
-/// How many times the status is polled while waiting for drained nodes to return. This adds up to half a
-/// minute.
+/// The maximum number of times that the status is polled while waiting for drained nodes to return. In total,
+/// these polls take half a minute.
 const POLLS_MAX: usize = 150;
 
 struct Drill<'a> {
@@ -83,14 +83,14 @@ impl Drill<'_> {
             return Ok(false);
         }
         if others(&before).iter().any(|(opens, _)| *opens > 0) {
-            // The other nodes have clients of their own, so try to move the addresses back instead of
-            // draining those nodes. A refusal is ignored, because rebalancing requires the all-active
-            // topology and addresses that Holdfast manages.
+            // The other nodes have clients of their own, so do not drain them. Instead, try to move the
+            // public addresses back by rebalancing. Ignore an error: the cluster refuses to rebalance unless
+            // it has the all-active topology and Holdfast manages the addresses.
             let _ = self.sidecar.ops().rebalance_addresses(RebalanceAddressesRequest {}).await;
             return Ok(false);
         }
-        // Move the clients back by draining all other nodes. Start with the nodes that have no opens, so that
-        // the clients have nowhere to go but their original node.
+        // Move the clients back to node `id` by draining all other nodes. Drain the nodes that have no opens
+        // first. When the node that has the clients is then drained, `id` is the only node left for them.
         let mut others = others(&now);
         others.sort_unstable();
         for (_, other) in others {
@@ -120,8 +120,9 @@ impl Drill<'_> {
     async fn drain(&mut self, id: u64) -> anyhow::Result<()> {
         let request = DrainNodeRequest { node_id: id, ..Default::default() };
         let checked = request_drain(self.sidecar, DrainNodeRequest { dry_run: true, ..request }).await?;
-        // Any warning aborts the drill, except the warning that no other `smbd` is running. That is normal
-        // with a standby, whose `smbd` is started by a cluster manager during the failover.
+        // Any warning aborts the drill, except the warning that no other `smbd` is running. That warning is
+        // normal if the other node is a standby, because a cluster manager starts the standby's `smbd` only
+        // during the failover.
         let mut warnings =
             checked.warnings.iter().filter(|warning| *warning != verdict::drain::NO_RUNNING_TARGET);
         if let Some(warning) = warnings.next() {

@@ -16,11 +16,11 @@ use super::output::{Rows, local_time, number_of_handles, printable, rfc3339};
 use super::query::Query;
 use crate::cli::connect::Connection;
 
-/// How many handles are shown without `--all`. Lost handles come first, then the handles that were reclaimed
-/// with the least time left.
+/// The maximum number of handles that are shown without `--all`. Lost handles are listed first, followed by
+/// the handles that were closest to expiring when they were reclaimed.
 pub(super) const HANDLES_MAX: usize = 10;
 
-/// `holdfast failovers` with or without a verb.
+/// The arguments of `holdfast failovers`. The subcommand is optional.
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub(super) struct Failovers {
@@ -154,8 +154,9 @@ fn table(failovers: &[Failover]) -> String {
 pub(super) fn result(failover: &Failover) -> String {
     let last = failover.steps.iter().filter(|step| step.kind() == FailoverStepKind::LastReclaimed);
     let last = last.map(|step| after(failover, step.unix_ms)).max().unwrap_or(0);
-    // A refused handle, such as a dirty one, counts as lost only after its client has asked for it. Until
-    // then it is shown as "not reclaimable".
+    // `failover.refused` counts the handles that cannot be reclaimed, such as dirty ones. Such a handle
+    // counts as lost only once its client has tried to reclaim it. Until then it is shown as "not
+    // reclaimable".
     let unreclaimable = failover.refused.saturating_sub(failover.lost);
     let counts = [
         (failover.reclaimed, format!("reclaimed within {}", seconds(last))),
@@ -271,8 +272,8 @@ fn subject(open: &FailoverOpen) -> Option<Subject> {
     open.subject.clone().and_then(|subject| subject.try_into().ok())
 }
 
-/// How long clients had no service, in ms, and the event that ended the outage. `None` if the end is unknown,
-/// or if no client is known to be affected.
+/// Returns how long clients had no service, in ms, and a description of the event that ended the outage.
+/// Returns `None` if the end of the outage is unknown, or if no client is known to be affected.
 fn outage(failover: &Failover) -> Option<(u64, &'static str)> {
     let step = |kind| failover.steps.iter().find(|step| step.kind() == kind);
     let (end, until) = if failover.reclaimed > 0 {
@@ -283,9 +284,10 @@ fn outage(failover: &Failover) -> Option<(u64, &'static str)> {
         && failover.cause() == FailoverCause::Replaced
         && failover.waiting == 0
     {
-        // The node has started a new SMB service, which is what caused the old service to be declared down.
-        // The declaration therefore marks the end of the outage. For other causes it does not, because the
-        // remaining nodes may also have stopped serving when the quorum was lost.
+        // The cause `Replaced` means that the old SMB service was declared down because its node had started
+        // a new one. So the `DeclaredDown` step marks the end of the outage. With any other cause, that step
+        // does not mark the end, because the remaining nodes may also have stopped serving when the quorum
+        // was lost.
         (FailoverStepKind::DeclaredDown, "an SMB service was up again")
     } else {
         return None;
@@ -298,7 +300,7 @@ fn after(failover: &Failover, unix_ms: u64) -> u64 {
     unix_ms.saturating_sub(failover.steps.first().map_or(0, |step| step.unix_ms))
 }
 
-/// When the SMB service was declared down, or its node was drained.
+/// Returns the Unix time in ms at which the SMB service was declared down or its node was drained.
 fn began(failover: &Failover) -> u64 {
     let is_beginning = |kind| matches!(kind, FailoverStepKind::DeclaredDown | FailoverStepKind::Drained);
     failover.steps.iter().find(|step| is_beginning(step.kind())).map_or(0, |step| step.unix_ms)

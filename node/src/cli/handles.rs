@@ -1,4 +1,4 @@
-//! `holdfast handles`: the opens that survive the death of their node.
+//! `holdfast handles`: lists, inspects and closes protected file handles, which survive if their node dies.
 
 use std::path::Path;
 
@@ -24,7 +24,7 @@ use super::output::{
 use super::query::Query;
 use crate::cli::connect::{Connection, Target};
 
-/// `holdfast handles` with or without a verb.
+/// The arguments of `holdfast handles`. The subcommand is optional.
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub(super) struct Handles {
@@ -164,8 +164,8 @@ pub(super) struct Clock {
 impl Clock {
     /// Converts cluster time to Unix time in ms. 0 if unknown.
     fn unix_ms(self, at: Timestamp) -> u64 {
-        // An origin or timestamp of 0 means unknown, for example in data from a release that did not record
-        // the time.
+        // A value of 0 in `unix_origin_ms` or in `at` means that the time is unknown. This happens, for
+        // example, with data from a release that did not record the time.
         if self.unix_origin_ms == 0 || at.0 == 0 { 0 } else { self.unix_origin_ms + at.0 }
     }
 }

@@ -33,8 +33,8 @@ pub(super) struct Init {
     /// terminal, and otherwise uses `unchanged`.
     #[arg(long, value_enum)]
     topology: Option<Topology>,
-    /// The kind of storage that holds the shares, which determines how a dead node is fenced. By default, the
-    /// command detects the storage. If it cannot, and runs in a terminal, it asks.
+    /// The kind of storage that holds the shares. This determines how a dead node is fenced. By default, the
+    /// command detects the kind. If detection fails and the command runs in a terminal, it asks you.
     #[arg(long, value_enum, value_name = "KIND")]
     storage: Option<StorageKind>,
     /// An address that clients connect to, and that Holdfast moves between the file servers. Repeat the
@@ -45,8 +45,8 @@ pub(super) struct Init {
     /// this node.
     #[arg(long, conflicts_with_all = ["topology", "observe", "address", "public_addresses", "restart_samba"])]
     from_ctdb: bool,
-    /// Starts in observe mode, in which Holdfast only counts what it would do. It neither protects handles
-    /// nor interferes with clients.
+    /// Starts in observe mode. In this mode, Holdfast only counts the actions that it would otherwise take.
+    /// It neither protects handles nor interferes with clients.
     #[arg(long)]
     observe: bool,
     /// The timing profile, which sets how long a node may be unresponsive before its clients fail over.

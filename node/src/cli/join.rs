@@ -56,9 +56,9 @@ pub(super) fn run(Join { token, machine, consent }: &Join) -> anyhow::Result<()>
     joining::finish(path)
 }
 
-/// Chooses the address at which other nodes reach this node. If the token names one of CTDB's nodes, we use
-/// this machine's address from CTDB's node list. Otherwise we use the local address from which this machine
-/// reaches the cluster.
+/// Chooses the address at which other nodes reach this node. If the address in `token` belongs to a node of
+/// the CTDB cluster, this function uses this machine's address from CTDB's node list. Otherwise it uses the
+/// local address from which this machine reaches the cluster.
 fn own_address(token: &Token) -> anyhow::Result<String> {
     let of_ctdb =
         from_ctdb::nodes().ok().filter(|nodes| nodes.iter().any(|node| node.address == token.address));

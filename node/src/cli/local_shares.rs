@@ -1,8 +1,8 @@
 //! Finds the shares on this machine's own disks, which `holdfast init` excludes from protection.
 //!
-//! The file system type is not enough to tell. A volume that moves between nodes also has a local type, and
-//! on a standby its mount point is just a directory on the system disk. When in doubt, a share stays
-//! protected.
+//! The file system type alone does not show whether a share is local. A volume that moves between nodes also
+//! has a local file system type. On a standby, the mount point of such a volume is just a directory on the
+//! system disk. If it is unclear whether a share is local, the share stays protected.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,15 +14,16 @@ use support::mounts::{Mount, Mounts};
 /// The mount points at which installers commonly create separate system partitions.
 const SYSTEM_MOUNT_POINTS: [&str; 5] = ["/home", "/tmp", "/usr", "/var", "/var/tmp"];
 
-/// Samba's state directory. An empty share is normally suspected of being an unused mount point. Shares below
-/// this path are exempt, because Samba's package creates an empty directory there for `[print$]`.
+/// Samba's state directory. If a share's directory is empty, it is normally treated as a possible mount point
+/// on which nothing is mounted at present. That rule does not apply below this path, because Samba's package
+/// creates an empty directory here for the `[print$]` share.
 const SAMBA_STATE_DIR: &str = "/var/lib/samba";
 
 /// The VFS modules that access the storage directly, so that a share's path is not a local directory.
 const STORAGE_MODULES: [&str; 3] = ["ceph", "ceph_new", "glusterfs"];
 
-/// Where files are stored. The order of the variants matters: if the parts of a share have different
-/// locations, the greatest variant applies to the whole share.
+/// The kind of storage that holds a set of files. The order of the variants matters: if parts of a share have
+/// different locations, the whole share gets the one that is declared last here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Location {
     Local,
@@ -102,7 +103,7 @@ fn parse_fstab(text: &str) -> Vec<FstabEntry> {
     text.lines().filter_map(entry).collect()
 }
 
-/// What is mounted on this machine, and what may be mounted later.
+/// This machine's current mounts, and its `/etc/fstab` entries, which show what may be mounted later.
 struct Disks {
     mounts: Mounts,
     fstab: Vec<FstabEntry>,
@@ -136,7 +137,8 @@ impl Disks {
         }
     }
 
-    /// The location of `/home`, and of the home directories of all users except the system's accounts.
+    /// Returns the combined location of `/home` and of the users' home directories. System accounts are
+    /// ignored.
     fn of_homes(&self) -> Option<Location> {
         const UID_MIN: u32 = 1000;
         const NOBODY: u32 = 65534;
@@ -171,8 +173,8 @@ impl Disks {
         }
     }
 
-    /// Determines where a directory is stored without accessing it. Only the mount table and `/etc/fstab` are
-    /// consulted, for mount points that contain the directory or lie inside it.
+    /// Determines where `directory` is stored, without accessing it. This function uses only the mount table
+    /// and `/etc/fstab`. It considers each mount point that contains `directory` or lies inside it.
     fn by_tables(&self, directory: &Path) -> Location {
         let expected = self.fstab.iter().map(|entry| entry.point.as_path()).chain(self.mounts.points());
         let unmounted = expected

@@ -46,8 +46,8 @@ impl Machine {
     /// has the form `host:port`.
     pub(super) fn address(&self, find: impl FnOnce() -> anyhow::Result<String>) -> anyhow::Result<String> {
         let Some(address) = self.address.clone() else { return find() };
-        // With an existing configuration, the address need not be local. For example, the node may be behind
-        // a NAT.
+        // If the configuration file already exists, accept an address that is not on any of this machine's
+        // interfaces. For example, the node may be behind a NAT.
         ensure!(
             is_here(&address) || self.config.exists(),
             "{address} is not the address of a network interface of this machine: correct --address, or /etc/hosts"
@@ -79,8 +79,8 @@ pub(super) fn is_here(address: &str) -> bool {
     is_loopback(address) || resolved.any(|ip| !ip.is_loopback() && own.contains(&ip))
 }
 
-/// Returns this machine's only IPv4 address, or else its only IPv6 address. Fails if there are several,
-/// because a guess could pick a floating address.
+/// Returns this machine's IPv4 address, or its IPv6 address if it has no IPv4 address. Fails if there are
+/// several to choose from, because a guess could pick a floating address.
 pub(super) fn only_address() -> anyhow::Result<String> {
     let mut own = own_addresses().context("cannot list the addresses of this machine; give --address")?;
     own.retain(|address| match address {

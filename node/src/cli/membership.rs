@@ -18,8 +18,8 @@ use super::{names, status};
 /// this time.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long each step of a removal may take while there is a quorum. This allows for the leader's wait of
-/// `node_down_after` between two membership changes.
+/// The timeout for each step of removing a node, if the cluster has a quorum. It includes the time that the
+/// leader waits between two membership changes, which is `node_down_after`.
 const STEP_TIMEOUT: Duration = NODE_DOWN_AFTER_MAX.saturating_add(LEADER_TIMEOUT);
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
@@ -41,7 +41,8 @@ pub(super) fn remove(query: &Query, wanted: &str) -> anyhow::Result<()> {
     query.print([json!({ "node_id": id })], &text)
 }
 
-/// Requests the removal until it has begun or is refused.
+/// Asks the cluster to remove the node `id`, and repeats the request until the removal has begun or is
+/// refused.
 async fn begin_removal(node: &Connection, id: u64) -> anyhow::Result<()> {
     let began_at = Instant::now();
     loop {

@@ -8,11 +8,11 @@ use proto::pb::ops::v1::StatusResponse;
 
 use super::output::printable;
 
-/// The node names by id. A command talks to only one cluster, so a global saves passing them to every
-/// formatter.
+/// The names of the nodes, keyed by id. This is a global so that the names need not be passed to every
+/// formatting function. One map is enough, because a command talks to only one cluster.
 static NAMES: Mutex<BTreeMap<u64, String>> = Mutex::new(BTreeMap::new());
 
-/// Remembers the names in a status.
+/// Stores the node names from `status` in `NAMES`.
 pub(super) fn learn(status: &StatusResponse) {
     let named = status.nodes.iter().filter(|node| !node.name.is_empty());
     NAMES.lock().extend(named.map(|node| (node.node_id, printable(&node.name))));

@@ -24,18 +24,20 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How often non-durable handles are counted. Each count scans all records of the node's `smbd`.
 const WAIT_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The drain command stops waiting when no handle has been reclaimed for this long. An idle client may
-/// reconnect much later, and some handles are never reclaimed because their clients never got the CREATE
-/// response.
+/// The drain command stops waiting for reclaims once no handle has been reclaimed for this long. It does not
+/// wait for every handle, because an idle client may reconnect much later. Also, some handles are never
+/// reclaimed, because their clients never received the CREATE response.
 const QUIET_FOR: Duration = Duration::from_secs(5);
 
-/// How long the hooks may take on a node without clients: one minute for `draining`, and 12 s for `released`.
+/// How long the drain command waits for a node's hooks after its clients have left. This allows one minute
+/// for the `draining` hook, and 12 s for the `released` hook. The command also gives up if the node still has
+/// clients and the drain has made no progress for this long.
 pub(super) const HOOKS_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The message for an aborted drain.
 const NO_LONGER_DRAINED: &str = "is not drained any more: a hook has failed, no node could take its clients, or an operator has undrained it; see `holdfast events`";
 
-/// `holdfast nodes` with or without a verb.
+/// The arguments of `holdfast nodes`. The subcommand is optional.
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub(super) struct Nodes {
@@ -106,8 +108,9 @@ fn drain(Drain { query, dry_run, force, wait, node: id }: &Drain) -> anyhow::Res
         if *wait {
             all_handles_are_durable(node, id, output).await?;
         }
-        // Run the safety checks as a dry run first, and request the drain separately. On a busy node, just
-        // finding the non-durable opens may take most of a request's timeout.
+        // Run the safety checks as a dry run first, and request the drain in a second call, which has its own
+        // timeout. On a busy node, the checks alone may use up most of a call's timeout, because they have to
+        // find the non-durable opens.
         let checks = DrainNodeRequest { node_id: id, dry_run: !force, force, ..Default::default() };
         let mut checked = request_drain(node, checks).await?;
         if output == Output::Table {
@@ -196,7 +199,8 @@ fn warning_lines(warnings: &[String]) -> String {
     warnings.iter().map(|warning| format!("warning: {}\n", names::added_to(&printable(warning)))).collect()
 }
 
-/// Waits until the node has no clients and their handles are reclaimed, and shows the progress.
+/// Shows the progress of a drain. Waits until node `id` has no clients left, and the clients that it had have
+/// reclaimed their handles.
 pub(super) async fn follow(
     node: &Connection,
     id: u64,
@@ -260,8 +264,8 @@ fn is_empty(status: &StatusResponse, id: u64) -> bool {
     !serves && node.is_none_or(|node| node.opens == 0 && node.public_addresses.is_empty())
 }
 
-/// Whether a node has finished running the hooks for its drain. An unreachable sidecar counts as finished,
-/// because it resumes the hooks at its next start.
+/// Whether node `id` has finished running the hooks for `drain`. This is also true if the node's sidecar is
+/// unreachable, because the sidecar will resume the hooks at its next start.
 fn hooks_have_run(status: &StatusResponse, id: u64, drain: u64) -> bool {
     let node = status.nodes.iter().find(|node| node.node_id == id);
     node.is_none_or(|node| match &node.report {

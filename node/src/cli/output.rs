@@ -52,7 +52,8 @@ pub(super) fn json_lines(documents: impl IntoIterator<Item = serde_json::Value>)
 #[derive(Debug)]
 pub(super) struct Rows<const N: usize> {
     header: [&'static str; N],
-    /// The column to truncate, if any.
+    /// The index of the column that is truncated if the table is wider than the terminal. `None` if no column
+    /// may be truncated.
     names: Option<usize>,
     /// The width of each column so far.
     widths: [usize; N],
@@ -129,8 +130,9 @@ pub(super) fn printable(name: &str) -> String {
     name.chars().map(escaped).collect()
 }
 
-/// Escapes the same characters as [`printable`] in a command's whole output, since any part may come from
-/// another node. Line breaks and tabs are kept. The escapes use JSON syntax, so JSON output stays valid.
+/// Escapes the same characters as [`printable`], except line breaks and tabs. This function is applied to a
+/// command's whole output, because any part of the output may come from another node. The escapes use JSON
+/// syntax, so JSON output stays valid.
 pub(super) fn without_controls(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {

@@ -13,8 +13,9 @@ use tonic::Code;
 use super::connect::{Connection, ask};
 use super::query::Query;
 
-/// The timeout for each of the two waits in `holdfast quorum force`: for the node to notice that the quorum
-/// is lost, and for its sidecar to restart. It is longer than any service lease.
+/// The timeout for each of the two waits in `holdfast quorum force`. The command first waits for the node to
+/// notice that the quorum is lost, and later waits for the node's sidecar to restart. The timeout is longer
+/// than any service lease.
 const WAIT_MAX: Duration = Duration::from_secs(90);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -44,8 +45,8 @@ pub(super) enum Quorum {
         #[arg(long)]
         others_are_off: bool,
     },
-    /// Lets the nodes that have returned vote and serve clients again. Run this command on the node where you
-    /// forced the quorum.
+    /// Allows the other nodes to vote and to serve clients again, once they have returned. Run this command
+    /// on the node where you forced the quorum.
     Restore(Query),
 }
 

@@ -1,7 +1,8 @@
 //! `holdfast ready`: tells Pacemaker or keepalived whether this node should have clients.
 //!
-//! The command does not read `holdfast.toml`. Otherwise a typo in that file would make the cluster manager
-//! stop a working node, or even all nodes if the file is distributed automatically.
+//! The command does not read `holdfast.toml`. If it did, a typo in that file would make the command fail, and
+//! the cluster manager would then stop a working node. If the file is distributed automatically, the cluster
+//! manager could even stop all nodes.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -95,8 +96,9 @@ fn answer_from(status: &StatusResponse) -> Answer {
     }
 }
 
-/// Whether a node that has clients should report itself as ready despite any faults. Reporting "not ready"
-/// would make Pacemaker or keepalived move the clients, but only Holdfast's remediation should decide that.
+/// Whether `node` has clients and should keep them, and must therefore report itself as ready even if it has
+/// faults. If it reported "not ready", Pacemaker or keepalived would move its clients. Only Holdfast's
+/// remediation should decide to move them.
 fn keeps_its_clients(node: &NodeStatus) -> bool {
     let has_clients = node.report.as_ref().is_some_and(|report| report.clients > 0 || report.has_connections);
     has_clients && node.up && node.votes && node.drain.is_none() && node.remedy() != RemediationStep::Yield

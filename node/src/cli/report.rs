@@ -158,8 +158,9 @@ impl Parts {
 
     fn add_document(&mut self, name: &'static str, document: anyhow::Result<Value>) {
         if let Some(mut document) = self.or_missing(name, document) {
-            // Filter a copy first, so that the filter learns which names it may keep. In a single pass, it
-            // would redact a name that appears in free text before it appears in a name field.
+            // Filter a throwaway copy first. This pass adds the names that may be kept to the filter's
+            // allow-list. With only one pass, a name would be redacted wherever it occurs in free text before
+            // its first occurrence in a name field.
             self.filter.document("", &mut document.clone());
             self.filter.document("", &mut document);
             self.add(name, format!("{document:#}\n"));

@@ -1,8 +1,9 @@
 //! `holdfast restore`: recreates a node from its backup on an empty machine.
 //!
 //! Paths in the archive are not trusted, and all checks run before the first write. No file is ever replaced.
-//! The configuration is written last, because no service starts without it. An interrupted restore therefore
-//! cannot leave a node that starts without its membership. Repeating the command completes the restore.
+//! The configuration is written last, because no service starts without it. So if a restore is interrupted,
+//! the node cannot start while its record of the cluster's membership is still missing. Repeating the command
+//! completes the restore.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
@@ -20,7 +21,8 @@ use steering::public_addresses::list::FILE as ADDRESSES;
 use super::archive::{Archive, Entry, LEN_MAX, TEMPORARY, create_file};
 use super::backup::{Backup, FILES, FORMAT, MANIFEST, Manifest};
 
-/// Where a restore may write, besides the directory of the configuration.
+/// The directories into which a restore may write by default, in addition to the directory that contains the
+/// configuration file.
 const USUAL_DIRS: [&str; 2] = ["/var/lib/holdfast", "/var/lib/holdfast-clusterd"];
 
 /// The maximum number of unexpected paths that the error message lists.
@@ -83,8 +85,8 @@ impl Plan {
             .into_iter()
             .filter_map(|(name, entry)| Some((Path::new("/").join(name.strip_prefix(FILES).ok()?), entry)))
             .collect();
-        // Every path in the manifest must be an entry of the archive, so that it is validated like the other
-        // entries.
+        // Require the manifest's `config` and `databases` paths to be entries of the archive. This ensures
+        // that they are validated like all other entries.
         let is_file = |path| entries.get(path).map(|entry| entry.content.is_some());
         ensure!(is_file(&manifest.config) == Some(true), "it has no configuration");
         ensure!(manifest.databases.iter().all(|dir| is_file(dir) == Some(false)), "it lacks its databases");
@@ -127,8 +129,8 @@ impl Plan {
         Ok(())
     }
 
-    /// Fails if this machine already has a node, running or not. Files left by an interrupted restore are
-    /// accepted.
+    /// Fails if a Holdfast node is already set up on this machine, whether or not it is running. Files that
+    /// an interrupted restore has left behind do not count as a node.
     fn check_machine(&self) -> anyhow::Result<()> {
         let socket = &self.manifest.operator_socket;
         ensure!(
@@ -178,7 +180,8 @@ impl Plan {
     }
 }
 
-/// Creates and syncs a file or a directory, with its parents, unless it exists.
+/// Creates the file or directory `path` and its parent directories, and syncs them. Does nothing if `path`
+/// already exists.
 fn create(path: &Path, entry: &Entry) -> anyhow::Result<()> {
     let Some(parent) = path.parent() else { return Ok(()) };
     if path.try_exists().with_context(|| format!("cannot read {path:?}"))? {

@@ -169,7 +169,8 @@ smbd.display(), functions.join(", ")
     /// Reads `smb.conf`. If that fails, records a finding and returns `None`.
     fn read_smb_conf(&mut self, samba: &SambaConfig) -> Option<samba::config::SambaConfig> {
         let awaits_clusterd = samba.clusterd_paths().is_some_and(|paths| !paths.samba_socket().exists());
-        // Try the read with the short timeout first, in case the file is on storage that hangs.
+        // Call `read_quickly` first, because it has a shorter timeout than `read`, and the file may be on
+        // storage that hangs.
         let read = samba::config::SambaConfig::read_quickly(&samba.testparm, &samba.smb_conf)
             .and_then(|_| samba::config::SambaConfig::read(&samba.testparm, &samba.smb_conf));
         match read.and_then(|conf| conf.with_defaults_of(&samba.smbd)) {

@@ -14,7 +14,7 @@ use super::output::print;
 use super::query::Query;
 use super::status;
 
-/// `holdfast shares` with or without a verb.
+/// The arguments of `holdfast shares`. The subcommand is optional.
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub(super) struct Shares {
@@ -68,7 +68,8 @@ fn unprotect(path: &Path, names: &[String]) -> anyhow::Result<()> {
     print(&message).map(drop)
 }
 
-/// The positions in a configuration's text at which a share can be added.
+/// The byte positions in the text of a configuration file that are needed to insert a share into
+/// `unprotected_shares`.
 #[derive(Deserialize)]
 struct Positions {
     samba: SambaPositions,

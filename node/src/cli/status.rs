@@ -1,4 +1,5 @@
-//! `holdfast status` and `shares`, and the list of `holdfast nodes`: the cluster as one node sees it.
+//! Implements `holdfast status`, and the lists that `holdfast shares` and `holdfast nodes` print. They all
+//! show the cluster as the queried node sees it.
 
 use proto::pb::ops::v1::{
     Condition, Cost, Finding, NodeStatus, Proof, ShareStatus, StatusRequest, StatusResponse, TakeoverStep,
@@ -61,9 +62,9 @@ fn steps_table(status: &StatusResponse) -> String {
         _ if column == header.len() - 1 => {
             took_over(node).map_or("-".to_owned(), |time| time[..10].to_owned())
         }
-        // Show how long ago the step last succeeded. The exception is a step that is not OK although its
-        // latest attempt succeeded, which happens if the nodes' results differ. Showing a recent success
-        // would then be misleading.
+        // Show how long ago the step last succeeded, with one exception. If the nodes' results for a step
+        // differ, its overall result can be other than OK even though the latest attempt succeeded (`ms ==
+        // tried_ms_ago`). The time is then omitted, because showing a recent success would be misleading.
         Some(proof @ Proof { result, worked_ms_ago: Some(ms), tried_ms_ago, .. })
             if verdict::StepResult::of(proof) == verdict::StepResult::Ok || ms != tried_ms_ago =>
         {
@@ -219,7 +220,8 @@ fn sidecar(node: &NodeStatus) -> String {
 fn smb_service(status: &StatusResponse, node: &NodeStatus) -> &'static str {
     let has_samba = node.report.as_ref().map(|report| report.has_samba);
     match (node.up, node.incarnation) {
-        // Without a quorum, a `NodeDown` cannot commit, so `up` may be stale.
+        // `up` may be out of date if there is no quorum, because the `NodeDown` command that would clear it
+        // cannot be committed.
         (true, _) if !status.has_quorum => "unknown",
         (true, _) => "up",
         (false, 0) if has_samba == Some(false) => "only votes",
@@ -271,8 +273,8 @@ fn status_text(status: &StatusResponse, is_verbose: bool) -> String {
             text += &format!("and {more} more: holdfast shares\n");
         }
     }
-    // Show the addresses only if there is a quorum. Without a quorum the assignments are stale, because every
-    // node has removed its addresses.
+    // Show which node has each public address only if there is a quorum. Without a quorum, every node has
+    // removed the public addresses from its interfaces, so the recorded assignments are out of date.
     if status.has_quorum && status.nodes.iter().any(|node| !node.public_addresses.is_empty()) {
         text += &format!("\n{}", addresses_table(&status.nodes));
     }

@@ -1,4 +1,4 @@
-//! `holdfast token`: the tokens with which machines join.
+//! `holdfast token`: manages the tokens that new machines use to join the cluster.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -67,7 +67,7 @@ fn duration(text: &str) -> anyhow::Result<Duration> {
     Ok(Duration::from_secs(seconds.into()))
 }
 
-/// The command with which a machine joins.
+/// Returns the `holdfast join` command line that a new machine runs to join with `token`.
 pub(super) fn command(token: &join::Token) -> String {
     // Quote an IPv6 address, because a shell would treat its brackets as a glob pattern.
     let quote = if token.address.contains('[') { "'" } else { "" };

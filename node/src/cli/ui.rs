@@ -1,8 +1,8 @@
 //! `holdfast ui`: the cluster in a browser.
 //!
-//! The page shows user and file names, which not every local user may see. It is therefore served by this
-//! command rather than by the sidecar, and the command queries the sidecar with the operator's permissions. A
-//! random key in the URL authorizes the browser.
+//! The page shows user and file names, which some local users are not allowed to see. For that reason, the
+//! page is served by this command, not by the sidecar. The command queries the sidecar with the permissions
+//! of the operator who runs it. A random key in the URL authorizes the browser.
 //!
 //! The page is one self-contained file. Its Content-Security-Policy allows only its own script and style, so
 //! a client-supplied name cannot inject code.

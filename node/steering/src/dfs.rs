@@ -1,8 +1,8 @@
 //! A DFS namespace whose links refer clients to the node that serves their share.
 //!
-//! A client that opens a link gets a referral from `smbd` with the link's targets in order, and connects to
-//! the first one that accepts it. So each node that serves the namespace keeps the targets of its own links
-//! sorted.
+//! When a client opens a link, `smbd` sends it a referral that lists the link's targets in order. The client
+//! connects to the first target that accepts the connection. The order therefore matters, and each node that
+//! serves the namespace keeps the targets of its own links sorted.
 //!
 //! `smbd` reads links without the sidecar. If this node is partitioned or its sidecar is down, the links stay
 //! unchanged.
@@ -63,7 +63,7 @@ pub struct Link<'a> {
     pub config: &'a DfsLink,
     /// The path of the symbolic link in the DFS root.
     pub path: PathBuf,
-    /// The text of the link on the disk.
+    /// The comma-separated targets that the link currently has on disk, or `None` if the link does not exist.
     pub written: anyhow::Result<Option<String>>,
     /// The servers, in the order in which clients try them.
     pub targets: Vec<Target<'a>>,
@@ -114,13 +114,14 @@ impl Namespace {
 }
 
 impl Link<'_> {
-    /// The text that the link should have.
+    /// Returns the comma-separated list of targets that the link should have on disk.
     pub fn text(&self) -> String {
         self.targets.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
     }
 }
 
-/// The directory of the links: the path of the share that `smb.conf` makes a DFS root.
+/// Returns the directory that contains the DFS links. This is the path of the share `dfs.share`, which
+/// `smb.conf` must declare as a DFS root.
 ///
 /// # Errors
 ///
@@ -148,11 +149,11 @@ pub fn root(dfs: &DfsConfig, conf: &SambaConfig) -> Result<PathBuf, Vec<String>>
 }
 
 impl Services {
-    /// The part of the replicated state on which the links depend.
+    /// Extracts the information that the DFS links depend on from the replicated state.
     fn in_state(state: &State, dfs: &DfsConfig) -> Self {
-        // Exclude a node that remediation has cordoned, so that new clients are referred elsewhere. A node
-        // that currently serves a share is not excluded, because no other node can admit that share's
-        // clients.
+        // If remediation has cordoned a node, leave it out of `up`, so that new clients are referred
+        // elsewhere. Make an exception for a node that currently serves a share, because no other node can
+        // admit that share's clients.
         let is_cordoned = |node| {
             state.step_in_force(node).is_some() && state.shares().all(|(_, serving)| serving.node != node)
         };

@@ -3,13 +3,14 @@
 //! A client with an open document may be idle for minutes. It does not notice that its server has died, and
 //! its handles expire before it reconnects.
 //!
-//! So the sidecars exchange lists of their client connections. When an address arrives on a machine, the
-//! sidecar sends a *tickle ACK* for each listed connection that the local kernel does not know. The client
-//! responds with an ACK, the kernel responds with a RST, and the client reconnects.
+//! To prevent this, the sidecars exchange lists of their client connections. When a server address moves to
+//! this machine, the sidecar looks for listed connections to that address that are unknown to the local
+//! kernel. It sends a *tickle ACK* for each of them. The client responds with an ACK, the kernel responds
+//! with a RST, and the client reconnects.
 //!
-//! This does not wait for the dead node to be declared down, and works with any tool that moves the address:
-//! Pacemaker, keepalived, CTDB or an administrator. The lists bypass the Raft log, because they change with
-//! every connection and are useless after a cluster restart.
+//! The sidecar sends tickle ACKs without waiting for the dead node to be declared down. It does not matter
+//! what moved the address: Pacemaker, keepalived, CTDB or an administrator. The connection lists bypass the
+//! Raft log, because they change with every connection and are useless after a cluster restart.
 //!
 //! | module | what |
 //! |---|---|
@@ -19,7 +20,8 @@
 //! | `arrivals` | addresses that have moved here, and their lost connections |
 //! | `tickle` | the packets |
 //!
-//! Limit: a client's other channel is not reset if the server sent data on it in its last two seconds.
+//! The other channels of a multichannel client are reset too, with one limitation: a channel is not reset if
+//! the server sent data on it in the last two seconds before the server died.
 
 mod arrivals;
 mod channels;
@@ -58,16 +60,18 @@ use self::own_clients::OwnClients;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The maximum age of the cached TCP socket table. Reading 10,000 connections takes tens of milliseconds, so
-/// the table is normally reread only when the kernel's TCP counters change. This limit covers changes that
-/// cancel each other out in the counters.
+/// the table is normally reread only when the kernel's TCP counters change. However, changes to the sockets
+/// can cancel each other out and leave the counters unchanged. This limit ensures that such changes are still
+/// noticed.
 const READ_AGAIN_AFTER: Duration = Duration::from_secs(10);
 
 /// How often this node resends its client list to a peer even though the list is unchanged. The peer may have
 /// lost the list in a restart.
 const LIST_AGAIN_AFTER: Duration = Duration::from_secs(10);
 
-/// How long a connection is remembered after its node last listed it, or after its address left the node.
-/// This covers the longest durable timeout that a client can request (MS-SMB2 3.3.5.9.10).
+/// How long a client connection is remembered, counted from when its node last reported it, or from when its
+/// server address left that node. This period covers the longest durable timeout that a client can request
+/// (MS-SMB2 3.3.5.9.10).
 const REMEMBERED_FOR: Duration = Duration::from_secs(5 * 60);
 
 /// The client connections of this node's peers.
@@ -77,7 +81,8 @@ pub struct IdleClients {
     lists: Mutex<BTreeMap<NodeId, List>>,
     told: Counter,
     has_own_clients: AtomicBool,
-    /// Warns if this process cannot send tickle ACKs. That is checked only once a peer has listed clients.
+    /// The warning that is raised if this process cannot send tickle ACKs. The check does not run until a
+    /// peer has reported at least one client.
     warning: HealthWarning,
     /// Warns if this process cannot inspect the connections of SMB multichannel clients.
     channel_warning: HealthWarning,
@@ -190,7 +195,8 @@ struct Network {
     last_read: Option<LastRead>,
 }
 
-/// What is needed to decide whether the socket table must be read again.
+/// The kernel's TCP counters and the time at the last read of the socket table. They are used to decide
+/// whether the table must be read again.
 #[derive(Debug)]
 struct LastRead {
     counters: TcpCounters,

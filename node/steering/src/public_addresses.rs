@@ -6,21 +6,26 @@
 //! Each node acquires free addresses itself, because only it knows whether it can use them. All nodes compute
 //! the same ranking. The first node tries at once, and the others after increasing delays.
 //!
-//! Once clients have used an address, a live node keeps it until it is drained, by an operator or by itself.
-//! Moving it would not help: the old `smbd` would not notice that its clients have left, and would keep the
-//! storage. So the new node would have to refuse the clients. Only a drain (`lifecycle::drain`) disconnects
-//! the clients and releases shares and storage. An address is removed from the interface before it moves.
+//! Once clients have used an address, a live node keeps the address until the node is drained. An operator
+//! can start the drain, or the node can drain itself. Moving the address without a drain would not help. The
+//! old `smbd` would not notice that its clients have left, and would keep the storage, so the new node would
+//! have to refuse the clients. Only a drain (`lifecycle::drain`) disconnects the clients and releases the
+//! shares and the storage. An address is removed from the old node's interface before it moves.
 //!
-//! If all nodes are active, any of them can serve the clients. Then a node passes an address without clients
-//! on to a better node, and `holdfast addresses rebalance` moves the others.
+//! In the all-active topology, any node can serve any client. In that topology, a node hands an address that
+//! has no clients to the address's preferred node, or to a node with fewer addresses. Addresses that do have
+//! clients can be moved with `holdfast addresses rebalance`.
 //!
-//! An address has a short lifetime in the kernel, renewed only while the service has a lease. So it expires
-//! on a node that is partitioned or has lost its sidecar. That takes a few seconds, during which two nodes
-//! may have the address. This is safe: the old node's `smbd` has self-fenced, and the new node announces the
-//! address for longer than the overlap. A duplicate that remains must be removed by an administrator.
+//! The sidecar gives each address a short lifetime in the kernel, and renews that lifetime only while the
+//! node's service lease is valid. The address therefore expires on a node that is partitioned or has lost its
+//! sidecar. This takes a few seconds, during which both the old and the new node may have the address. The
+//! overlap is safe: the old node's `smbd` has self-fenced, and the new node keeps announcing the address
+//! until after the overlap has ended. If another machine still has the address after that, an administrator
+//! must remove it there.
 //!
-//! In observe mode, each address stays where it is, and does not expire. When protection begins, a node that
-//! already has an address on an interface acquires it before any other node can.
+//! In observe mode, each address stays on its current machine, and does not expire. When the cluster leaves
+//! observe mode, a node that already has an address on one of its interfaces acquires that address before any
+//! other node can.
 
 mod announce;
 pub mod config;
@@ -62,8 +67,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// How often address lifetimes are renewed and the interfaces checked.
 const EXTEND_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How many seconds an address's lifetime in the kernel exceeds the service lease. This allows one second
-/// each for the renewal interval, for running `ip` on a busy machine, and for rounding.
+/// The kernel lifetime of an address is this many seconds longer than the service lease. The margin consists
+/// of one second for the renewal interval, one for running `ip` on a busy machine, and one for rounding.
 const LIFETIME_SPARE_SECONDS: u64 = 3;
 
 /// The lifetime that the kernel treats as infinite.
@@ -84,14 +89,16 @@ const ADD_TIMEOUT: Duration = Duration::from_secs(5);
 /// If a node could not add an address, it waits this long before it acquires the address again.
 const TRIES_AGAIN_AFTER: Duration = Duration::from_secs(60);
 
-/// The extra time that a node waits before acquiring a free address if it should serve only as a last resort.
+/// The extra time that a node waits before it acquires a free address, if that node should serve clients only
+/// as a last resort.
 const LAST_RESORT_AFTER: Duration = Duration::from_secs(5);
 
 /// How often this node probes for duplicates of its addresses.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How often this node tries to hand an address without clients to its preferred node, or to a node with
-/// fewer addresses. An attempt may have to read all TCP connections.
+/// The interval at which this node looks for an address that has no clients and could be handed over. The
+/// address goes to its preferred node, or to a node with fewer addresses. Each attempt may have to read all
+/// TCP connections.
 const SPREAD_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The timeout for a proposal. It is short, because no address is renewed while a proposal is pending.
@@ -101,8 +108,9 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct OwnAddresses {
     list: Arc<ClusterAddresses>,
-    /// Whether the SMB server is Samba. If so, `lifecycle::drain` releases the addresses in a drain. If
-    /// not, they are released at once, and the SMB server disconnects its clients itself.
+    /// Whether the SMB server is Samba. This determines how a drain releases the addresses. With Samba,
+    /// `lifecycle::drain` releases them. With another SMB server, this module releases them at once, and the
+    /// server disconnects its clients itself.
     has_samba: bool,
     replica: Replica,
     lease: Arc<ServiceLease>,
@@ -122,7 +130,8 @@ struct Machine {
     free: BTreeMap<IpAddr, Instant>,
     /// The addresses that have had an owner at some point since this sidecar started.
     seen: BTreeSet<IpAddr>,
-    /// The addresses that this node acquired but could never add, with the time and the error.
+    /// The addresses that this node acquired but never managed to add to an interface, each with the time of
+    /// the failure and the error.
     failed: BTreeMap<IpAddr, Failure>,
     checked_at: Option<Instant>,
     /// The address list at the time of the last check. This node acquires only addresses from this list.
@@ -148,8 +157,8 @@ struct Held {
     /// When the address was first added. `None` if that never succeeded.
     added_at: Option<Instant>,
     extended_at: Option<Instant>,
-    /// The interface to which the address was last added. It is needed to clean up after the address is
-    /// removed from the list.
+    /// The interface to which the address was last added. It is remembered so that the address can still be
+    /// removed from the interface after it has been deleted from the cluster's address list.
     interface: Option<Interface>,
     /// The current failure to add or renew the address, if any.
     failure: Option<Failure>,
@@ -173,7 +182,8 @@ impl OwnAddresses {
         Self { list, has_samba, replica, lease, warning, machine, is_last_resort }
     }
 
-    /// Sets whether this node acquires an address only if no other node does.
+    /// Marks this node as a last resort, or clears that mark. A last-resort node acquires a free address only
+    /// if no other node does.
     pub fn set_last_resort(&self, is_last_resort: bool) {
         self.is_last_resort.send_replace(is_last_resort);
     }
@@ -192,8 +202,9 @@ impl OwnAddresses {
         );
     }
 
-    /// Keeps the interfaces in line with the replicated state and acquires free addresses. Never returns.
-    /// The addresses outlive this task by a few seconds, so they survive a sidecar restart.
+    /// Keeps the addresses on the network interfaces consistent with the replicated state, and acquires free
+    /// addresses. Never returns. If this task stops, the addresses stay on the interfaces for a few more
+    /// seconds, so they survive a sidecar restart.
     pub async fn run(self: Arc<Self>, able_to_take_over: impl Fn() -> Vec<NodeId>) {
         // Stay idle until the cluster has public addresses, to avoid needless polling.
         if self.replica.read(|state| state.public_addresses().next().is_none()) {
@@ -374,8 +385,9 @@ impl OwnAddresses {
         }
     }
 
-    /// Stops managing the held addresses, and leaves them on their interfaces. An address whose lifetime
-    /// cannot be changed stays in `held`, so that the next call tries again.
+    /// Gives each address in `held` an infinite lifetime on its interface, and then removes it from `held`,
+    /// so that it is no longer managed. If the lifetime cannot be changed, the address stays in `held`, so
+    /// that the next call tries again.
     async fn make_permanent(held: &mut BTreeMap<IpAddr, Held>) {
         for address in held.keys().copied().collect::<Vec<_>>() {
             let extended = match &held[&address].interface {
@@ -396,8 +408,8 @@ impl OwnAddresses {
         lifetime(self.replica.timeouts().now().self_fence_after())
     }
 
-    /// How long this node keeps announcing an address that it has acquired. The announcements continue until
-    /// the address must have expired on the previous owner's machine.
+    /// Returns how long this node keeps announcing an address after acquiring it. The period is long enough
+    /// for the address to have expired on the previous owner's machine.
     fn announced_for(&self) -> Duration {
         self.lifetime() + 2 * EXTEND_INTERVAL
     }
@@ -405,8 +417,8 @@ impl OwnAddresses {
     /// Hands each address that has no clients to its preferred node, or to a node with fewer addresses. This
     /// happens only if all nodes are active.
     async fn spread(&self, able_to_take_over: impl Fn() -> Vec<NodeId>) -> Infallible {
-        // Remember to which incarnations each address has been handed, so that it is not moved repeatedly to
-        // a node that cannot use it.
+        // `offered` records each pair of an address and a node incarnation to which the address has been
+        // handed. This prevents the address from being moved repeatedly to a node that cannot use it.
         let mut offered = BTreeSet::new();
         let mut owners = BTreeMap::<IpAddr, Option<Owner>>::new();
         let read = |state: &State| {
@@ -424,8 +436,9 @@ impl OwnAddresses {
                 continue;
             }
             let able = able_to_take_over();
-            // If an address came here from a node that still serves, it was moved on purpose, perhaps by an
-            // operator. Mark it as offered to all nodes, so that it stays here.
+            // If an address has moved to this node from a node that is still serving, it was moved on
+            // purpose, perhaps by an operator. Keep it here by recording it in `offered` for every possible
+            // new owner. An address is never handed to a node to which it has already been offered.
             let serving = self.replica.read(candidates);
             for (address, from) in before.into_iter().filter(|(address, _)| owners.get(address) == Some(&own))
             {
@@ -456,8 +469,8 @@ impl OwnAddresses {
         }
     }
 
-    /// Returns the addresses that this node has held for so long that they should have expired on their
-    /// previous owners.
+    /// Returns the addresses that this node added at least `announced_for` ago. By now, each of them should
+    /// have expired on its previous owner's machine.
     async fn settled(&self) -> Vec<IpAddr> {
         let is_settled =
             |held: &Held| held.added_at.is_some_and(|added_at| added_at.elapsed() >= self.announced_for());
@@ -532,7 +545,8 @@ impl OwnAddresses {
                 format!("this machine has the public address {address}, which Holdfast has not added: remove it from the configuration of its network, or run `holdfast addresses remove {address}`")
             })
         };
-        // With Samba, the rehearsal already reports the case that no address is usable, so do not warn twice.
+        // If this machine can use none of the addresses and the SMB server is Samba, the takeover rehearsal
+        // already reports the problem. Do not warn a second time in that case.
         let is_partial = !self.has_samba || machine.unreachable.len() < list.len();
         let unreachable = machine.unreachable.iter().next().filter(|_| is_partial);
         is_clustered
@@ -617,8 +631,9 @@ impl OwnAddresses {
     }
 }
 
-/// Keeps renewing the addresses that the previous sidecar left, as long as the service lease is valid. This
-/// runs during startup, because the addresses could otherwise expire while a large state is being loaded.
+/// Keeps renewing the public addresses that the previous sidecar process left on this machine's interfaces,
+/// for as long as `lease` is valid. This runs during startup, because the addresses could otherwise expire
+/// while the sidecar loads a large replicated state.
 pub async fn keep(list: Arc<[PublicAddressConfig]>, lease: Arc<ServiceLease>) -> Infallible {
     loop {
         let left = lease.until().borrow().map(LeaseInstant::left).filter(|left| !left.is_zero());
@@ -661,9 +676,9 @@ fn shares_of(state: &State, owner: Owner, group: &AddressGroup) -> usize {
     state.shares().filter(|(share, serving)| is_served(share, *serving)).count()
 }
 
-/// Returns how long the incarnation `own` must wait before it acquires a free address of `group`, or `None`
-/// if it is not eligible. `is_first` means that no address of the group has had an owner since this sidecar
-/// started.
+/// Returns how long the incarnation `own` must wait before it acquires a free address of `group`. Returns
+/// `None` if `own` is not eligible for the group's addresses. `is_first` is true if no address of the group
+/// has had an owner since this sidecar started.
 fn taken_after(state: &State, group: &AddressGroup, own: Owner, is_first: bool) -> Option<Duration> {
     let before = takers(state, group).iter().position(|taker| *taker == own)?;
     let is_left_to = |node| node != own.node && !state.is_drained(node);
@@ -674,9 +689,10 @@ fn taken_after(state: &State, group: &AddressGroup, own: Owner, is_first: bool) 
     Some(left_to_preferred + NEXT_TAKES_AFTER * u32::try_from(before).ok()?)
 }
 
-/// Ranks the nodes that may acquire a free address of `group`. They are ordered by whether they are the
-/// preferred node, then by most shares of the group served, then by fewest addresses. If any of them already
-/// holds an address of the group, the nodes that hold none are left out, so that the group stays together.
+/// Returns the nodes that may acquire a free address of `group`, best first. The group's preferred node comes
+/// first. The others are ranked by how many of the group's shares they serve (most first), and then by how
+/// many addresses they hold (fewest first). If any eligible node already holds an address of the group, only
+/// such nodes are returned, so that the group stays together.
 fn takers(state: &State, group: &AddressGroup) -> Vec<Owner> {
     let mut takers = candidates(state);
     let owners: BTreeSet<_> = group.addresses.iter().filter_map(|address| owner_of(state, address)).collect();
@@ -704,8 +720,8 @@ fn has_ctdbd(state: &State, node: statedb::NodeId) -> bool {
         && state.databases().cluster().members.iter().all(|member| member.node != node)
 }
 
-/// Whether the nodes that are eligible to hold addresses form a Samba cluster, so that each can serve any
-/// client.
+/// Whether the cluster is all-active. This means that the nodes which may hold public addresses form a Samba
+/// cluster, so any of them can serve any client.
 pub fn are_all_active(state: &State) -> bool {
     let arbiters: Vec<_> = candidates(state)
         .iter()
@@ -784,7 +800,8 @@ mod tests {
             })
         }
 
-        /// Lets the nodes acquire all addresses that need no delay. Returns the node of each address.
+        /// Lets the nodes acquire every address that they can acquire without waiting. Returns the id of each
+        /// address's owner, or `None` for an address that is still free.
         fn settled(&mut self) -> Vec<Option<u64>> {
             let nodes: Vec<_> = self.state.nodes().map(|(id, _)| id.0).collect();
             let next = |cluster: &Self| {

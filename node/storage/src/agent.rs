@@ -59,9 +59,9 @@ impl Driver for Agents {
         true
     }
 
-    /// Runs the agent's `status` action for each host. That action fails if the configured power outlet is
-    /// wrong, which `monitor` would not notice. Exit code 2 is accepted, because it only means that the
-    /// outlet is switched off.
+    /// Runs the fence agent's `status` action for each of the `other_hosts`. This action fails if the
+    /// configured power outlet is wrong, whereas the agent's `monitor` action would not notice that mistake.
+    /// Exit code 2 is accepted, because it only means that the outlet is switched off.
     async fn check(&self, _shares: &[Recognised], other_hosts: &[String]) -> Result<Vec<Finding>> {
         self.of(&host_name())?;
         for host in other_hosts {
@@ -114,7 +114,8 @@ impl Driver for Agents {
     }
 }
 
-/// The host name under which a node is fenced. Fails if the fence could hit a living node of the same name.
+/// Returns the host name to use for fencing `node`. Fails if a live node has the same host name, because the
+/// fence could then hit that node.
 fn host_of(replica: &Replica, node: NodeId) -> Result<String> {
     let host = machine_of(replica, node)?.host;
     let is_ambiguous = replica.read(|state| {

@@ -1,5 +1,5 @@
-//! Finds other programs that use the same mount as `smbd`, and that a fence would therefore hit too. The
-//! search reads only `/proc`, so a hung mount cannot block it.
+//! Finds other programs that use the same mount as `smbd`. A fence of this node would affect those programs
+//! too. The search reads only `/proc`, so a hung mount cannot block it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -10,9 +10,10 @@ use support::mounts::{Mount, Mounts};
 /// Name prefixes of Samba's programs and of the storage clients. These processes are not reported.
 const OWN_PROGRAMS: [&str; 7] = ["smbd", "cleanupd", "samba-", "rpcd_", "ctdb", "ceph-fuse", "glusterfs"];
 
-/// Maps each mount point to the names of the other programs that have an open file or their working directory
-/// there. Access through a bind mount or from a container counts too, because it uses the same storage
-/// client. The call blocks.
+/// For each mount point, returns the names of the programs that use the mount, apart from those in
+/// `OWN_PROGRAMS`. A program uses a mount if it has an open file or its working directory there. Access
+/// through a bind mount or from a container counts too, because it goes through the same storage client. The
+/// call blocks.
 pub(crate) fn of(mounts: &[Mount]) -> BTreeMap<String, BTreeSet<String>> {
     let mut found = BTreeMap::<_, BTreeSet<_>>::new();
     let mut namespaces = BTreeMap::new();

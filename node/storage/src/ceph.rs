@@ -1,5 +1,5 @@
-//! The driver for CephFS. It fences a node by putting the recorded sessions of the node's `smbd` on the OSD
-//! blocklist. The metadata server (MDS) then drops those sessions.
+//! The storage driver for CephFS. Each node records which CephFS sessions its `smbd` uses. To fence a node,
+//! the driver puts those sessions on the OSD blocklist. The metadata server (MDS) then drops them.
 //!
 //! A blocklist entry identifies a single session by its address and nonce. The machine's other mounts, its
 //! OSDs and its virtual disks are therefore not affected.
@@ -64,8 +64,8 @@ pub(crate) struct Ceph {
 
 #[async_trait]
 impl Driver for Ceph {
-    /// Blocklists a node's sessions. The returned receipt lists the blocklist entries that stay in place
-    /// until the node lifts its fence.
+    /// Puts the CephFS sessions of `node` on the blocklist. Returns a receipt that lists the long-lived
+    /// blocklist entries. Those entries stay in place until `node` removes them to lift its fence.
     async fn fence(&self, _replica: &Replica, node: NodeId) -> Result<String> {
         let (target, skipped) = self.verified_target(node);
         let mut ceph = Connection::open()?;
@@ -77,9 +77,9 @@ impl Driver for Ceph {
         ensure!(target.terms.is_identified, "it has not recorded all CephFS sessions of its smbd");
         if let Some(StorageSession { id, .. }) = skipped.iter().find(|skipped| !has_session(&target, skipped))
         {
-            // The fence has skipped this session because its record is not authenticated. The record may
-            // simply predate the node's authentication key, in which case the session can still write. Report
-            // the fence as failed.
+            // The fence has skipped this session, because its record in the replicated state is not
+            // authenticated. The record may nevertheless be genuine, and simply be older than the node's
+            // authentication key. The session could then still write, so report the fence as failed.
             bail!("its CephFS session {id} is not authenticated, and was left alone");
         }
         let addresses = lasting.join(" ");
@@ -178,7 +178,8 @@ impl Driver for Ceph {
         }
     }
 
-    /// Returns no mounts, because the affected mounts are not known until the fence has finished.
+    /// Returns an empty list. This node does not know which of its mounts the fence affects until the fence
+    /// has finished.
     async fn mounts_to_end_during_fence(&self, _mounts: &OwnMounts) -> Vec<String> {
         Vec::new()
     }
@@ -218,8 +219,8 @@ impl Ceph {
     async fn fenced_mounts(&self, mounts: &OwnMounts) -> Vec<String> {
         let replica = &self.replica;
         let mut points = mounts.points.clone();
-        // If no sessions are recorded, the fence may come from release 0.2.0, which fenced all mounts of a
-        // machine. Return all mount points in that case.
+        // If the cluster has recorded no sessions for this node, a node of release 0.2.0 may have carried out
+        // the fence. That release fenced all mounts of a machine, so return all mount points.
         if !replica.authenticator().is_required()
             && replica.read(|state| state.fence_target(replica.id()).is_none())
         {
@@ -240,8 +241,8 @@ impl Ceph {
         points
     }
 
-    /// Returns this node's fenced CephFS sessions whose client, either a mount or a libcephfsd process, still
-    /// exists.
+    /// Returns those of this node's fenced CephFS sessions whose client still exists. The client is either a
+    /// mount or a libcephfsd process.
     fn fenced_clients(&self) -> Vec<StorageSession> {
         let target = self.target(self.replica.id());
         target.sessions_to_end().filter(|session| session.is_shared && !has_ended(session)).cloned().collect()
@@ -274,8 +275,9 @@ impl Ceph {
         let mut others = Connection::open()?.sessions().await?;
         let own = self.target(self.replica.id()).sessions;
         others.retain(|listed| own.iter().all(|session| session.id != listed.id));
-        // Sessions are matched to proxies by process id below, so ignore sessions from other hosts. In
-        // containers, the proxies of different nodes often have the same process id.
+        // The loop below matches sessions to proxies by process id, so first drop the sessions of other hosts
+        // from `others`. They could match by accident: in containers, the proxies of different nodes often
+        // have the same process id.
         if !receipt.is_empty() {
             let addresses = receipt::read(receipt, self.replica.id(), self.replica.authenticator())?;
             others.retain(|other| addresses.iter().any(|own| own.may_share_host_with(&other.address)));
@@ -318,8 +320,8 @@ impl Ceph {
         });
     }
 
-    /// Evicts this node's sessions whose clients have exited or were mounted at one of the `unmounted`
-    /// points. Otherwise these sessions would block access to their files for a minute.
+    /// Evicts each CephFS session of this node whose client has exited, or whose mount point is in
+    /// `unmounted`. Otherwise such a session would block access to its files for a minute.
     async fn evict_ended(&self, unmounted: &[String]) -> Result<()> {
         let own = self.target(self.replica.id());
         let mut ended =
@@ -392,8 +394,9 @@ async fn prepare_mount(point: &str) {
     // Wait for the monitors first. Without them the mount attempt would hang, and programs would see an empty
     // directory at the mount point for all that time.
     until_monitors_answer().await;
-    // Call `seal` to move stray files aside, because ceph-fuse refuses to mount on a non-empty directory.
-    // Skip a directory without an entry in fstab, because it may have been configured by mistake.
+    // Call `seal`, which moves any stray files out of the directory `point`, because ceph-fuse refuses to
+    // mount on a non-empty directory. Do so only if `point` has an entry in fstab. A directory without an
+    // entry may have been configured by mistake.
     let find_entry = ["findmnt", "--fstab", "--nocanonicalize", "--mountpoint", point];
     if stdout_of(&find_entry, "", PROGRAM_TIMEOUT).await.is_ok() {
         // An error can be ignored here, because the periodic check reports mount points that cannot be
@@ -402,8 +405,8 @@ async fn prepare_mount(point: &str) {
     }
 }
 
-/// Waits for as long as requests to the monitors time out. Any other error ends the wait, because it does not
-/// show that a mount would fail.
+/// Waits until a request to Ceph's monitors no longer times out. An error other than a timeout also ends the
+/// wait, because such an error does not show that a mount attempt would fail.
 async fn until_monitors_answer() {
     let ask = async || Connection::open()?.fsid().await;
     while ask().await.is_err_and(|error| error.is::<Elapsed>()) {}
@@ -419,8 +422,9 @@ fn has_ended(session: &StorageSession) -> bool {
     let mut differs = parts.map(|(then, now)| !then.is_empty() && !now.is_empty() && then != now);
     let is_of_earlier_boot = differs.next() == Some(true);
     // If the container has restarted since the session was recorded, the session's process is gone, even if
-    // its id has been reused. A session without a known process may belong to a mount on the host, which
-    // survives the restart.
+    // another process now has the same pid. The restart proves nothing about a session without a known
+    // process: that session may belong to a mount on the host, and such a mount survives a restart of the
+    // container.
     let is_of_earlier_container = differs.next() == Some(true);
     let has_exited = |process| is_of_earlier_container || is_ending_or_killed(process);
     is_of_earlier_boot || session.process.is_some_and(has_exited)
@@ -448,9 +452,10 @@ async fn proxies() -> Vec<u32> {
     os::run_blocking(|| processes::named(|name| name == "libcephfsd").collect()).await
 }
 
-/// Blocklists sessions, and waits until every metadata server (MDS) has dropped them. The wait is what
-/// completes the fence: an MDS that has dropped a session has the new blocklist, and makes other clients
-/// fetch it before they take over the session's capabilities.
+/// Puts `sessions` on the blocklist, and waits until every metadata server (MDS) has dropped them. The fence
+/// is complete only after this wait. Once an MDS has dropped a session, it is known to have the new
+/// blocklist. The MDS then makes other clients fetch that blocklist before they take over the session's
+/// capabilities.
 ///
 /// Sessions for which `may_return` is true get a long-lived entry, and their addresses are returned. The
 /// other entries expire after an hour.

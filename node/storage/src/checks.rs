@@ -122,8 +122,8 @@ impl Storage {
         }
     }
 
-    /// Finds out which volumes the shares are on, and checks them. The driver's findings are stored in
-    /// `of_driver`, as in [`Self::check`], and all other findings are returned.
+    /// Finds out which volumes the shares are on, and checks those volumes. Stores the findings of the
+    /// storage driver in `of_driver`, as [`Self::check`] does. Returns all other findings.
     async fn check_volumes(&self, now: &Checked, of_driver: &mut Vec<Finding>) -> Vec<Finding> {
         let shares = self.context.server.protected_shares();
         let smbd = now.smbd;
@@ -214,9 +214,9 @@ impl Storage {
         })
     }
 
-    /// Warns about other programs that use Samba's mounts, because a fence would discard their unsynced
-    /// writes. The warning advises a separate mount for Samba, so it is omitted if a fence affects the whole
-    /// machine anyway.
+    /// Returns warnings about other programs that use Samba's mounts, because a fence would discard the
+    /// unsynced writes of those programs. Each warning advises giving Samba a separate mount. That would not
+    /// help if a fence affects the whole machine, so there are no warnings in that case.
     async fn about_bystanders(&self) -> Vec<String> {
         let mut mounts =
             Vec::from_iter(self.shares.lock().iter().flatten().filter_map(|found| found.mount.clone()));
@@ -244,8 +244,9 @@ impl Storage {
         of_driver: &mut Vec<Finding>,
     ) -> Vec<Finding> {
         let Some(config) = &self.config else { return Vec::from_iter(undeclared(shares)) };
-        // Keep the previous list of shares if no share's storage was recognised this time. The mounts may
-        // exist only in `smbd`'s mount namespace, which we cannot see while `smbd` is stopped.
+        // If the kind of storage was not recognised for any share this time, keep the previous list in
+        // `self.shares`. The mounts may exist only in `smbd`'s mount namespace, and we cannot see that
+        // namespace while `smbd` is stopped.
         if !shares.is_empty() {
             *self.shares.lock() = Some(shares.to_vec());
         }
@@ -327,8 +328,9 @@ fn about_way_back(config: &StorageConfig, found: &Recognised, own: &Mounts) -> O
         return Some(finding(Cost::Nothing, text));
     }
     let text = if found.is_from_automount_map {
-        // On network file systems, a fence agent reboots the machine, so the automounter makes new mounts.
-        // After any other fence, the automounter keeps a dead mount until that mount expires.
+        // With a network file system, a fence agent fences a node by rebooting its machine. The automounter
+        // then makes new mounts, so there is nothing to report. After any other kind of fence, the
+        // automounter keeps the dead mount until it expires.
         if config.kind == StorageKind::FenceAgent {
             return None;
         }
@@ -368,7 +370,8 @@ mod tests {
     use super::*;
     use crate::config::tests::share;
 
-    /// The finding about a user's automounted home directory on CephFS, with this kind in `[storage]`.
+    /// Returns the finding for a user's home directory that is automounted from CephFS, given that `[storage]
+    /// kind` is set to `kind`.
     fn about_automounted_home(kind: StorageKind) -> Option<Finding> {
         let mounts = Mounts::parse(
             b"1 0 8:1 / / rw - ext4 /dev/sda1 rw\n\

@@ -18,8 +18,9 @@ pub(crate) const FENCE_TIMEOUT_MAX_MS: u64 = 120_000;
 /// a machine is fenced after 15 s of silence.
 const GRACE: Duration = Duration::from_secs(12);
 
-/// If the cluster timeout is shorter than this, as in the profile `fast`, the fence is not delayed by
-/// default. An administrator who chooses such a timeout does not expect machines to pause.
+/// If the cluster timeout (`node_down_after`) is shorter than this, as in the profile `fast`, then by default
+/// a node is fenced as soon as it is declared down. An administrator who chooses such a short timeout does
+/// not expect machines to pause.
 const TIMEOUT_WITH_GRACE_MIN: Duration = Duration::from_secs(1);
 
 /// File systems that store no data, and so need no fence. A share may contain them, for example in a chroot.
@@ -63,7 +64,8 @@ pub struct StorageConfig {
     /// 120,000 ms, and the default is derived from the cluster timeout.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fence_after_ms: Option<u64>,
-    /// How long a fence is retried before the handles are given up: 1,000 to 120,000 ms.
+    /// How long the cluster keeps retrying a fence before it gives up and closes the dead node's handles. The
+    /// range is 1,000 to 120,000 ms.
     #[serde(default = "default_fence_timeout_ms")]
     pub fence_timeout_ms: u64,
     /// The directory that holds one options file for each host name. Only the kind `fence-agent` uses it.
@@ -92,7 +94,8 @@ pub enum StorageKind {
     Glusterfs,
     /// DRBD, which fences by itself. Its replicas are checked.
     Drbd,
-    /// A lock manager or Pacemaker fences before the storage can be used, as with OCFS2 or GFS2.
+    /// Storage such as OCFS2 or GFS2, where a lock manager or Pacemaker fences a dead node before the other
+    /// nodes can use the storage.
     SelfFencing,
     /// A fence agent, or a program with the same interface, cuts off a dead node's power or its storage.
     FenceAgent,
@@ -111,7 +114,8 @@ impl StorageKind {
         self == Self::Cephfs
     }
 
-    /// Whether declaring this kind protects shares on any file system.
+    /// Whether setting `[storage] kind` to this kind protects the shares regardless of which file system they
+    /// are on.
     pub(crate) fn covers_any_file_system(self) -> bool {
         matches!(self, Self::FenceAgent | Self::SelfFencing)
     }
@@ -240,8 +244,8 @@ pub fn recognise(shares: &[ShareSection], mounts: &Mounts) -> Vec<Recognised> {
 
 /// Whether the automounter has mounted this file system from one of its direct or indirect maps.
 fn is_from_automount_map(mount: &Mount, mounts: &Mounts) -> bool {
-    // systemd uses autofs too, for `x-systemd.automount`. Those mounts have an entry in `/etc/fstab`, so they
-    // can be listed in `[storage] mounts`.
+    // Ignore the autofs mounts that systemd creates for `x-systemd.automount`. Their file systems have an
+    // entry in `/etc/fstab`, so they can be listed in `[storage] mounts`.
     let mut maps = mounts.of_type("autofs").filter(|autofs| !autofs.source.starts_with("systemd-"));
     maps.any(|map| map.point.contains(&mount.point))
 }
@@ -315,8 +319,8 @@ fn resolved(path: &Path, is_storage: impl Fn(&Path) -> bool) -> PathBuf {
     std::iter::successors(Some(path.to_owned()), follow_one).take(LINKS_MAX).last().unwrap_or_default()
 }
 
-/// Picks the share whose kind of storage should be suggested for `[storage]`. Storage that needs a fence
-/// takes precedence.
+/// Picks one of `shares`, whose kind of storage is then suggested for the `[storage]` section. A share on
+/// storage that needs a fence takes precedence.
 pub fn decisive(shares: &[Recognised]) -> Option<&Recognised> {
     shares.iter().min_by_key(|share| (!share.kind.needs_fence(), share.kind))
 }

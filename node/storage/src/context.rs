@@ -1,4 +1,5 @@
-//! What this crate needs from the rest of the sidecar. The daemon provides it.
+//! The interface through which this crate uses the rest of the sidecar. The daemon provides the
+//! implementation.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -30,7 +31,8 @@ pub struct Context {
     pub lease: Arc<ServiceLease>,
     /// Receives the findings that `holdfast status` shows.
     pub survey: Arc<Survey>,
-    /// Receives the probe results on which remediation may act.
+    /// Receives the results of the storage probes. Remediation, the cluster's automatic response to faults,
+    /// may act on these results.
     pub checks: Arc<Checks>,
     /// The storage clusters that `smbd` has reported.
     pub storage_ids: watch::Sender<StorageIds>,
@@ -61,7 +63,8 @@ pub trait SmbServer: Debug + Send + Sync {
     /// Whether the administrator's hooks have taken over storage and have not released it yet.
     fn do_hooks_hold_storage(&self) -> BoxFuture<'_, bool>;
 
-    /// Yields the shares and mounts that this node's clients need, whenever they may have changed.
+    /// Returns a stream that says which shares and mounts this node's SMB clients need. The stream yields a
+    /// new map whenever those needs may have changed.
     fn demands(&self) -> BoxStream<'static, BTreeMap<Probe, Demand>>;
 
     /// Waits until an `smbd` process has crashed and cleanup is needed. Returns the total number of crashes

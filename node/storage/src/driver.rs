@@ -1,4 +1,5 @@
-//! The interface that each kind of storage implements if Holdfast has to fence it.
+//! The interface of a storage driver. A kind of storage has a driver if Holdfast itself has to fence nodes
+//! from it.
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -33,8 +34,8 @@ pub(crate) trait Driver: Debug + Send + Sync {
     }
 
     /// Whether this driver fences a node merely by waiting for the storage's timeouts to expire. Such a fence
-    /// cannot harm a healthy node, but it relies on the fenced node to terminate its own stuck storage
-    /// clients.
+    /// cannot harm a healthy node. However, it works only if the fenced node itself terminates any of its
+    /// storage clients that are stuck.
     fn only_waits(&self) -> bool {
         false
     }
@@ -47,12 +48,14 @@ pub(crate) trait Driver: Debug + Send + Sync {
     /// Finds unsafe settings. An error means that this node could not fence the `other_hosts`.
     async fn check(&self, shares: &[Recognised], other_hosts: &[String]) -> Result<Vec<Finding>>;
 
-    /// Returns a message for each problem with this node's host name that would prevent its fence.
+    /// Checks whether this node's host name would keep other nodes from fencing it. Returns one message for
+    /// each problem.
     fn check_host_name(&self, _own: Option<&StorageClient>, _other_hosts: &[String]) -> Vec<String> {
         Vec::new()
     }
 
-    /// Explains why a fence would miss one of the storage sessions that this node's `smbd` has reported.
+    /// Returns the reason if a fence of this node would miss one of the storage sessions that its `smbd` has
+    /// reported.
     fn why_unidentified(&self, _shares: &[Recognised], _ids: &StorageIds) -> Option<String> {
         None
     }
@@ -83,8 +86,8 @@ pub(crate) trait Driver: Debug + Send + Sync {
     /// The mount points whose storage clients this node must end while it is being fenced.
     async fn mounts_to_end_during_fence(&self, mounts: &OwnMounts) -> Vec<String>;
 
-    /// The mount points that this node must mount again after its fence, because they could still deliver an
-    /// old write or no longer work.
+    /// Returns the mount points that this node must mount again after it has been fenced. A mount is included
+    /// if it could still deliver an old write, or if it no longer works.
     async fn mounts_to_end_after_fence(&self, mounts: &OwnMounts, _own: &StorageClient) -> Vec<String> {
         self.mounts_to_end_during_fence(mounts).await
     }

@@ -20,8 +20,9 @@ use crate::config::FENCE_TIMEOUT_MAX_MS;
 use crate::objections::Objections;
 use crate::{POLL_INTERVAL, RETRY_INTERVAL};
 
-/// How long a node that cannot carry out a fence waits before it declares the fence failed. This timeout is
-/// reached only if no other node is able to fence, or if remediation holds the fence back.
+/// The time after which a node declares a fence failed even though it cannot carry out that fence itself.
+/// This timeout expires only if no other node is able to fence either, or if remediation holds the fence
+/// back.
 pub(crate) const LAST_TIMEOUT: Duration = Duration::from_millis(2 * FENCE_TIMEOUT_MAX_MS);
 
 /// Cuts machines off from one kind of storage.
@@ -50,7 +51,8 @@ pub struct Fencer<D> {
 }
 
 impl<D: Fence> Fencer<D> {
-    /// Takes part in the fence of every other node that needs one. Never returns.
+    /// Whenever another node needs to be fenced, works with the rest of the cluster to fence it. Never
+    /// returns.
     pub async fn fence_others(&self) {
         let replica = &self.replica;
         let awaiting = |state: &State| {
@@ -79,9 +81,9 @@ impl<D: Fence> Fencer<D> {
         while let Some(client) =
             self.client(node).filter(|client| client.awaits_fence() && client.incarnation == incarnation)
         {
-            // Keep restarting the timeout while the node to be fenced is reachable, because it is expected to
-            // release the storage by itself. The exception is a node whose `smbd` was stopped by remediation:
-            // that node has lost access to its storage.
+            // Keep restarting the timeout while `node` is reachable, because a reachable node is expected to
+            // release the storage by itself. Do not restart it if remediation has stopped the `smbd` on
+            // `node` (`was_ended`), because `node` has then lost access to its storage.
             let was_ended = replica
                 .read(|state| state.step_in_force(node).is_some_and(|taken| taken.step == Step::EndSmbd));
             let is_releasing = client.state == StorageState::Due && replica.is_reachable(node) && !was_ended;
@@ -95,9 +97,9 @@ impl<D: Fence> Fencer<D> {
             }
             let may_begin = match client.fencer {
                 _ if replica.read(|state| state.is_being_fenced(here)) => false,
-                // Another node has begun a fence attempt. Take over only once it has been unreachable for
-                // `node_down_after`. By then it has noticed that it has no quorum, and has cancelled its
-                // attempt.
+                // Another node, `client.fencer`, has begun a fence attempt. Begin our own attempt only once
+                // that node has been unreachable for `node_down_after`. By then that node has noticed that it
+                // has no quorum, and has cancelled its attempt.
                 Some(_) => fencer_heard_at.elapsed() >= replica.timeouts().now().node_down_after(),
                 None => state == StorageState::Fencing,
             };
@@ -133,8 +135,9 @@ impl<D: Fence> Fencer<D> {
         }
     }
 
-    /// Records in the Raft log that this node is starting an attempt to fence `node`. That node first gets a
-    /// chance to object, because it can no longer release the storage by itself once the attempt has begun.
+    /// Records in the Raft log that this node is starting an attempt to fence `node`. Before that, it gives
+    /// `node` a chance to object, because `node` can no longer release the storage by itself once the attempt
+    /// has begun.
     async fn begin(&self, node: NodeId, client: &StorageClient, within: Duration) {
         let begin = StorageChange::BeginFence { by: self.replica.id() };
         let Some(objections) = &self.objections else { return self.change(node, Some(client), begin).await };

@@ -79,8 +79,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 
 #[derive(Debug, Default)]
 pub(crate) struct Gluster {
-    /// The longest [`Options::delay_s`] seen so far, or 0 until all volumes have been read. It never
-    /// decreases, because an existing connection keeps the timeouts with which it was opened.
+    /// The highest value of [`Options::delay_s`] seen so far. It is 0 until the options of all volumes have
+    /// been read. It never decreases, even if the volumes' timeouts are shortened, because an existing
+    /// connection keeps the timeouts with which it was opened.
     delay_s: AtomicU64,
     /// The file in which the delay is saved, in case the sidecar restarts while no glusterd answers.
     delay_file: PathBuf,
@@ -102,9 +103,9 @@ struct Options<'a>(BTreeMap<&'a str, &'a str>);
 #[async_trait]
 impl Driver for Gluster {
     async fn fence(&self, replica: &Replica, node: NodeId) -> Result<String> {
-        // Refuse to fence a frozen node, whose mounts could deliver old writes when it resumes. The check is
-        // unnecessary if all shares use Samba's VFS module, which buffers writes inside `smbd`: the
-        // self-fence kills even a frozen `smbd`.
+        // Refuse to fence a frozen node, because its mounts could deliver old writes when it resumes. Skip
+        // this check if all shares use Samba's VFS module. The writes are then buffered inside `smbd`, and
+        // the node's self-fence kills `smbd` even if it is frozen.
         let may_be_frozen =
             async || !self.has_no_mounts.load(Ordering::Relaxed) && is_frozen(replica, node).await;
         let wait = sleep(self.known_delay()?);
@@ -157,8 +158,9 @@ impl Driver for Gluster {
     }
 
     /// Returns all mounts if an `smbd` process is stuck, and otherwise only the failing mounts. With
-    /// write-behind off, a mount holds a write only while the writing process waits for it, so a working
-    /// mount is safe to keep if no process is stuck.
+    /// GlusterFS's write-behind option off, a mount has an undelivered write only while the writing process
+    /// is waiting for that write. So if no process is stuck, a working mount has no such write, and is safe
+    /// to keep.
     async fn mounts_to_end_during_fence(&self, mounts: &OwnMounts) -> Vec<String> {
         if has_stuck_smbd().await { mounts.points.clone() } else { mounts.failing().await }
     }
@@ -192,9 +194,9 @@ impl Gluster {
         timeout(self.delay(), until_closed()).await.unwrap_or(Ok(()))
     }
 
-    /// Checks the options of each volume, given the output of `gluster volume info` in `answers`. If that
-    /// command has failed, the options from an earlier check are used. The failure is then only a warning,
-    /// because the server that was asked may be the node that has just died.
+    /// Checks the options of each volume. `answers` holds the result of `gluster volume info` for each
+    /// volume. If that command has failed, this function uses the options from an earlier check instead. The
+    /// failure is then only a warning, because the command may have asked the very node that has just died.
     async fn judge(&self, answers: Vec<(&str, Result<String>)>) -> Vec<Finding> {
         let mut findings = Vec::new();
         let mut delay_s = 0;
@@ -247,9 +249,9 @@ impl Gluster {
     }
 }
 
-/// Whether a node's sidecar is silent while its kernel still accepts connections, as after `docker pause`.
-/// Such a kernel also keeps the connections to the bricks alive, so waiting for their timeouts would not
-/// fence the node.
+/// Whether `node` is frozen, as after `docker pause`: its sidecar is unreachable, but its kernel still
+/// accepts TCP connections. Such a kernel also keeps the connections to the bricks alive. Those connections
+/// would never time out, so waiting would not fence the node.
 async fn is_frozen(replica: &Replica, node: NodeId) -> bool {
     let peer = replica.members().entries().find(|peer| peer.id == node.0);
     let Some(peer) = peer.filter(|_| !replica.is_reachable(node)) else { return false };
@@ -299,9 +301,10 @@ impl<'a> Options<'a> {
             timeout => timeout.max(idle) + interval,
         };
         match self.number("client.tcp-user-timeout", 0) {
-            // Without a timeout of its own, the client retransmits with exponential backoff. If an outage
-            // ends just before the brick's timeout, the next retransmission can take as long again, so allow
-            // twice that timeout.
+            // With a value of 0, the GlusterFS client has no TCP timeout of its own, and keeps retransmitting
+            // with exponential backoff. If a network outage ends just before the brick's timeout, the wait
+            // for the next retransmission can be as long as the outage was. So allow twice the brick's
+            // timeout.
             0 => 2 * of_brick,
             timeout => of_brick.max(timeout + 1),
         }

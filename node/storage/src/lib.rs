@@ -83,8 +83,8 @@ pub struct Storage {
     /// The protected shares whose kind of storage has been recognised, as `smbd` sees them. `None` until the
     /// shares have been checked for the first time.
     shares: Mutex<Option<Vec<Recognised>>>,
-    /// Identifies the last fence from which this sidecar has recovered, by its `StorageClient::changed_at`
-    /// value. It is remembered so that the cleanup after a fence runs only once.
+    /// The `StorageClient::changed_at` value of the last fence from which this sidecar has recovered. The
+    /// sidecar remembers the value so that it cleans up only once after each fence.
     lifted_fence: AtomicU64,
     /// Whether this sidecar is about to exit, and so must not attach the storage for a new `smbd`.
     is_exiting: AtomicBool,

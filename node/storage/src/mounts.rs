@@ -76,13 +76,14 @@ pub(crate) struct OwnMounts {
     /// The mount points whose FUSE process was killed. The dead mount stays in place until it is replaced, so
     /// that programs get errors instead of seeing an empty directory.
     killed: Mutex<BTreeSet<String>>,
-    /// The time since which this sidecar has left the mounts alone, so that it cannot have caused any later
-    /// fault. The value becomes `None` when the sidecar kills or unmounts a mount, and is set again after its
-    /// next attempt to mount the storage.
+    /// The start of the period in which this sidecar has not interfered with the mounts. The sidecar cannot
+    /// have caused a fault that appears in this period. The value becomes `None` when the sidecar kills a
+    /// FUSE process or unmounts a mount. It is set again after the sidecar's next attempt to mount the
+    /// storage.
     pub(crate) undisturbed_since: Mutex<Option<Instant>>,
     /// The current faults, by mount point and probe.
     faults: Mutex<BTreeMap<(String, MountProbe), Fault>>,
-    /// When the last successful run of each probe began, keyed by mount point and probe.
+    /// For each mount point and probe, the start time of the probe's last successful run.
     worked_at: Mutex<BTreeMap<(String, MountProbe), Instant>>,
     checks: Arc<Checks>,
 }
@@ -92,9 +93,9 @@ pub(crate) struct OwnMounts {
 pub(crate) struct Fault {
     pub(crate) point: String,
     pub(crate) text: String,
-    /// The result that is reported to remediation. It is `Unspecified` if neither a remount nor a failover
-    /// would help, for example if the probe may be waiting for Ceph's metadata server or for another client
-    /// of the storage.
+    /// The probe result that is reported to remediation. It is `Unspecified` if neither a remount nor a
+    /// failover would help. That is the case, for example, if the probe may just be waiting for Ceph's
+    /// metadata server or for another client of the storage.
     result: CheckResult,
 }
 
@@ -278,7 +279,8 @@ impl OwnMounts {
         Ok(())
     }
 
-    /// Mounts all missing mounts. If one of them fails, the others are still mounted.
+    /// Mounts the storage at each mount point where it is missing. A failure at one mount point does not keep
+    /// the others from being mounted.
     pub(crate) async fn mount_missing(&self) -> Result<()> {
         let results = join_all(Vec::from_iter(self.points.iter().map(|point| self.mount(point)))).await;
         self.undisturbed_since.lock().get_or_insert_with(Instant::now);
@@ -327,8 +329,9 @@ impl OwnMounts {
         self.note_check(point);
     }
 
-    /// Combines the results of a mount's two probes, and records the outcome for remediation. The worse fault
-    /// wins. If both probes have succeeded, the time of the earlier success is recorded.
+    /// Combines the results of the two probes of the mount at `point` into one result, and records it in
+    /// `self.checks` for remediation. If there are faults, the worse fault is recorded. If both probes have
+    /// succeeded, a success is recorded with the earlier of their two times.
     fn note_check(&self, point: &str) {
         let probe = Probe::Mount(point.to_owned());
         let faults = self.faults.lock();
@@ -342,9 +345,9 @@ impl OwnMounts {
         {
             self.checks.note(probe.clone(), at, CheckResult::Works, "");
         }
-        // Remediation ignores a probe that has never succeeded, so mark this probe as having succeeded
-        // before. A configured mount must count as faulty even if it was already dead when this sidecar
-        // started.
+        // Always mark this probe as having succeeded in the past, because remediation ignores a probe that
+        // has never succeeded. Without the mark, a configured mount that was already dead when this sidecar
+        // started would not count as faulty.
         self.checks.note_has_worked(&probe, 0);
     }
 }

@@ -1,10 +1,11 @@
 //! Protects healthy nodes against forged fence orders. A node fences a machine only if it cannot reach that
 //! machine, or if the machine agrees because its storage has failed.
 //!
-//! The Raft log cannot prove either condition: a hostile voter can forge a node's death, the order to fence
-//! it, and its address in the membership. We therefore ask the node to be fenced directly, at an address from
-//! its own authenticated record. We start asking as soon as its heartbeats stop, so that the answer is ready
-//! when the fence is due.
+//! The Raft log cannot prove that a node is unreachable or that it agrees. A hostile voter can forge the
+//! entry that declares the node dead, the order to fence it, and the node's address in the Raft membership.
+//! We therefore contact the node directly, and ask whether it objects to being fenced. We use the address
+//! that the node itself has recorded with an authentication tag. We start asking as soon as its heartbeats
+//! stop, so that the answer is ready when the fence is due.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -20,13 +21,14 @@ use tokio::time::{sleep, timeout};
 
 use crate::POLL_INTERVAL;
 
-/// The lower and upper limits on how long a node may take to say whether it objects to being fenced. That
-/// time is derived from the setting `node_down_after`, which a hostile leader could set to any value.
+/// The lower and upper limits on the timeout for a node's answer to whether it objects to being fenced. The
+/// limits are needed because the timeout is derived from the setting `node_down_after`, and a hostile leader
+/// could give that setting any value.
 const RESPONSE_TIMEOUT_MIN: Duration = Duration::from_millis(400);
 const RESPONSE_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 
-/// How long a fence attempt waits to learn whether the target objects. This is long enough for a request that
-/// is already in flight, followed by a new request.
+/// How long a fence attempt waits to learn whether the node to be fenced objects. The time is long enough for
+/// a request that is already in flight to finish, and for one more request after it.
 const GROUNDS_TIMEOUT: Duration = Duration::from_millis(4500);
 
 /// Why a node may be fenced.
@@ -42,9 +44,9 @@ impl Grounds {
     /// Decides from the responses whether there are grounds to fence the target node. In each response,
     /// `Some(true)` is an objection, `Some(false)` is agreement, and `None` means that nobody answered.
     ///
-    /// `own` has the target's response at each of its addresses. `of_machine` is the response of whichever
-    /// node now runs on the target's machine; it can prevent a fence, but cannot justify one. `is_heard` says
-    /// whether the target's heartbeats arrive.
+    /// `own` holds the target node's responses, one for each of its addresses. `of_machine` is the response
+    /// from whichever node now runs on the target's machine. An objection in `of_machine` prevents the fence,
+    /// but agreement there does not justify it. `is_heard` says whether the target's heartbeats arrive.
     fn of(own: &[Option<bool>], of_machine: Option<bool>, is_heard: bool) -> Option<Self> {
         match own.iter().flatten().max() {
             _ if of_machine == Some(true) => None,
@@ -109,8 +111,9 @@ impl Objections {
         Ok(evidence)
     }
 
-    /// Stores the evidence with which a fence was begun. This lets the fence continue even if the node
-    /// objected while the start of the fence was being committed.
+    /// Stores `evidence` if the fence of `node` has begun. The caller passes the evidence that it used to
+    /// begin the fence. This lets the fence continue even if `node` objected while the log entry that begins
+    /// the fence was being committed.
     pub(crate) fn keep(&self, replica: &Replica, node: NodeId, evidence: Evidence) {
         if has_fence_begun(replica, node) {
             self.evidence.send_modify(|all| drop(all.insert(node, evidence)));
@@ -136,7 +139,8 @@ fn has_fence_begun(replica: &Replica, node: NodeId) -> bool {
     replica.read(|state| state.storage(node).is_some_and(StorageClient::has_fence_begun))
 }
 
-/// Asks a node whether it objects to being fenced. Only nodes whose fence is due, or may soon be, are asked.
+/// Asks `node` whether it objects to being fenced. Returns `None` without asking unless a fence of `node` is
+/// due, or may soon be due.
 async fn ask(replica: &Replica, node: NodeId, hits_machine: bool) -> Option<Evidence> {
     let peers = replica.peers();
     let node_down_after = replica.timeouts().now().node_down_after();

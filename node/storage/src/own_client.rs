@@ -3,8 +3,8 @@
 //! For each [`StorageState`] there is one action, or *step*, that this node has to perform. The step is
 //! retried until it succeeds, and is cancelled if another node changes the state.
 //!
-//! This module ends a mount only when the replicated state calls for it. The one exception is
-//! [`Storage::end_client_without_lease`].
+//! This module unmounts a mount, or kills its FUSE process, only when the replicated state requires that. The
+//! one exception is [`Storage::end_client_without_lease`].
 
 use std::fs;
 use std::future::pending;
@@ -47,9 +47,9 @@ impl Storage {
         !self.agrees_to_fence.load(Ordering::Relaxed)
     }
 
-    /// Whether a local probe shows a storage fault that justifies fencing this node although it is alive. A
-    /// fault does not count if the sidecar may have caused it by killing or unmounting a mount, because the
-    /// order to do so may have been forged.
+    /// Whether a local probe shows a storage fault that justifies fencing this node even though the node is
+    /// alive. A fault does not count if the sidecar may have caused it by killing a FUSE process or
+    /// unmounting a mount, because the sidecar may have been following a forged order.
     fn has_lost_storage(&self) -> bool {
         let Some(undisturbed_since) = *self.mounts.undisturbed_since.lock() else { return false };
         self.context.checks.report(Instant::now(), |_| Demand::InUse).iter().any(|check| {
@@ -80,8 +80,8 @@ impl Storage {
     async fn release_or_agree(&self, driver: &dyn Driver, own: &StorageClient) -> Result<()> {
         let lease = &self.context.lease;
         // Check whether `smbd` is in fact still running, because the log entry that declared it down may be
-        // forged. In that case the release can time out simply because `smbd` keeps writing, which is no
-        // reason to agree to a fence.
+        // forged. If `smbd` is running, `self.release` can time out simply because `smbd` keeps writing. Such
+        // a timeout is no reason to agree to a fence.
         let is_running =
             lease.runs() && lease.owner().borrow().is_some_and(|owner| owner.incarnation == own.incarnation);
         let released = self.release(driver).await;
@@ -181,8 +181,8 @@ impl Storage {
         }
         let mount_the_rest = async {
             self.record_boot().await;
-            // Mount only while the service lease is valid. Once it has expired, this node may already have
-            // been fenced.
+            // Mount only while the service lease is valid. Once the lease has expired, this node may already
+            // have been fenced.
             while !self.context.lease.runs() || self.mounts.mount_missing().await.is_err() {
                 sleep(RETRY_INTERVAL).await;
             }
@@ -194,13 +194,14 @@ impl Storage {
         }
     }
 
-    /// Does this node's part while another node fences it: releases the storage if that is still possible,
-    /// and otherwise shuts down the affected mounts. The future is normally dropped when the fence finishes.
-    /// If the fence takes too long, it returns `AbandonFence`.
+    /// Runs on this node while another node fences it. Releases the storage if that is still possible, and
+    /// otherwise shuts down the affected mounts. Normally this function does not return after shutting them
+    /// down, because its future is dropped when the fence finishes. If the fence takes too long, the function
+    /// returns `AbandonFence`.
     async fn undergo_fence(&self, driver: &dyn Driver, own: &StorageClient) -> StorageChange {
-        // If the fence has been ordered but no node has started it, try to avoid it by releasing the storage.
-        // Do not try if the fence consists only of waiting for a timeout, because such a fence relies on this
-        // node shutting down its stuck mounts at once.
+        // If the fence has been ordered but no node has started it, try to avoid the fence by releasing the
+        // storage. Skip this attempt if the driver fences only by waiting for a timeout. Such a fence works
+        // only if this node shuts down its stuck mounts at once.
         if own.is_only_ordered && !driver.only_waits() {
             match self.release_or_agree(driver, own).await {
                 Ok(()) => return StorageChange::Release,
@@ -228,8 +229,9 @@ impl Storage {
         }
         let mounted = self.mounts.mount_missing().await;
         let replica = &self.context.replica;
-        // Ignore a failed mount if this node is about to serve SMB clients, because attaching the storage
-        // retries the mount. Otherwise return the error, so that this function is called again.
+        // Ignore an error in `mounted` if this node is about to serve SMB clients, because `attach` then runs
+        // and tries to mount the storage again. Otherwise return the error, so that this function is called
+        // again.
         if !replica.read(|state| is_active(state) && may_have_clients(state, replica.id())) {
             mounted?;
         }
@@ -303,8 +305,9 @@ impl Storage {
     /// Shuts down this node's stuck mounts after it has lost both its quorum and its service lease. This
     /// applies only to storage, such as GlusterFS, whose fence consists of waiting for a timeout.
     ///
-    /// A node without a quorum cannot learn that it is being fenced. Once the fence may have begun, the node
-    /// therefore ends its own mounts if they still hold a request from the killed `smbd`.
+    /// A node without a quorum cannot learn that it is being fenced. It therefore acts on its own as soon as
+    /// enough time has passed for the fence to have begun. If the killed `smbd` is then still stuck in a
+    /// request to the storage, the node shuts down its mounts.
     pub(crate) async fn end_client_without_lease(&self) {
         if !self.driver().is_some_and(Driver::only_waits) {
             return;
@@ -341,7 +344,7 @@ impl Storage {
         }
     }
 
-    /// Carries out each [`Step::Remount`] of this node.
+    /// Replaces a mount whenever remediation orders a [`Step::Remount`] for this node.
     pub(crate) async fn follow_remounts(&self) {
         let replica = &self.context.replica;
         let ordered = |state: &State| {

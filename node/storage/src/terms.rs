@@ -58,15 +58,17 @@ impl Storage {
     fn terms(&self, recorded: FenceTerms) -> FenceTerms {
         let Context { replica, storage_ids, .. } = &self.context;
         let Some(config) = &self.config else { return FenceTerms::default() };
-        // `is_stopped` asks the other nodes to spare this node's mounts when they fence it. Leave it unset if
-        // a fence hits the whole machine, because such a fence cannot spare anything.
+        // `is_stopped` tells the other nodes to leave this node's mounts working when they fence this node.
+        // Do not set it if a fence hits the whole machine, because such a fence cannot leave any mount
+        // working.
         let is_stopped = self.is_stopped.load(Ordering::Relaxed) && !self.fence_hits_whole_machine();
         let grace = match self.has_buffers() && !is_stopped {
             true => config.grace(replica.timeouts().now().node_down_after()),
             false => Duration::ZERO,
         };
-        // `is_identified` depends on the storage sessions that `smbd` reports. A restarted sidecar has no
-        // such reports yet, so it keeps the value that the cluster has recorded.
+        // `is_identified` says whether all storage sessions of `smbd` are known, and is computed from the
+        // sessions that `smbd` reports. A restarted sidecar has received no such reports yet, so it keeps the
+        // value that the cluster has recorded.
         let has_reports = !storage_ids.borrow().is_empty();
         let is_identified =
             if has_reports { self.why_unidentified().is_none() } else { recorded.is_identified };
@@ -78,7 +80,8 @@ impl Storage {
         }
     }
 
-    /// Whether a fence could discard buffered writes that outlive `smbd`. Returns true while that is unknown.
+    /// Whether this node may have buffered writes that outlive `smbd`, and that a fence would discard. Also
+    /// returns true while the answer is not yet known.
     fn has_buffers(&self) -> bool {
         self.fence_hits_whole_machine()
             || !self.mounts.points.is_empty()

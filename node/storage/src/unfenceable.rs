@@ -11,17 +11,17 @@ pub(crate) fn may_mount() -> bool {
     capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::SYS_ADMIN))
 }
 
-/// Explains why a mount that holds files of a share cannot be fenced, and what to do about it. `declared` is
-/// the value of `[storage] kind`.
+/// If Holdfast cannot fence `mount`, returns a message that says why and what to do about it. `mount` holds
+/// files of a share. `declared` is the value of `[storage] kind`.
 ///
 /// A local disk needs no fence, because one kernel orders all writes to it. A separate check, which compares
 /// the roots of the shares, finds out whether all nodes see the same disk.
 pub(crate) fn why(mount: &Mount, declared: Option<StorageKind>, may_mount: bool) -> Option<String> {
     let rest = match kind_of(mount) {
-        // If the sidecar is not allowed to mount, as in a container, it could not replace a fenced mount, and
-        // other containers may share that mount. Report this regardless of `[storage] kind`. Even
-        // `self-fencing` does not help, because a container engine does not fence the machine before Holdfast
-        // moves the handles.
+        // A sidecar that is not allowed to mount, as in a container, could not replace this mount after a
+        // fence. Other containers may also share the mount. Report the problem whatever `[storage] kind`
+        // says. Even the kind `self-fencing` does not help, because a container engine does not fence the
+        // machine before Holdfast moves the handles to another node.
         Some(kind) if kind.needs_fence() && !may_mount => {
             let advice = kind.alternative_to_mounting();
             format!("it may not mount here, as in an unprivileged container: {advice}")

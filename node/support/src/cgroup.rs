@@ -11,8 +11,8 @@ use crate::mounts::Mounts;
 #[must_use]
 pub fn cpu_limit(pid: u32) -> Option<f64> {
     let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
-    // Fall back to the mount table of the process itself. If it runs in another container, its cgroup is
-    // visible only there.
+    // If our own mount table leads to no limit, fall back to the mount table of the process `pid`. If that
+    // process runs in another container, its cgroup is visible only through its own mounts.
     let in_its_mounts =
         || limit_in(&groups, &Mounts::of_process(pid).ok()?, format!("/proc/{pid}/root").as_ref());
     limit_in(&groups, &Mounts::read().ok()?, "/".as_ref()).or_else(in_its_mounts)

@@ -19,8 +19,8 @@ const FAILING_SHARES_MAX: usize = 8;
 /// a program's output, and is stored in the Raft log.
 const REASON_LEN_MAX: usize = 400;
 
-/// The shortened pause between two runs of a probe that has just begun to fail on some node. It lets the
-/// cluster find out quickly whether other nodes have the same fault.
+/// The pause between two runs of a probe if that probe has just begun to fail on any node. It is shorter than
+/// the usual pause, so that the cluster finds out quickly whether other nodes have the same fault.
 pub const HURRIED_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The longest gap between two runs of a probe that still counts as continuous observation. A fault could go
@@ -69,7 +69,7 @@ impl Probe {
     }
 }
 
-/// What a probe has found on one node. [`pb::Check`] describes the fields.
+/// The result of one probe on one node. [`pb::Check`] documents the fields.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the message has them")]
 pub struct Check {
@@ -153,8 +153,9 @@ fn bounded(reason: &str) -> String {
     reason[..reason.floor_char_boundary(REASON_LEN_MAX)].to_owned()
 }
 
-/// The probes that currently fail on some node, or whose failure has kept a node out of service. Every node
-/// runs and reports these probes, so that the nodes' results can be compared.
+/// The suspect probes. A probe is suspect if it currently fails on some node, or if a node has been kept out
+/// of service because the probe failed. Every node runs and reports the suspect probes, so that the nodes'
+/// results can be compared.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Suspects {
     /// All suspect probes.
@@ -180,8 +181,8 @@ struct Noted {
     changed_at: Instant,
     resumed_at: Instant,
     has_failed: bool,
-    /// Identifies what the probe tested when it last succeeded, such as a share's root. `None` if it has
-    /// never succeeded.
+    /// An id for the object that the probe tested when it last succeeded, such as a share's root directory.
+    /// `None` if the probe has never succeeded.
     worked_as: Option<u32>,
 }
 
@@ -195,8 +196,9 @@ impl Checks {
         // them.
         let continued = before
             .filter(|before| before.result == result || (is_outage(before.result) && is_outage(result)));
-        // Work out since when a changed result has applied. If this run of the probe hung before it
-        // succeeded, use the last time at which the hang was recorded, not the start of the run.
+        // Compute the time that becomes `changed_at` if the result has changed. This is normally `tried_at`,
+        // the start of this run. If this run hung before it succeeded, use the last time at which the hang
+        // was recorded instead.
         let new_since = before.map_or(tried_at, |before| before.tried_at.max(tried_at));
         let worked_as = before.and_then(|before| before.worked_as);
         let noted = Noted {
@@ -213,8 +215,8 @@ impl Checks {
         results.insert(probe, noted);
     }
 
-    /// Records that a probe has succeeded in the past, possibly before this sidecar started. `identity`
-    /// identifies what it tested.
+    /// Records that `probe` has succeeded in the past, possibly before this sidecar started. `identity` is an
+    /// id for the object that the probe tested at that time.
     pub fn note_has_worked(&self, probe: &Probe, identity: u32) {
         if let Some(noted) = self.results.lock().get_mut(probe) {
             noted.worked_as = Some(identity);

@@ -114,7 +114,8 @@ impl Topic {
     }
 }
 
-/// A kind of fact, which is a value that must be equal on all nodes. [`Facts`] describes the fields.
+/// The description of one kind of fact. A fact is a value that must be equal on all nodes. [`Facts`]
+/// documents the fields.
 pub struct Kind {
     /// The topic of the finding that is reported if the nodes differ.
     pub topic: Topic,
@@ -130,7 +131,8 @@ pub struct Kind {
 }
 
 impl Kind {
-    /// Builds this node's facts of this kind from pairs of a subject and its value.
+    /// Builds the `Facts` that this node reports for this kind. Each item of `values` is a pair of a subject,
+    /// such as a share or a user, and this node's value for that subject.
     pub fn facts(&self, values: impl IntoIterator<Item = (impl Display, impl Display)>) -> Facts {
         Facts {
             what: self.what.to_owned(),

@@ -4,9 +4,9 @@
 //! renewal of a lease, so a dedicated thread does all writes. A line that does not fit into the queue, or
 //! whose write fails, is dropped and counted.
 //!
-//! The crate `tracing-appender` is not used: it limits lines instead of bytes, and does not count failed
-//! writes. It also prints to standard output if its last flush times out, and under systemd that is the same
-//! blocked socket as standard error.
+//! The crate `tracing-appender` is not used, because it limits its queue by lines instead of bytes, and does
+//! not count failed writes. It also prints a message to standard output if its last flush times out. Under
+//! systemd, standard output is the same socket as standard error, so that write would block too.
 
 use std::collections::VecDeque;
 use std::io::{self, Write};
@@ -17,7 +17,8 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::registry::Registry;
 use tracing::error;
 
-/// The capacity of the log queue, in bytes. About this much is logged when a node with 20,000 opens dies.
+/// The capacity of the log queue, in bytes. The sidecar logs about this much when a node that has 20,000 open
+/// handles dies.
 const QUEUED_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// How long an exiting process waits for its last log lines to be written. The timeout is short because,

@@ -1,8 +1,9 @@
 //! Helpers for `prometheus-client`.
 //!
-//! Each part owns its counters and histograms, and has a method `register_metrics`. At each scrape, that
-//! method adds them and its current gauge values to a new registry. The registry adds the prefix `holdfast_`,
-//! and the suffix `_total` for counters.
+//! Each component of the sidecar owns its counters and histograms, and has a method `register_metrics`. Each
+//! scrape creates a new registry, to which that method adds the component's counters, histograms and current
+//! gauge values. The registry adds the prefix `holdfast_` to each name, and the suffix `_total` to the names
+//! of counters.
 
 use std::fmt::Display;
 use std::fs;
@@ -29,7 +30,8 @@ pub fn registry(cluster: &str) -> Registry {
 
 /// Adds Prometheus's standard metrics of a process. Omits those that cannot be read.
 pub async fn register_process(registry: &mut Registry, started_at: Instant) {
-    // Compute the start time only once, because monitoring would take any change in it for a restart.
+    // Compute the start time only once. If the value changed at all between scrapes, a monitoring system
+    // would conclude that the sidecar has restarted.
     static START_TIME: OnceLock<Duration> = OnceLock::new();
     let start =
         START_TIME.get_or_init(|| Duration::from_millis(os::unix_ms()).saturating_sub(started_at.elapsed()));

@@ -1,8 +1,9 @@
 //! The mount table of this node, used to find all paths by which clients can reach the same files.
 //!
-//! This module reads only the kernel's mount table, because accessing a hung file system would block all
-//! clients. The device numbers in the table serve only to recognise mounts of the same file system. Files may
-//! report different device numbers, as they do on btrfs.
+//! This module reads only the kernel's mount table, and never the mounted file systems, because accessing a
+//! hung file system would block all clients. The device numbers in the table are used only to recognise
+//! mounts of the same file system. A file's own device number may differ from the number in the table, as it
+//! does on btrfs.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::{self, File};
@@ -57,8 +58,9 @@ const LOCAL_FILE_SYSTEMS: &[&str] = &[
 /// How often the mount table is checked for changes while no client is waiting for it.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a client waits for the mount table to be reread after a change, such as a mount made by the
-/// share's `root preexec` script. This is ample: reading ten thousand mounts takes tens of milliseconds.
+/// The longest time that a client waits for the mount table to be reread after a change. A share's `root
+/// preexec` script can cause such a change by mounting something. The time is ample, because reading ten
+/// thousand mounts takes tens of milliseconds.
 const READ_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// A cached copy of the kernel's mount table, which is refreshed after each change.
@@ -191,8 +193,8 @@ impl Mounts {
         fs::read(format!("/proc/{pid}/mountinfo")).map(|mounts| Self::parse(&mounts))
     }
 
-    /// Returns the mount that contains a directory. For an automount, returns the autofs mount, which remains
-    /// when the real mount expires.
+    /// Returns the mount that contains `directory`. If `directory` is automounted, returns the autofs mount
+    /// instead, because that mount remains when the real mount expires.
     pub fn lasting_of(&self, directory: &Path) -> Option<&Mount> {
         let above = || self.0.iter().filter(|mount| directory.starts_with(mount.point.as_str()));
         let trigger = above().find(|mount| mount.file_system == "autofs");
@@ -319,8 +321,9 @@ impl Mount {
         moved(path, &self.point, &self.root)
     }
 
-    /// Finds where the file system's directory `path` appears under this mount. If only a subdirectory of
-    /// `path` is mounted, returns the mount point.
+    /// Returns the path at which this mount makes `path` visible. `path` is a directory, given relative to
+    /// the root of the file system. If this mount exposes only a subdirectory of `path`, returns the mount
+    /// point.
     fn shows(&self, path: &Directory) -> Option<Directory> {
         if self.root.contains(path) {
             return Some(moved(path, &self.root, &self.point));

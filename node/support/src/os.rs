@@ -29,8 +29,8 @@ pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + '
 /// Like [`run_blocking`], but for work that may hang and can be abandoned at any point. The process exits
 /// without waiting for this work, because a slow restart of the sidecar would keep clients waiting.
 pub async fn run_detached<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    // Send the work to the thread only after it has started. If the thread cannot start, the work is then
-    // still available for `run_blocking`.
+    // Start the thread first, and send `work` to it afterwards. That way, if the thread cannot be started, we
+    // still own `work` and can pass it to `run_blocking`.
     let (work_sender, work_receiver) = std::sync::mpsc::channel::<Box<dyn FnOnce() + Send>>();
     if std::thread::Builder::new().spawn(move || work_receiver.recv().map(|work| work())).is_err() {
         return run_blocking(work).await;
@@ -64,9 +64,10 @@ pub fn boot_id() -> &'static str {
     ID.trim()
 }
 
-/// Returns a string that changes whenever the machine or container restarts, which makes earlier process ids
-/// meaningless. It consists of the [`boot_id`], a slash, and the start time of process 1. The inode of the
-/// PID namespace would not do, because the kernel reuses it.
+/// Returns a string that changes whenever the machine or container restarts. After such a restart, earlier
+/// process ids are meaningless. The string consists of the [`boot_id`], a slash, and the start time of
+/// process 1. The inode number of the PID namespace would not work as an id, because the kernel reuses those
+/// numbers.
 pub fn start_id() -> &'static str {
     static ID: LazyLock<String> = LazyLock::new(|| {
         let first_process = ProcStat::of(1).ok().flatten();

@@ -1,10 +1,11 @@
 //! The listening TCP sockets, which outlive a restart of the sidecar.
 //!
-//! If the port were free during a restart, any local user could bind it and keep the sidecar from starting.
-//! So each socket is stored with systemd, which passes it to the next sidecar (`FileDescriptorStoreMax=` in
-//! systemd.service(5)). Connections wait in its backlog meanwhile. `systemctl stop` closes the socket. The
-//! sockets of a socket unit are passed in the same way. Without a service manager, the sidecar binds the port
-//! at each start.
+//! If a listening port were free during a restart, any local user could bind it and keep the sidecar from
+//! starting. The sidecar therefore puts each socket into systemd's file descriptor store, and systemd passes
+//! it to the next sidecar (`FileDescriptorStoreMax=` in systemd.service(5)). During the restart, new
+//! connections wait in the socket's backlog. `systemctl stop` closes the socket. If a socket unit is used,
+//! systemd passes that unit's sockets to the sidecar in the same way. Without a service manager, the sidecar
+//! binds the port at each start.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};

@@ -23,12 +23,13 @@ pub fn signal(pid: u32, started_at: u64, signal: Signal) -> io::Result<()> {
     Ok(pidfd_send_signal(&pidfd, signal)?)
 }
 
-/// Lists the processes whose name satisfies `is_wanted` and that have a thread in this network namespace.
-/// This excludes processes in other containers, and zombies whose threads have all exited. The call blocks.
+/// Lists each process whose name satisfies `is_wanted`, provided that the process has a thread in our network
+/// namespace. The namespace condition excludes processes in other containers, and zombies whose threads have
+/// all exited. The call blocks.
 pub fn named(is_wanted: impl Fn(&str) -> bool) -> impl Iterator<Item = u32> {
-    // Identify the network namespace by the inode of `net/dev`, which differs in each namespace. The link
-    // `ns/net` would not do: for a process that has changed its uid, reading it requires CAP_SYS_PTRACE,
-    // which containers lack.
+    // Identify a network namespace by the inode of `net/dev`, which differs in each namespace. We cannot use
+    // the link `ns/net` instead. If a process has changed its uid, reading its link requires CAP_SYS_PTRACE,
+    // and containers lack that capability.
     let network = |task: &Path| fs::metadata(task.join("net/dev")).ok().map(|file| file.ino());
     let own = network(Path::new("/proc/self"));
     let entries = |dir: &str| fs::read_dir(dir).into_iter().flatten().flatten();
@@ -39,7 +40,8 @@ pub fn named(is_wanted: impl Fn(&str) -> bool) -> impl Iterator<Item = u32> {
 }
 
 /// Whether a process is exiting or has exited. The kernel marks a process as exiting before it closes the
-/// descriptors, so this returns true by the time that the connection of a dying process closes.
+/// process's descriptors. So when a connection closes because its process is dying, this function already
+/// returns true for that process.
 pub fn is_ending(pid: u32) -> bool {
     match ProcStat::of(pid.into()) {
         Ok(stat) => stat.is_none_or(|stat| stat.has_ended || stat.is_exiting),

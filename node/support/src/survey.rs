@@ -33,7 +33,8 @@ pub struct Found {
     pub facts: Vec<Facts>,
     /// The number of failures that kept the probe from trying the later steps of a takeover.
     pub faults: u32,
-    /// If the probe worked on data that had been read earlier, the time at which they were read.
+    /// The time at which the probe's input data were read. It is set only if the probe used data that had
+    /// been read before it ran.
     pub read_at: Option<Instant>,
 }
 
@@ -58,7 +59,7 @@ struct Results {
 struct Probed {
     found: Option<Arc<Found>>,
     running_since: Option<Instant>,
-    /// When the latest attempt began. `worked_at` is when the latest successful attempt began.
+    /// The start time of the latest attempt. `worked_at` is the start time of the latest successful attempt.
     tried_at: Option<Instant>,
     worked_at: Option<Instant>,
 }
@@ -82,8 +83,9 @@ impl Survey {
                 let is_urgent;
                 (probe, is_urgent) = os::run_detached(move || {
                     let found = probe();
-                    // If a finding keeps this node from serving clients, do not lengthen the pause before the
-                    // next run. We must notice a recovery before a cluster manager moves the clients away.
+                    // If a finding keeps this node from serving clients, keep the normal `pause` before the
+                    // next run, even if this run was slow. If the node recovers, we must notice that before a
+                    // cluster manager moves the clients away.
                     let is_urgent = found.findings.iter().any(|finding| finding.cost() == Cost::Service);
                     survey.prove(what, started_at, found);
                     (probe, is_urgent)
@@ -111,7 +113,8 @@ impl Survey {
         self.replace(what, Some(began_at), found);
     }
 
-    /// Describes the last attempt for a topic, as evidence of whether its takeover step works.
+    /// Returns a `Proof` that describes the last run of the probe for the topic `what`. It is the evidence
+    /// for whether the takeover step that belongs to this topic works.
     pub fn proof(&self, what: Topic) -> Option<Proof> {
         let results = self.0.lock();
         let ago = |at: Instant| statedb::Millis::from(at.elapsed()).0;
@@ -147,7 +150,8 @@ impl Survey {
         }
     }
 
-    /// How long ago the data were read on which a probe's result is based. See [`Found::read_at`].
+    /// The age of the input data that the probe for `what` used for its current result. See
+    /// [`Found::read_at`].
     pub fn input_age(&self, what: Topic) -> Option<Duration> {
         Some(self.0.lock().probes.get(&what)?.found.as_ref()?.read_at?.elapsed())
     }

@@ -1,9 +1,10 @@
 //! Starts all tasks and threads of the sidecar, and supervises them.
 //!
-//! A sidecar that has lost a task would keep its lease and report itself as ready, so no other node would
-//! take over. The daemon therefore waits on `failed`, and exits when any task panics or a long-running task
-//! ends. Only tasks from `spawn_reader` are exempt. The supervisor is process-wide, and covers all threads
-//! and runtimes. Clippy forbids `tokio::spawn` elsewhere in this crate.
+//! If one of its tasks died unnoticed, a sidecar would keep its lease and report itself as ready, so no other
+//! node would take over. The daemon therefore waits on `failed`, and exits when any task panics or a
+//! long-running task ends. The only unsupervised tasks are those started by `spawn_reader`. The supervisor is
+//! process-wide, and covers all threads and runtimes. Outside this module, Clippy forbids `tokio::spawn` in
+//! all crates under `node/`.
 
 use std::any::Any;
 use std::panic::{self, AssertUnwindSafe};
@@ -18,8 +19,8 @@ use tokio_util::sync::CancellationToken;
 /// The error message of the first task that has failed in this process.
 static FAILURE: LazyLock<watch::Sender<Option<String>>> = LazyLock::new(watch::Sender::default);
 
-/// Waits until a task fails. Drop this future before shutting down, because the end of a long-running task
-/// counts as a failure.
+/// Waits until a task fails. Drop this future before shutting down. A shutdown ends the long-running tasks,
+/// and this function would report that as a failure.
 pub async fn failed() -> anyhow::Error {
     let failure = FAILURE.subscribe().wait_for(Option::is_some).await.ok().and_then(|first| first.clone());
     anyhow::Error::msg(failure.expect("the sender is never dropped"))
@@ -49,9 +50,9 @@ pub fn spawn<T: Send + 'static>(
     tokio::spawn(supervised(name, task.boxed()))
 }
 
-/// Starts an unsupervised, read-only task for an external caller. A panic is logged, and ends only this
-/// connection or call. Otherwise any caller who can trigger a panic could stop the sidecar, and with it
-/// `smbd`.
+/// Starts an unsupervised task that serves a read-only connection or call from outside the sidecar. If the
+/// task panics, the panic is logged, and ends only that connection or call. If the task were supervised, any
+/// caller who can trigger a panic could stop the sidecar, and `smbd` would stop too.
 #[expect(clippy::disallowed_methods, reason = "nothing else depends on the task")]
 pub fn spawn_reader(task: impl Future<Output = ()> + Send + 'static) {
     tokio::spawn(task.boxed());

@@ -78,9 +78,9 @@ fn address(text: &str) -> Option<SocketAddr> {
     Some(SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?))
 }
 
-/// Kernel counters for cheap change detection. They change when a connection is accepted, and nearly always
-/// when one closes or a listener starts or stops. Reading them takes microseconds, regardless of the number
-/// of sockets.
+/// Kernel counters that show cheaply whether the TCP sockets have changed. The counters always change when a
+/// connection is accepted. They nearly always change when a connection closes, or when a listener starts or
+/// stops. Reading them takes microseconds, regardless of the number of sockets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TcpCounters {
     accepted: u64,
@@ -161,8 +161,8 @@ impl TcpTable {
         self.iter().any(|socket| socket.listens_at(address))
     }
 
-    /// The established connections that were accepted by a listening socket for which `is_wanted` returns
-    /// true.
+    /// Returns the established connections that were accepted by the listening sockets that `is_wanted`
+    /// selects.
     pub fn accepted_by(&self, is_wanted: impl Fn(&TcpSocket) -> bool) -> impl Iterator<Item = &TcpSocket> {
         let is_listener = |socket: &&TcpSocket| socket.state == TcpState::Listening && is_wanted(socket);
         let listeners: Vec<_> = self.iter().filter(is_listener).copied().collect();

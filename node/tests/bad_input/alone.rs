@@ -42,8 +42,9 @@ fn a_second_sidecar_with_the_same_configuration_cannot_listen() {
     running.assert_lives();
 }
 
-/// The test passes a listening socket to the sidecar in the same way as systemd does, both for a socket unit
-/// and across a restart.
+/// The test passes a listening socket to the sidecar in the way that systemd does. systemd uses this
+/// mechanism both for the socket of a socket unit and for a socket that it keeps across a restart of the
+/// sidecar.
 #[test]
 fn a_port_that_the_service_manager_holds_is_used() {
     let site = Site::alone();

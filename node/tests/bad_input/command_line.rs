@@ -1,4 +1,5 @@
-//! The output of the commands that query a node, and their errors if there is no answer or an invalid one.
+//! Tests what the commands that query a node print, and which errors they report if the node does not answer
+//! or gives an invalid answer.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener};

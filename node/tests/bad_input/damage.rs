@@ -12,8 +12,8 @@ use crate::smbd::Smbd;
 /// About how many bytes of each file are changed, one at a time.
 const OFFSETS_PER_FILE: usize = 32;
 
-/// Starts a stopped node, and returns whether it refused to run. A refusal must mention the damage, and a
-/// running node must still know all `shares`.
+/// Starts the node of `site`, which must be stopped, and returns whether it refuses to run. If it refuses,
+/// asserts that its error mentions the damage. If it runs, asserts that it still knows all `shares`.
 fn is_refused(site: &Site, shares: &serde_json::Value, damage: &str) -> bool {
     let mut sidecar = Sidecar::spawn(site.run());
     let mut status;
@@ -56,10 +56,10 @@ fn with_damage(file: &Path, offset: usize, look: impl FnOnce()) {
     handle.write_all_at(&byte, offset).expect("it is ours");
 }
 
-/// After one byte of its stored state is corrupted, the node must either refuse to start or come up with the
-/// correct state. Not every corruption causes a refusal: if sled drops data because of a wrong checksum, the
-/// node applies them again from the undamaged Raft log. Some bytes do not matter at all, such as the checksum
-/// of sled's own parameters.
+/// The test corrupts one byte of the node's stored state. The node must then either refuse to start or come
+/// up with the correct state. Not every corruption causes a refusal. If sled drops data because of a wrong
+/// checksum, the node restores the data by applying entries from the undamaged Raft log again. Some bytes do
+/// not matter at all, such as the checksum of sled's own parameters.
 #[test(Libtdb, Long)]
 fn a_changed_byte_of_the_stored_state_is_reported_or_has_no_effect() {
     let mut site = Site::with_scripted_samba();

@@ -28,7 +28,8 @@ fn fill_log(site: &Site, name_len: usize) -> BTreeSet<String> {
         let share = format!("{number:0name_len$}");
         match smbd.tree_connect(&share) {
             Ok(Some(Reply::Proceed)) => assert!(acknowledged.insert(share)),
-            // Refused, or the connection was closed: this entry is not acknowledged.
+            // The sidecar has refused the request or closed the connection, so the log entry for this share
+            // is not acknowledged.
             Ok(_) | Err(_) => return acknowledged,
         }
     }
@@ -59,7 +60,8 @@ fn a_full_disk_ends_the_node_and_loses_no_acknowledged_entry() {
     mount_small_disk(&site.data_dir);
 
     let sidecar = site.start();
-    // Connect once before filling the disk, so that the SMB service can still register with the cluster.
+    // Connect once before filling the disk, so that the SMB service registers with the cluster while there is
+    // still space.
     assert_eq!(Smbd::welcome(&site.run_dir).tree_connect("first").expect("an answer"), Some(Reply::Proceed));
     let ballast = site.data_dir.join("ballast");
     fs::write(&ballast, vec![0; 16 << 20]).expect_err("it is as large as the disk");
@@ -84,8 +86,9 @@ fn a_full_disk_ends_the_node_and_loses_no_acknowledged_entry() {
 #[test(Libtdb)]
 fn a_limit_of_the_file_size_ends_the_node_and_loses_no_acknowledged_entry() {
     let site = Site::with_scripted_samba();
-    // `ulimit -f` counts 512-byte blocks, and the limit has to allow for the shared page of 2 MiB. SIGXFSZ is
-    // ignored, so that the node gets an error instead of being killed.
+    // Limit the size of the node's files. `ulimit -f` counts 512-byte blocks. The limit must be large enough
+    // for the 2 MiB file that the sidecar shares with `smbd` (the shared page). Ignore SIGXFSZ, so that the
+    // node gets an error at the limit instead of being killed.
     let sidecar = Sidecar::spawn_until(site.run_after("trap '' XFSZ; ulimit -f 5120"), "waiting for smbd");
     let acknowledged = fill_log(&site, 8000);
     assert_says_full(&site, &sidecar.wait_for_failure(), "File too large");

@@ -130,7 +130,8 @@ fn messages_in_the_wrong_order_only_end_their_connection() {
     let records = Request::Records { records: vec![record] };
     for unasked in [hello(PROTOCOL), records.clone()] {
         let mut smbd = Smbd::welcome(&site.run_dir);
-        // One `Records` message may precede a request, so this first message is still valid.
+        // The protocol allows one `Records` message before a request, so the sidecar accepts this message. It
+        // is the next message, `unasked`, that is out of order.
         smbd.send(&encoded(&records, 0)).expect("the connection is open");
         assert_eq!(smbd.ask(&unasked).expect("an end of the connection"), None, "{unasked:?}");
     }
@@ -175,8 +176,9 @@ fn an_open_whose_record_cannot_be_decoded_is_not_durable() {
     assert_serves(&mut sidecar, &site);
 }
 
-/// A client must not be able to reclaim an open that the cluster has purged. `smbd` can still attempt such a
-/// reclaim if the sidecar wrote the open's records into Samba's databases just before the purge.
+/// A client must not be able to reclaim a handle that the cluster has purged. `smbd` can still attempt such a
+/// reclaim, because the sidecar may have written the handle's records into Samba's databases just before the
+/// purge.
 #[test(Libtdb)]
 fn a_claim_of_a_purged_open_is_refused() {
     let site = Site::with_scripted_samba();
@@ -194,7 +196,8 @@ fn a_claim_of_a_purged_open_is_refused() {
     assert_serves(&mut sidecar, &site);
 }
 
-/// An open that the VFS module has not seen cannot be protected, and the sidecar must report this.
+/// The sidecar cannot protect a durable handle if the VFS module has not seen it being opened. The sidecar
+/// must report such a handle as unprotected.
 #[test(Libtdb)]
 fn a_durable_open_without_a_tree_connect_is_counted_as_not_protected() {
     let site = Site::with_scripted_samba();
@@ -309,7 +312,8 @@ fn silent_connections_do_not_block_others() {
     let waited = began.elapsed();
     assert!(waited < WELCOME_TIMEOUT, "served after {waited:?}");
     assert_eq!(site.status()["role"], "leader");
-    // The sidecar has closed the oldest silent connections by now, or soon will.
+    // The sidecar must close the oldest of the connections that have sent nothing. If it has not done so yet,
+    // `assert_closed` waits for that.
     assert_closed(&mut silent[0], "silence");
     drop(silent);
     sidecar.stop();

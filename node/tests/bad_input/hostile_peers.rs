@@ -372,7 +372,8 @@ async fn an_invalid_frame_only_ends_its_peer_stream() {
         ("what is no message", [length(3), vec![0xff; 3]].concat()),
         ("a field longer than its frame", [length(2), vec![0x12, 0x7f]].concat()),
     ] {
-        // Send the invalid bytes both instead of the hello and after it.
+        // Send the invalid bytes in two positions: first in place of the `Hello` message, and then after a
+        // valid `Hello`.
         let mut hello = PeerStream(node.connect());
         hello.send(PREFACE);
         hello.send(&bytes);

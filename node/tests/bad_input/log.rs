@@ -1,4 +1,4 @@
-//! A standard error that is blocked, closed or full neither delays nor ends the sidecar.
+//! The sidecar must neither be delayed nor exit if its standard error is blocked, closed or full.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, PipeReader, PipeWriter, Write};

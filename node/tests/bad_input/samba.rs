@@ -48,7 +48,8 @@ fn an_smbd_that_hangs_is_reported_after_a_timeout() {
     assert_warns_of_smbd("exec sleep 15", &["smbd -V", "has not ended within 10s"]);
 }
 
-/// The test replaces one of Samba's databases with a FIFO, so that reading the database hangs.
+/// The test makes the sidecar's search for open handles hang. It does so by replacing one of Samba's
+/// databases with a FIFO, which blocks any reader.
 #[test(Libtdb)]
 fn a_node_answers_while_its_search_for_opens_hangs() {
     let site = Site::with_scripted_samba();

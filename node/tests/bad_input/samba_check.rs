@@ -140,9 +140,10 @@ fn an_unprotected_smbd_is_reported() {
     assert_says(&found(), &["ok", "none"]);
 }
 
-/// If a node has never had an `smbd` with the shim, the sidecar only warns about an `smbd` that runs without
-/// it. Once an `smbd` with the shim has connected, the sidecar terminates any `smbd` without it, unless
-/// `end_unprotected_smbd` is false.
+/// The test covers how the sidecar treats an `smbd` that runs without the shim. If no `smbd` with the shim
+/// has ever connected on this node, the sidecar only warns. Once an `smbd` with the shim has connected, the
+/// sidecar terminates any `smbd` that lacks the shim. Setting `end_unprotected_smbd` to false turns this
+/// termination off.
 #[test(Samba, Ci)]
 fn an_unprotected_smbd_is_ended_only_if_the_node_was_protected_before() {
     let mut site = sound_site();

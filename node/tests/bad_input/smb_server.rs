@@ -1,4 +1,5 @@
-//! Tests the gRPC API for SMB servers other than Samba with invalid requests and unexpected connections.
+//! Sends invalid requests and unexpected connections to the gRPC API that the sidecar offers to SMB servers
+//! other than Samba.
 
 use std::io::{Read, Write};
 use std::os::unix::fs::PermissionsExt;
@@ -126,7 +127,8 @@ async fn some_errors_end_the_stream_with_the_reason() {
             "not attached",
         ),
         (
-            // Send many requests, so that a duplicate is read while an earlier request is still unanswered.
+            // Send many requests with the same `request_id`, so that the sidecar reads one of them while it
+            // has not yet answered an earlier one.
             "one number for two requests",
             (0..1000).map(|_| request(incarnation, 7, close())).collect(),
             Code::InvalidArgument,

@@ -4,7 +4,8 @@ use proto::pb::ops::v1 as pb;
 
 use crate::majority;
 
-/// The warning that is given if all nodes that could take over are standbys without a running `smbd`.
+/// The warning that a drain gives if no running `smbd` could take over the clients. That is the case if every
+/// node that could take over is a standby without a running `smbd`.
 pub const NO_RUNNING_TARGET: &str =
     "no other node has a running SMB service: the clients wait until one is started";
 
@@ -20,8 +21,9 @@ pub struct Checks {
 }
 
 impl Checks {
-    /// Checks whether the node `drained` can be drained. `nodes` must come from a verdict. `non_durable` is
-    /// the number of that node's non-durable opens, if known.
+    /// Checks whether the node with the id `drained` can be drained. `nodes` must be taken from a `Verdict`.
+    /// `non_durable` is the number of non-durable handles that are open on the node `drained`, if that is
+    /// known.
     pub fn of(nodes: &[pb::NodeStatus], drained: u64, non_durable: Option<u64>) -> Self {
         let mut warnings = Vec::new();
         let others: Vec<_> = nodes.iter().filter(|node| node.node_id != drained && node.votes).collect();
@@ -38,8 +40,8 @@ impl Checks {
             (Some(_), Some(number @ 1..)) => {
                 warnings.push(format!("{number} of its handles are not durable: their clients lose them"));
             }
-            // If the node has not answered in time, add only a note. Nodes are often drained because they are
-            // slow, and a warning would prevent the drain.
+            // If the node has not reported its non-durable handles in time, add a note instead of a warning.
+            // A warning would prevent the drain, and nodes are often drained precisely because they are slow.
             (Some(node), None) if node.report.as_ref().is_none_or(|report| report.has_samba) => notes.push(format!(
                 "node {drained} has not said in time which of its handles are not durable: their clients lose them"
             )),

@@ -18,18 +18,19 @@ const PASSWORD_LINE: &str = "password checksum";
 /// A fact that is not equal on the nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Difference {
-    /// The kind of fact that differs, taken from `Facts.what`. It is empty if this value instead reports
-    /// shares that are on local disks.
+    /// The kind of fact that differs, taken from `Facts.what`. The string is empty in one special case: when
+    /// this `Difference` reports shares that are on local disks.
     pub kind: String,
     /// The nodes that were compared.
     pub(crate) nodes: BTreeSet<u64>,
     /// The finding to show. Its text names the fact, two nodes with different values, and how to fix the
     /// difference. Its `node_ids` are the nodes in the minority, or all nodes if there is a tie.
     pub finding: Finding,
-    /// The name of a share whose storage seems to be missing, because its root is an empty directory on every
-    /// node in `finding.node_ids`.
+    /// The name of the share, if its storage seems to be missing on the nodes in `finding.node_ids`. The
+    /// storage seems to be missing if the share's root is an empty directory on all of those nodes.
     pub(crate) absent: Option<String>,
-    /// All subjects, such as shares or users, that differ on the same nodes.
+    /// All subjects, such as shares or users, that this difference covers. Subjects are combined into one
+    /// `Difference` if their values differ on the same set of nodes.
     pub subjects: Vec<String>,
     /// Whether the subjects are shares that the nodes have configured differently.
     pub is_of_smb_conf: bool,
@@ -47,8 +48,9 @@ pub fn compare<'a>(nodes: impl IntoIterator<Item = (u64, &'a [Facts])>) -> Vec<D
 }
 
 fn compare_kind(of_nodes: &BTreeMap<u64, &Facts>) -> Vec<Difference> {
-    // Every node sends its own description of this kind of fact. Prefer a description with an `id`: the
-    // others come from older releases, which do not know which differences are harmless.
+    // Every node sends its own description of this kind of fact, so pick one. Prefer a description that has
+    // an `id`. Descriptions without an `id` come from older releases, and those releases do not know which
+    // differences are harmless.
     let Some(kind) = of_nodes.values().max_by_key(|facts| &facts.id) else { return Vec::new() };
     let subjects: BTreeSet<_> = of_nodes.values().flat_map(|facts| facts.values.keys()).collect();
     let mut absences = Vec::new();
@@ -130,20 +132,23 @@ fn groups_by_value<'a>(
     groups
 }
 
-/// Whether each node has its own directory for a share, on a local disk with the same mount point.
+/// Whether `share` is local, meaning that each node keeps it in a separate directory on a local disk. That
+/// disk must have the same mount point on all nodes.
 ///
-/// Two similar cases do not count as local. If a volume moves between nodes, the mount points differ, because
-/// only one node has it mounted. If one node has failed to mount the shared storage, the share is not on a
-/// local disk on the other nodes.
+/// Two similar cases do not count as local. The first is a volume that moves between nodes. Only one node has
+/// that volume mounted, so the nodes report different mount points for the share. The second is shared
+/// storage that one node has failed to mount. The share is then on a local disk on that node only, and not on
+/// the others.
 fn is_local(of_nodes: &BTreeMap<u64, &Facts>, share: &str) -> bool {
     let having = of_nodes.values().filter(|facts| facts.values.contains_key(share));
     let Some(all) = having.map(|facts| facts.local.get(share)).collect::<Option<Vec<_>>>() else {
         return false;
     };
     let directories = BTreeSet::from_iter(all.iter().map(|directory| directory.id)).len();
-    // If some nodes share a directory, as containers on one machine can, we normally leave it to the
-    // comparison of the share roots to report the remaining nodes. That comparison finds nothing if different
-    // disks happen to have the same device and inode numbers, so count the share as local in that case.
+    // Some of the nodes may use the same directory, as containers on one machine can. The share then normally
+    // does not count as local, because the comparison of the share roots already reports the nodes that use
+    // another directory. However, that comparison finds nothing if different disks happen to have the same
+    // device and inode numbers. In that case (`look_equal`), count the share as local after all.
     let look_equal =
         BTreeSet::from_iter(of_nodes.values().filter_map(|facts| facts.values.get(share))).len() == 1;
     directories > 1
@@ -151,8 +156,8 @@ fn is_local(of_nodes: &BTreeMap<u64, &Facts>, share: &str) -> bool {
         && all.iter().all(|directory| directory.mount_point == all[0].mount_point)
 }
 
-/// Reports the shares that are on local disks, and therefore unprotected. `are_all` says that the cluster has
-/// no other shares; only then does the whole cluster count as unprotected.
+/// Reports that `shares` are on local disks, and are therefore unprotected. `are_all` is true if these are
+/// the cluster's only shares. Only in that case does the finding make the whole cluster count as unprotected.
 fn about_local_shares(
     of_nodes: &BTreeMap<u64, &Facts>,
     shares: &[&String],

@@ -1,10 +1,10 @@
 //! The verdict: whether handles are protected, how many nodes may fail, and what each node can do.
 //!
-//! Only this module computes the verdict, as a pure function of the nodes' reports. `status`, `doctor`, the
+//! Only this crate computes the verdict, as a pure function of the nodes' reports. `status`, `doctor`, the
 //! check before a drain, `/readyz`, gRPC health, the metrics and `holdfast ui` all show its result.
 //!
-//! A file server counts as able to take over only while each step of a takeover has recently succeeded on it
-//! (see `steps`). A node without a current report never counts.
+//! A file server counts as able to take over only if every step of a takeover has recently succeeded on it
+//! (see `steps`). A node without a current report never counts as able to take over.
 //!
 //! A *finding* describes a failed step or another problem, and its `Cost` says what the problem impairs.
 //! *Facts* are values that must be equal on all nodes (see [`facts`]).
@@ -33,22 +33,24 @@ pub use self::steps::StepResult;
 /// while a peer lags behind, and the stored copies of a large replicated state take another 128 MiB.
 const DISK_FREE_MIN: u64 = 512 * 1024 * 1024;
 
-/// A node that is more than this many log entries behind counts as catching up, and so as unable to help with
-/// commits. Healthy nodes stay within this limit even under load.
+/// The maximum number of log entries by which a node may lag behind. A node that lags further counts as still
+/// catching up, and therefore as unable to help with commits. Healthy nodes stay within this limit even under
+/// load.
 const BEHIND_MAX: u64 = 10_000;
 
 /// A node whose median response time reaches this value is reported as slow. Normal times are 1 to 5 ms.
 const SLOW_RESPONSE_MS: u64 = 250;
 
-/// How far the clocks of two file servers may differ. If a file's change time lies in the future, a reclaim
-/// may fail to notice that another program has modified the file.
+/// The maximum tolerated difference between the clocks of two file servers. With a larger difference, a
+/// file's change time can lie in the future for one of them. When a client reclaims a handle there, the
+/// server may then fail to notice that another program has modified the file.
 const CLOCKS_APART_MAX_MS: u64 = 2_000;
 
-/// For this long (30 days) after a standby has successfully taken over clients, the status does not warn that
-/// its takeover is unverified.
+/// How long a successful takeover by a standby node counts as proof that the standby can take over: 30 days.
+/// During this time, the status does not warn that a takeover by this standby is unverified.
 const DRILL_COUNTS_FOR_MS: u64 = 30 * 24 * 3_600_000;
 
-/// What one node knows of the cluster.
+/// The information about the cluster that one node has collected. It is the input of `Verdict::of`.
 #[derive(Debug, Default)]
 pub struct Evidence<'a> {
     /// All nodes, each with its report unless the report has expired. [`Verdict::of`] fills in the derived
@@ -58,7 +60,8 @@ pub struct Evidence<'a> {
     pub has_quorum: bool,
     /// Whether the cluster is in observe mode. In that mode, every node with a current report is ready.
     pub observes: bool,
-    /// Whether the nodes share their opens. Such a cluster has no standby.
+    /// Whether all nodes are active at once, and share their state about open files with each other. Such a
+    /// cluster has no standby node.
     pub are_all_active: bool,
     /// The longest time that a disk sync may take under the cluster's configured timeouts.
     pub disk_sync_max: Duration,
@@ -100,9 +103,10 @@ impl Verdict {
         let Evidence { has_quorum, observes, .. } = evidence;
         let moves_addresses =
             !evidence.free_addresses.is_empty() || nodes.iter().any(|node| !node.public_addresses.is_empty());
-        // Decide whether a node needs a running `smbd` to count as able to take over. It does not if a
-        // cluster manager such as Pacemaker may start `smbd` during the failover. We rule that out if
-        // Holdfast moves the addresses itself, if all nodes are active, or if no `smbd` runs anywhere.
+        // Decide whether a node needs a running `smbd` to count as able to take over. A running `smbd` is
+        // unnecessary if a cluster manager such as Pacemaker may start `smbd` during the failover. In three
+        // cases we assume that no cluster manager will do so: Holdfast moves the public addresses itself, all
+        // nodes are active, or no `smbd` runs anywhere.
         let needs_smbd = moves_addresses || evidence.are_all_active || !nodes.iter().any(|node| node.up);
         let mut all = draft::merged(gather(&mut nodes, &evidence, needs_smbd));
         for node in &mut nodes {
@@ -178,14 +182,15 @@ impl Verdict {
         self.findings.iter().any(|found| concerns(found, node) && topic.is_of(found))
     }
 
-    /// Whether a node should take an unassigned public address only if no other node does.
+    /// Whether `node` is the last choice for an unassigned public address. Such a node should take the
+    /// address only if no other node takes it.
     pub fn is_last_resort(&self, node: &NodeStatus) -> bool {
         let is_worse = !node.can_take_over && self.nodes.iter().any(|other| other.up && other.can_take_over);
         !node.up || node.is_sick || is_worse || self.has(node, Topic::Unverified)
     }
 
-    /// Returns the nodes that are fit to take over clients, which includes being able to fence the clients'
-    /// current node.
+    /// Returns the ids of the nodes that are fit to take over clients. To be fit, a node must also be able to
+    /// fence the node that currently serves those clients.
     pub fn able(&self) -> impl Iterator<Item = u64> {
         let is_able = |node: &&NodeStatus| {
             node.is_ready
@@ -252,8 +257,8 @@ impl Verdict {
 
     /// Explains why no new clients should be sent to a node. The text contains no names of shares or files.
     ///
-    /// This differs from the ability to take over: a spare node can take over, but refuses clients while
-    /// other nodes serve the shares.
+    /// A node may be able to take over and still admit no clients. For example, a spare node can take over,
+    /// but refuses clients while other nodes serve the shares.
     pub fn admits_no_clients_because(&self, node_id: u64) -> Option<&'static str> {
         let Some(node) = self.nodes.iter().find(|node| node.node_id == node_id) else {
             return Some("this node is not a member of the cluster");
@@ -281,9 +286,9 @@ pub fn condition_name(condition: Condition) -> String {
     condition.as_str_name().trim_start_matches("CONDITION_").to_lowercase().replace('_', "-")
 }
 
-/// Whether a node has no clients and will get no new ones. For an unhealthy node, this is true only if
-/// Holdfast moves the public addresses, because it has no other way to keep clients away. For a manually
-/// drained node, we trust the operator to keep them away.
+/// Whether `node` has no clients and will get no new ones. An unhealthy node qualifies only if Holdfast moves
+/// the public addresses, because Holdfast has no other way to keep clients away from that node. If the node
+/// was drained manually, we trust the operator to keep clients away.
 fn is_out_of_service(node: &NodeStatus, moves_addresses: bool) -> bool {
     let is_empty = node.opens == 0 && (node.drain.is_some() || node.public_addresses.is_empty());
     is_empty && if node.is_sick { moves_addresses } else { node.drain.is_some() }
@@ -331,8 +336,9 @@ fn gather(nodes: &mut [NodeStatus], evidence: &Evidence<'_>, needs_smbd: bool) -
         all.extend(why_drained(node).map(|found| Draft::naming(node.node_id, found)));
         all.extend(about_remediation(node));
     }
-    // If every file server is a standby, it is possible that no node has the storage. In that case raise all
-    // standby findings to warnings, even those that a recent successful takeover had reduced to notes.
+    // If every file server is a standby, it is possible that no node has the storage. In that case, turn
+    // every finding with the topic `Standby` into a warning. This includes findings that were only notes
+    // because the standby has recently taken over successfully.
     let standbys = Vec::from_iter(all.iter_mut().filter(|draft| Topic::Standby.is_of(&draft.finding)));
     if standbys.len() == nodes.iter().filter(|node| is_file_server(node)).count() {
         standbys.into_iter().for_each(|draft| draft.finding.set_cost(Cost::Attention));
@@ -390,7 +396,8 @@ pub fn majority(nodes: &[NodeStatus]) -> usize {
     nodes.iter().filter(|node| !node.is_joining).count() / 2 + 1
 }
 
-/// How many arbitrary nodes may fail while a quorum and at least one file server remain.
+/// Returns how many nodes may fail at once, no matter which nodes they are. After that many failures, the
+/// cluster still has a quorum and at least one file server.
 fn tolerance(nodes: &[NodeStatus], findings: &mut Vec<Finding>) -> u32 {
     let spare = nodes.iter().filter(|node| node.votes).count().saturating_sub(majority(nodes));
     let servers: Vec<_> = nodes.iter().filter(|node| node.can_take_over).collect();
@@ -401,8 +408,9 @@ fn tolerance(nodes: &[NodeStatus], findings: &mut Vec<Finding>) -> u32 {
             let id = alone.node_id;
             let text =
                 format!("no node can take over from node {id}: if it fails, its clients lose their handles");
-            // The lack of a spare node deserves a warning only if nothing else explains it. If a node is
-            // drained, cannot vote or has no running `smbd`, add just a note.
+            // Only one node can serve clients, so there is no spare. Report this as a warning only if it has
+            // no obvious explanation. Report it as a note if some node is drained, cannot vote, or is a file
+            // server without a running `smbd`.
             let is_plain = nodes
                 .iter()
                 .all(|node| node.votes && node.drain.is_none() && is_file_server(node) == node.up);
@@ -423,8 +431,9 @@ fn without_quorum(nodes: &[NodeStatus]) -> Finding {
     Topic::Quorum.finding(Cost::Service, text)
 }
 
-/// Returns a finding that explains why some takeover step has not been verified on `node`, if one is needed.
-/// If the node lacks the storage of a share, `standby` is the message that says so.
+/// Returns a finding that explains why a takeover step has not been verified on `node`, or `None` if no
+/// explanation is needed. `standby` is `Some` if the node lacks the storage of a share, and then holds the
+/// message that says so.
 fn why_unproved(
     node: &NodeStatus,
     standby: Option<String>,

@@ -51,14 +51,15 @@ pub(crate) fn results(node: &NodeStatus, drafts: &[Draft]) -> Vec<Proof> {
     let has_samba = node.report.as_ref().is_some_and(|report| report.has_samba);
     let own = || drafts.iter().map(|draft| &draft.finding).filter(|found| concerns(found, node));
     let is_standby = own().any(|found| Topic::Standby.is_of(found));
-    // Each takeover step depends on the steps before it. `is_blocked` is set once a step cannot be passed,
-    // and from then on past successes of the later steps no longer count.
+    // Each takeover step depends on the steps before it. `is_blocked` becomes true at the first step that the
+    // node cannot get past. From then on, a rehearsed step does not count as working, even if it has
+    // succeeded recently.
     let mut is_blocked = !node.up;
     let result = |step: Step| {
         let is_rehearsed = has_samba && step != Step::Logon && step <= Step::Reclaim;
         let has_failed = own().any(|found| found.step() == step && cost(found) >= Cost::Protection);
-        // The step `Durable` is not tried separately. Use the attempt for `Share`, because the rehearsal
-        // checks a share's options when it connects to the share.
+        // The step `Durable` is never tried on its own, so use the `Proof` of the step `Share` for it. The
+        // takeover rehearsal checks a share's options at the same time as it connects to the share.
         let tried = proof(node, if step == Step::Durable { Step::Share } else { step });
         let is_recent = tried.is_some_and(|proof| proof.tried_ms_ago < COUNTS_FOR_MS);
         is_blocked |= is_standby && step >= Step::Share;
@@ -80,7 +81,7 @@ pub(crate) fn results(node: &NodeStatus, drafts: &[Draft]) -> Vec<Proof> {
     (1..).map_while(|number| Step::try_from(number).ok()).filter_map(result).collect()
 }
 
-/// Adds a finding for each node that none of its peers reaches.
+/// Adds a finding for each node whose SMB address cannot be reached from any of its peers.
 pub(crate) fn add_unreached(nodes: &[NodeStatus], all: &mut Vec<Draft>) {
     let listening = || {
         let reports = nodes.iter().filter_map(|node| Some((node.node_id, node.report.as_ref()?)));
@@ -132,8 +133,8 @@ fn rank(found: &Finding) -> Option<usize> {
 /// Sorts the findings so that failures come before mere warnings and notes. Within each group, causes come
 /// before their consequences, regardless of which node reported them.
 pub(crate) fn sort_by_cause(all: &mut [Finding]) {
-    // Within a topic, a finding that a node cannot vote comes last, because it is usually caused by another
-    // finding, such as a broken link.
+    // Within a topic, put the findings with `Cost::Vote` last. They say that a node cannot vote, which is
+    // usually the consequence of another finding, such as a broken link.
     all.sort_by_key(|found| (cost(found) < Cost::Protection, rank(found), cost(found) == Cost::Vote));
 }
 
@@ -144,9 +145,10 @@ fn is_in_chain(found: &Finding) -> bool {
 
 /// Removes the findings that merely follow from a failure of an earlier step on the same node.
 ///
-/// There are two exceptions. First, a failure that endangers handles, according to `counts`, is never dropped
-/// in favour of a harmless failure. Second, a share that fails on many nodes does not hide another share that
-/// fails on fewer nodes.
+/// There are two exceptions. First, a harmless failure never causes the removal of a failure that endangers
+/// handles. `counts` returns true for the failures that endanger handles. Second, a finding about a share
+/// that fails on many nodes does not cause the removal of a finding about another share that fails on fewer
+/// nodes.
 pub(crate) fn drop_consequences(all: &mut Vec<Finding>, counts: impl Fn(&&Finding) -> bool) {
     let causes = all.clone();
     let cause = |node: &u64| {
@@ -165,11 +167,12 @@ pub(crate) fn drop_consequences(all: &mut Vec<Finding>, counts: impl Fn(&&Findin
     });
 }
 
-/// Appends each difference between the nodes' settings to the text of a failure that it may have caused.
+/// For each difference between the nodes' settings, looks for a failure that the difference may have caused.
+/// Appends the difference to the text of that failure, as a possible cause.
 ///
-/// If there is no such failure, the difference normally becomes a note. If a standby is involved, however,
-/// handles count as unprotected, because a standby cannot run a rehearsal to show that the difference is
-/// harmless.
+/// If there is no such failure, the difference is added as a separate finding, normally just as a note. If
+/// one of the compared nodes is a standby, however, the finding makes handles count as unprotected. A standby
+/// cannot rehearse a takeover, so it cannot show that the difference is harmless.
 pub(crate) fn explain(differences: &[Difference], all: &mut Vec<Finding>) {
     for Difference { finding, nodes, .. } in
         differences.iter().filter(|difference| cost(&difference.finding) == Cost::Nothing)

@@ -69,8 +69,9 @@ fn a_healthy_cluster_survives_the_failure_of_a_minority() {
 
 #[test]
 fn a_finding_impairs_exactly_what_its_cost_says() {
-    // Each row has the cost of a finding on node 2, the expected failure tolerance with three and with five
-    // nodes, and whether node 2 votes, is ready and can take over.
+    // Each row has three parts. The first is the cost of a finding on node 2. The second is the number of
+    // node failures that the cluster should tolerate, with three nodes and with five. The third says whether
+    // node 2 votes, whether it is ready, and whether it can take over.
     for (cost, tolerances, node_2) in [
         (Cost::Nothing, [1, 2], [true, true, true]),
         (Cost::Attention, [1, 2], [true, true, true]),
@@ -222,8 +223,8 @@ fn a_cause_comes_before_its_consequences_whichever_node_has_it() {
     }
 }
 
-/// Builds a node that reports a failure for each topic in `faults`. The number paired with a topic becomes
-/// the `Proof.faults` of its takeover step.
+/// Builds a node that reports a failure for each topic in `faults`. Each topic comes with a number, which is
+/// stored in `Proof.faults` for the takeover step that the topic belongs to.
 fn failing(node_id: u64, faults: &[(Topic, u32)]) -> NodeStatus {
     let mut report = node(node_id).report.expect("it has one");
     for (topic, faults) in faults {

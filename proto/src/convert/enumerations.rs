@@ -10,9 +10,10 @@ use crate::pb::events::v1 as events;
 use crate::pb::smb::v1 as pb;
 use crate::pb::storage::v1 as storage;
 
-/// Implements the conversions of enumerations. Every protobuf enumeration has an extra value for "not set".
-/// That value is refused, unless the table maps it to a variant with `or`. Variants whose names differ come
-/// last, as `variant = variant_of_the_message`.
+/// Implements the conversions between Rust enumerations and protobuf enumerations. Every protobuf enumeration
+/// has an extra value for "not set". Decoding that value fails, unless the table has `or Variant` after the
+/// name of the Rust type, in which case it decodes to that variant. Variants that have another name in
+/// protobuf are listed last, as `RustName = ProtobufName`.
 macro_rules! enumerations {
     ($($checked:ident $(or $not_set:ident)? = $pb:path {
         $($same:ident),+ $(; $($variant:ident = $pb_variant:ident),+)?

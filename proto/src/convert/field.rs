@@ -1,4 +1,5 @@
-//! How single fields are converted, and the macros for tables of messages.
+//! The `Field` trait, which converts a single field to and from protobuf, and the macros that generate the
+//! conversions of whole messages from tables.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -199,9 +200,9 @@ macro_rules! message_fields {
     )+};
 }
 
-/// Implements the conversions between a checked type and a message with the same fields. Fields whose names
-/// differ come last, as `field = field_of_the_message`. After `+` come fields that need their own conversion
-/// code.
+/// Implements the conversions between a validated Rust type and a protobuf message with the same fields.
+/// Fields that have another name in protobuf are listed last, as `rust_name = protobuf_name`. Fields that
+/// need their own conversion code go into an optional second block, after a `+`.
 macro_rules! messages {
     ($($checked:ident = $module:ident::$message:ident {
         $($same:ident),* $(; $($field:ident = $pb_field:ident),+)?

@@ -1,4 +1,5 @@
-//! Conversions of `Request` and its parts, both as an SMB server sends it and as the sidecar proposes it.
+//! Conversions of `Request` and its parts. A request has two protobuf forms: the message that an SMB server
+//! sends, and the message that the sidecar proposes to the cluster.
 
 use statedb::{FileChanging, FileSynced, LocksChange, Reclaim, Request, Update};
 

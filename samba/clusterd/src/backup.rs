@@ -1,8 +1,9 @@
 //! Backs up this node's copy of the persistent databases.
 //!
-//! Unlike an export, a backup keeps the origin and the sequence numbers of the databases. A restored node
-//! therefore behaves like a node that was switched off for a while. It adopts the cluster's databases, and
-//! warns only if its own copy has later changes.
+//! Unlike an export, a backup keeps the databases' sequence numbers and their origin (the id of the
+//! `clusterd` instance that initialised them). A node that is restored from a backup therefore behaves like a
+//! node that was switched off for a while. It adopts the cluster's databases, and warns only if its own copy
+//! has changes that the cluster lacks.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -37,8 +38,9 @@ pub fn copy(paths: &Paths, to: &Path) -> anyhow::Result<()> {
     transfer::write(&libtdb, persistent::read_current(&libtdb, paths)?, to, Some(0)).map(drop)
 }
 
-/// Returns the path of the symbolic link that makes a restored `directory` the [`current`] copy. The link's
-/// target must be the directory's name, without a path.
+/// Returns the path of the [`current`] symbolic link in the parent of `directory`. To make a restored
+/// `directory` the current copy of the databases, create the link at this path. The link's target must be
+/// only the name of `directory`, not its full path.
 #[must_use]
 pub fn link_to(directory: &Path) -> PathBuf {
     Paths { run_dir: PathBuf::new(), data_dir: directory.with_file_name("") }.current()

@@ -35,7 +35,8 @@ pub fn codec() -> LengthDelimitedCodec {
 
 /// A connection with a queue of outgoing frames. Dropping this value closes the connection.
 pub(crate) struct Connection {
-    /// The id in this connection's events, which distinguishes them from the events of an earlier connection.
+    /// The id that every event from this connection carries. The event loop uses it to tell these events from
+    /// those of an earlier connection.
     pub(crate) id: u64,
     outgoing: mpsc::UnboundedSender<Vec<u8>>,
     queued: Arc<AtomicUsize>,

@@ -1,5 +1,6 @@
-//! Opens a connection between two `clusterd`s. Volatile records contain session keys, so a node's certificate
-//! is not enough: both ends also prove that they have the [`Key`].
+//! Opens a connection between two `clusterd`s. The connection carries Samba's volatile records, which contain
+//! session keys. A node certificate is therefore not enough to connect: both ends must also prove that they
+//! have the file servers' [`Key`].
 
 use std::io;
 use std::sync::Arc;
@@ -47,8 +48,9 @@ pub(crate) struct Identity {
 }
 
 impl Identity {
-    /// Exchanges hellos with a peer, and returns the peer's instance. If `node` is given, the peer must run
-    /// on that node. If this end has opened the connection, `dialed` is the instance that it expects.
+    /// Exchanges `Hello` messages with a peer, and returns the peer's instance id together with the
+    /// connection. If `node` is given, the peer must run on that node. `dialed` is `Some` if this end opened
+    /// the connection, and the peer must then have that instance id.
     pub(crate) async fn greet(
         self,
         stream: impl Future<Output = io::Result<Box<dyn Stream>>>,
@@ -89,8 +91,9 @@ impl Identity {
     }
 }
 
-/// Returns the text that is signed in a hello. The text depends on the node numbering, so that members with
-/// different numberings cannot connect. If they did, each would consider the other's processes dead.
+/// Returns the text that the sender of a `Hello` signs. The text depends on `numbering`, so that the
+/// handshake fails between two members that number the nodes differently. If such members could connect, each
+/// would consider the other's Samba processes dead.
 fn signed(numbering: Numbering, node: NodeId, from: Instance, to: Instance) -> Vec<u8> {
     let greeting = match numbering {
         Numbering::FromZero => "hello from 0",

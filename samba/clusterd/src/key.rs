@@ -19,7 +19,7 @@ use statedb::SealedRow;
 pub struct Key {
     /// All versions of the key, oldest first. There is always at least one.
     versions: Vec<Version>,
-    /// The index of the version that encrypts and authenticates.
+    /// The index in `versions` of the key version that is currently used to encrypt and to authenticate.
     current: usize,
 }
 
@@ -56,7 +56,8 @@ impl Key {
     ///
     /// # Errors
     ///
-    /// Fails if the file is missing, has another length, or is accessible to other users.
+    /// Fails if the file is missing, or is accessible to other users. Also fails unless the file holds
+    /// between 1 and `VERSIONS_MAX` versions of exactly `LEN` bytes each.
     pub fn load(path: &Path) -> anyhow::Result<Self> {
         const ADVICE: &str = "copy it from another file server, or see docs/operating/all-active.md";
         let name = path.display();
@@ -82,9 +83,9 @@ impl Key {
         Some(Self { current: self.ids().iter().position(|known| known == id)?, ..self })
     }
 
-    /// Returns the secret with which the sidecar authenticates its records, such as those of opens. It is
-    /// derived from the first version of the key, so that existing records stay valid when the key is
-    /// rotated.
+    /// Returns the secret that the sidecar uses to authenticate the data that it stores, such as its records
+    /// of SMB opens. The secret is derived from the first version of the key, so that existing records stay
+    /// valid when the key is rotated.
     #[must_use]
     pub fn secret_for_tags(&self) -> Vec<u8> {
         self.versions[0].sign(b"tags")

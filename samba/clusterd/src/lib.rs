@@ -1,10 +1,11 @@
 //! `clusterd` serves Samba's clustering socket in the place of ctdbd. `docs/internals/clusterd.md` explains
 //! the design.
 //!
-//! It is a process of its own, because every process of Samba exits when this socket closes. It has no Raft
-//! and takes no decisions about membership: its sidecar sends it the replicated state, and commits its
-//! proposals. Each start of the process joins the cluster as a new *member*, and the process exits when that
-//! member is removed.
+//! `clusterd` runs as a separate process from the sidecar, because every Samba process exits when the
+//! clustering socket closes. `clusterd` does not run Raft, and takes no decisions about membership. Instead,
+//! the sidecar on the same node sends it the replicated state, and commits the changes that `clusterd`
+//! proposes. Each time `clusterd` starts, it joins the cluster as a new *member*. It exits when that member
+//! is removed.
 //!
 //! | module | what |
 //! |---|---|
@@ -47,9 +48,9 @@ pub use server::Server;
 /// higher numbers for special destinations.
 pub const NODE_ID_MAX: u64 = 0xEFFF_FFFF;
 
-/// Returns the free space that a transaction may need in a database of `database_len` bytes. The estimate is
-/// generous because libtdb grows a file by a quarter or by a hundred records at a time, and keeps the old
-/// contents until the commit.
+/// Returns the free disk space, in bytes, that a transaction may need on a database of `database_len` bytes.
+/// The estimate is generous, for two reasons. libtdb extends a file in large steps, by a quarter of its size
+/// or by room for a hundred records. It also keeps the old contents until the commit.
 fn space_for(database_len: u64) -> u64 {
     3 * database_len + (16 << 20)
 }
@@ -76,7 +77,8 @@ impl Paths {
         self.volatile().join("control")
     }
 
-    /// The datagram socket through which the sidecar passes the connections of other members.
+    /// The datagram socket through which the sidecar passes other members' incoming connections to
+    /// `clusterd`.
     #[must_use]
     pub fn peers_socket(&self) -> PathBuf {
         self.volatile().join("peers")
@@ -93,7 +95,8 @@ impl Paths {
         self.data_dir.join("current")
     }
 
-    /// Whether this node has never had the cluster's databases: it has no copy, or only an imported copy.
+    /// Returns true if this node has never received the cluster's persistent databases. In that case it has
+    /// either no local copy of them, or only a copy that was written by an import.
     fn has_never_served(&self) -> bool {
         let current = self.current().read_link().ok();
         current.is_none_or(|name| name.to_string_lossy().starts_with(transfer::IMPORTED))

@@ -14,7 +14,7 @@ pub(crate) struct Link {
     pub(crate) inbox: VecDeque<PeerMessage>,
     /// The revision of the persistent databases that the peer has written to its files.
     pub(crate) revision: u64,
-    /// Whether the next batch is sent even without messages.
+    /// Whether a heartbeat is due. If so, the next batch is sent even if it contains no messages.
     pub(crate) is_heartbeat_due: bool,
     /// The values of `revision` and `is_idle` in the last batch that was sent to the peer.
     sent_revision: u64,
@@ -43,9 +43,9 @@ impl Link {
     /// persistent databases in this member's files, and `is_idle` says that this member has no transaction in
     /// progress.
     ///
-    /// A new revision triggers a batch only if the peer has a transaction in progress, because only then is
-    /// the peer waiting for the revision. Otherwise each transaction would cost a batch for every pair of
-    /// members.
+    /// A change of `revision` is a reason to send a batch only if the peer has a transaction in progress.
+    /// Only then is the peer waiting to learn that this member has written the new revision. Without this
+    /// condition, every member would send a batch to every other member after each transaction.
     pub(crate) fn next_batch(&mut self, revision: u64, is_idle: bool) -> Option<Batch> {
         let first = self.acknowledged + self.sent as u64;
         let mut len = 0;

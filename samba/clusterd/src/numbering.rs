@@ -1,8 +1,9 @@
 //! The numbers by which Samba and `ctdb` know the nodes.
 //!
-//! Server ids in records and messages contain these numbers, so all members must agree on them, and they
-//! never change. The first member stores the numbering as a record in the persistent databases. That record
-//! is therefore in every node's copy, and outlives `holdfast quorum force`.
+//! Samba's server ids contain these numbers, and appear in records and messages. All members must therefore
+//! use the same numbering, and it never changes. The cluster's first member stores the numbering as a record
+//! in the persistent databases. Every node's local copy thus contains the record, so the numbering survives
+//! `holdfast quorum force`.
 
 use samba::tdb::RawRecord;
 use statedb::NodeId;

@@ -12,7 +12,8 @@ use samba::tdb::RawRecord;
 const MAGIC: u32 = 0x4354_4442;
 const VERSION: u32 = 1;
 
-/// The destination that means the sender's own node. Higher values, except [`NO_NODE`], mean all nodes.
+/// The destination number with which a packet addresses the sender's own node. Any higher number, except
+/// [`NO_NODE`], addresses all nodes.
 pub(crate) const CURRENT_NODE: u32 = 0xF000_0001;
 pub(crate) const NO_NODE: u32 = u32::MAX;
 
@@ -60,11 +61,13 @@ pub(crate) struct Packet<'a> {
     pub(crate) request: Request<'a>,
 }
 
-/// The kind of a call, which determines what the reply contains.
+/// The kind of a CTDB call, which is Samba's request for a record. The kind determines what the reply
+/// contains.
 ///
-/// Every call fetches the record into this node's database file, even if Samba only reads it. The reason is
-/// that `smbd` caches byte-range locks until that file changes. Once the record is here, another node must
-/// take it from us before changing it, which modifies our file and so invalidates the cache.
+/// Every call fetches the record into this node's database file, even if Samba only wants to read the record.
+/// The reason is that `smbd` caches byte-range locks until the local file changes. Once the record is in that
+/// file, another node must take the record from this node before changing it. Taking the record modifies the
+/// local file, and so invalidates the cache of `smbd`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Call {
     Migrate,
@@ -172,7 +175,8 @@ fn control(opcode: u32, srvid: u64, mut data: &[u8]) -> anyhow::Result<Request<'
         // - ENABLE_SEQNUM, because sequence numbers are always enabled.
         // - SET_DB_READONLY, because read-only copies are optional.
         // - TCP_CLIENT and its counterparts, because the sidecar sends the tickle ACKs.
-        // - PUSH_RECORD, because a pull reads the persistent backup instead.
+        // - PUSH_RECORD, because a node that fetches a record from the other nodes reads Samba's persistent
+        //   backup of that record instead.
         26 | 129 | 44 | 159 | 160 | 162 => Request::Ignored,
         // This control is Holdfast's extension of the protocol.
         0x4846_0001 => Request::ChangeKey(data),

@@ -1,11 +1,12 @@
 //! This node's copies of the persistent databases, which Samba reads directly from their files.
 //!
-//! Each start builds new files from the replicated state, so a node that was offline cannot bring back old
-//! data. The files are synced nevertheless, because `holdfast quorum force` discards the replicated state.
-//! The first member then commits its files as the cluster's *initial contents*, and becomes their *origin*.
+//! Each time `clusterd` starts, it builds new files from the replicated state, so a node that was offline
+//! cannot bring back old data. The files are still synced to disk, because `holdfast quorum force` discards
+//! the replicated state. The first member to join after that commits its own files as the *initial contents*
+//! of the cluster's databases. That member is called the *origin* of the databases.
 //!
-//! Files from an earlier origin are kept as a backup. If they contain changes that the cluster lacks, the
-//! status reports that.
+//! If this node has files from before the databases were last initialised (that is, from an earlier origin),
+//! they are kept as a backup. If they contain changes that the cluster lacks, the status reports that.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
@@ -29,18 +30,20 @@ use crate::numbering::Numbering;
 /// The key of the record that counts the transactions of a database.
 const SEQUENCE_KEY: &[u8] = b"__db_sequence_number__\0";
 
-/// The name of an internal database that records which local copies the cluster's databases were initialised
-/// from. It lets a node tell whether its own copy has changes that the cluster lacks. Each key names a copy
-/// (by its origin) and a database, and the value is the sequence number that the database had in that copy.
-/// One more record stores the [`Numbering`].
+/// The name of an internal database that lists the local copies from which the cluster's databases were
+/// initialised. A node uses it to tell whether its own copy has changes that the cluster lacks. There is one
+/// record for each database of each such copy. The record's key consists of the copy's origin (the `clusterd`
+/// instance that had initialised the databases in the copy) and the database's name. Its value is the
+/// sequence number that the database had in that copy. One more record stores the [`Numbering`].
 pub(crate) const RESTORED: &str = "holdfast_restored.tdb";
 
-/// The name prefix of the directories in which database files are saved if they have changes that the cluster
-/// lacks.
+/// The prefix of a directory name. If a local database file has changes that the cluster lacks, it is saved
+/// in a directory with this prefix.
 const NEWER: &str = "newer-";
 
-/// Samba 4.25 backs up the volatile records of persistent handles in persistent databases. If `name` is such
-/// a backup, returns the name of the volatile database.
+/// Samba 4.25 keeps a backup of each persistent handle's volatile records, in a separate persistent database.
+/// If `name` is the name of such a backup database, returns the name of the volatile database that it backs
+/// up.
 pub(crate) fn backed_up(name: &str) -> Option<String> {
     name.strip_suffix("_persistent.tdb").map(|stem| format!("{stem}.tdb"))
 }
@@ -94,9 +97,9 @@ impl Contents {
         Ok((name.to_owned(), contents))
     }
 
-    /// Decrypts rows, and skips any row that was not encrypted with the file servers' key. Even a node
-    /// without the key can commit a row, so failing here would let such a node keep `clusterd` from ever
-    /// starting.
+    /// Decrypts `rows`, and skips any row that was not encrypted with the file servers' key. Such a row is
+    /// not an error, because even a node without the key can commit a row. If it were an error, that node
+    /// could keep `clusterd` from ever starting.
     fn open(database: &str, sequence: u64, rows: &[pb::SealedRow], key: &Key) -> Self {
         Self { sequence, records: rows.iter().filter_map(|row| key.open(database, &row.sealed)).collect() }
     }
@@ -130,8 +133,9 @@ fn restored_key(directory: &Path, database: &str) -> Vec<u8> {
     format!("{}/{database}", directory.file_prefix().unwrap_or_default().display()).into()
 }
 
-/// Reads this node's copy of the persistent databases, in order to initialise the cluster from it. The result
-/// also records each database's sequence number in the database [`RESTORED`].
+/// Reads this node's copy of the persistent databases, so that the cluster's databases can be initialised
+/// from it. In the result, the internal database [`RESTORED`] gets one added record for each database, which
+/// holds that database's sequence number.
 pub(crate) fn initial_contents(libtdb: &Tdb, paths: &Paths) -> anyhow::Result<BTreeMap<String, Contents>> {
     let mut databases = read_current(libtdb, paths)?;
     let current = paths.current().read_link().unwrap_or_default();
@@ -146,8 +150,9 @@ pub(crate) fn initial_contents(libtdb: &Tdb, paths: &Paths) -> anyhow::Result<BT
     Ok(databases)
 }
 
-/// Before this node's copy of the databases is replaced, saves each file that contains transactions which the
-/// cluster lacks. `new` holds the cluster's databases, which have just been written to `directory`.
+/// Saves each of this node's current database files that contains transactions unknown to the cluster. Call
+/// this before the current files are replaced. `new` holds the cluster's databases, which have just been
+/// written to `directory`.
 pub(crate) fn keep_if_newer(
     libtdb: &Tdb,
     paths: &Paths,
@@ -181,7 +186,8 @@ pub(crate) fn keep_if_newer(
     Ok(())
 }
 
-/// Finds a directory in which [`keep_if_newer`] has saved files. It exists until an administrator removes it.
+/// Returns the path of a directory in which [`keep_if_newer`] has saved database files, if there is one. Such
+/// a directory stays until an administrator removes it.
 pub(crate) fn newer_copy(paths: &Paths) -> Option<String> {
     let mut all = fs::read_dir(&paths.data_dir).ok()?.flatten();
     Some(
@@ -224,8 +230,9 @@ pub(crate) fn lock_current(paths: &Paths) -> std::io::Result<File> {
     directory.lock().map(|()| directory)
 }
 
-/// Points the `current` link at a fully written [`directory`], and removes the other directories whose names
-/// begin with the same origin.
+/// Points the `current` link at the given [`directory`], which must be fully written. Then removes the other
+/// directories of the same origin. (The origin is the first part of a directory's name, and identifies the
+/// `clusterd` instance that initialised the databases.)
 pub(crate) fn make_current(paths: &Paths, directory: &Path) -> std::io::Result<()> {
     let link = directory.with_added_extension("link");
     symlink(directory.file_name().unwrap_or_default(), &link)?;
@@ -318,8 +325,8 @@ pub(crate) struct Written {
 }
 
 impl Write {
-    /// Writes the transaction to the database file. Blocks until other processes have finished reading the
-    /// file and the write is complete.
+    /// Writes the transaction to the database file. This blocks: it waits for other processes to finish
+    /// reading the file, and then for the write to complete.
     pub(crate) fn run(self, key: &Key) -> anyhow::Result<Written> {
         let Self { file, transaction: pb::Transaction { database, sequence, rows, .. }, replaces_all } = self;
         let contents = Contents::open(&database, sequence, &rows, key);

@@ -1,28 +1,32 @@
 //! The state machine that decides which member owns a volatile record. Each member runs one for each record.
 //! It does no I/O, and uses neither real time nor timeouts.
 //!
-//! A member that lacks a record *pulls* it from all others. Each gives up its ownership, keeps its copy, and
-//! returns it. The requester stores the newest copy as its own. Competing pulls are ordered as in Ricart and
-//! Agrawala's mutual exclusion (1981).
+//! A member that needs a record but does not own it *pulls* the record: it sends a request to all other
+//! members. Each of them gives up any ownership and replies with its copy of the record, but also keeps that
+//! copy. The requester stores the newest copy, and becomes the owner. Competing pulls are ordered as in
+//! Ricart and Agrawala's mutual exclusion (1981).
 //!
-//! A member that only reads makes a *shared* pull. Then the owner and the requester both keep a readable
-//! copy, until the next ordinary pull. An empty record is never shared, because it needs an owner to *vacuum*
-//! it, that is, to delete it from all members.
+//! A member that only needs to read the record makes a *shared* pull. Afterwards, both the previous owner and
+//! the requester have a readable copy, until the next ordinary pull. An empty record is never shared in this
+//! way. It must keep an owner, because only an owner can *vacuum* it, that is, delete it from all members.
 //!
-//! The caller must deliver messages in order. It must delay a message until this member has reached the
-//! sender's view, and must drop the messages of removed members.
+//! The caller must deliver messages in order. Each message is sent in a view (one numbered state of the
+//! membership), and the caller must delay the message until this member has reached that view. The caller
+//! must also drop messages from members that have been removed.
 //!
 //! # What must stay true
 //!
-//! - At most one living member owns the record, and none while any can read its copy.
-//! - The newest copy on a living member has exactly the current entries of all living members. A process
-//!   changes its entries only while its member owns the record.
+//! - At most one living member owns the record. While any member has a readable copy from a shared pull, no
+//!   member owns the record.
+//! - A record consists of entries that belong to Samba processes. Among the copies on living members, the
+//!   newest one has exactly the current entries of the processes on all living members. A process changes its
+//!   entries only while the member on its node owns the record.
 
 /// Identifies a member by the number of the view in which it joined.
 pub(crate) type MemberId = u64;
 
-/// How many low bits of a record sequence number hold the logical clock. The high bits hold the view in which
-/// the number was assigned.
+/// The number of low bits that hold the logical clock in a record sequence number. The remaining high bits
+/// hold the number of the view in which the sequence number was assigned.
 pub(crate) const CLOCK_BITS: u32 = 40;
 
 /// The set of members between two changes of membership.
@@ -33,7 +37,8 @@ pub(crate) struct View {
     pub(crate) peers: Vec<MemberId>,
 }
 
-/// A record in this member's file. The default `V` is the value of a deleted record.
+/// A record in this member's database file. `V` is the type of its value, and `V::default()` is the value of
+/// a deleted record.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Record<V> {
     /// The record sequence number. Samba changes the value of an owned record without changing this number.
@@ -85,8 +90,8 @@ pub(crate) enum Message<V> {
         round: u64,
         copy: Option<(u64, V)>,
     },
-    /// The owner has changed the value, and mirrors it to the copies. `rsn` is the sequence number of the
-    /// owner's record.
+    /// Tells a peer to store `value` in its copy, because the owner has changed the record. `rsn` is the
+    /// sequence number of the owner's record.
     Overwrite {
         rsn: u64,
         value: V,
@@ -97,8 +102,9 @@ pub(crate) enum Message<V> {
 pub(crate) enum Input<V> {
     /// A local process needs this member to own the record.
     Want,
-    /// A local process only needs to read the record, which may start a shared pull. A [`Self::Want`] is
-    /// ignored while that pull is in progress, so the caller must pass it again afterwards.
+    /// A local process only needs to read the record. This input may start a shared pull, which fetches a
+    /// read-only copy. A [`Self::Want`] is ignored while that pull is in progress, so the caller must pass
+    /// the `Want` again afterwards.
     Read,
     /// Deletes the record from all members, provided that this member owns it and it is empty.
     Vacuum,
@@ -121,8 +127,8 @@ pub(crate) struct Step<'a, V> {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Machine<V> {
     round: Option<Round<V>>,
-    /// Pull requests from peers that have lower priority than this member's own pull. They are answered once
-    /// this member's pull has completed.
+    /// The peers' pull requests that have to wait, because this member's own pull has higher priority. They
+    /// are answered once this member's pull has completed.
     deferred: Vec<DeferredPull>,
 }
 
@@ -159,8 +165,9 @@ impl<V: Clone + Default + PartialEq> Machine<V> {
     /// 0 if there was no copy. The caller must then let the requesting process use the record, and afterwards
     /// pass [`Input::Poll`].
     pub(crate) fn step(&mut self, input: Input<V>, step: &mut Step<'_, V>) -> Option<u64> {
-        // After a change of view, ask all peers again. A peer that has already responded may since have taken
-        // the record from a member that is now dead.
+        // If the view has changed during a request, send the request to all peers again, because their
+        // earlier responses may be out of date. After responding, a peer may have taken the record from a
+        // member that has since died.
         if let Some(round) = self.round.take_if(|round| round.view != step.view.number) {
             self.ask(round.request, step);
         }
@@ -247,8 +254,9 @@ impl<V: Clone + Default + PartialEq> Machine<V> {
                     let own = step.record.take().filter(|own| own.rsn > newest.0);
                     let (newest, value) = own.map_or(newest, |own| (own.rsn, own.value));
                     // Choose the record's new sequence number. Its high bits hold the view number, so it
-                    // exceeds any number that a removed member has assigned. We add 2 because `replace_older`
-                    // gives the number in between to the other members' copies.
+                    // exceeds any number that a removed member has assigned. Add 2 rather than 1 to leave the
+                    // number just below it unused, because `replace_older` gives that number to the other
+                    // members' copies.
                     *step.clock = newest.max(*step.clock).max(step.view.number << CLOCK_BITS) + 2;
                     let may_have_readers = is_shared && role == Role::SharingOwner && value != V::default();
                     let role = if may_have_readers { Role::Reader } else { role };
@@ -279,9 +287,10 @@ impl<V: Clone + Default + PartialEq> Step<'_, V> {
         self.outgoing.push((peer, Message::Done { round, copy }));
     }
 
-    /// Sets this member's copy to `value`, or deletes it, if the copy is older than the owner's sequence
-    /// number `rsn`. The copy is numbered `rsn - 1` so that the owner's record still counts as newer: Samba
-    /// may change that record again without raising its number.
+    /// Replaces this member's copy with `value`, or deletes the copy if `value` is `None`. The copy is left
+    /// unchanged unless its sequence number is lower than `rsn`, which is the number of the owner's record.
+    /// The new copy gets the number `rsn - 1`, so that the owner's record still counts as newer. This matters
+    /// because Samba may change the owner's record again without raising its number.
     fn replace_older(&mut self, rsn: u64, value: Option<V>) {
         *self.clock = rsn.max(*self.clock);
         if self.record.as_ref().is_some_and(|record| !record.is_owned() && record.rsn < rsn) {

@@ -1,8 +1,9 @@
 //! The volatile databases: runs the [`protocol`](crate::protocol) for each record, under its chain lock.
 //!
-//! A process may hold a chain lock while it waits for another record, so this module never waits for a chain
-//! lock. While a record is locked, its protocol inputs are queued, each with the view in which it arrived.
-//! This is safe because, to the other members, this member merely appears slow.
+//! This module never waits for a chain lock, because the Samba process that holds the lock may itself be
+//! waiting for `clusterd` to fetch another record. Instead, the protocol inputs for a locked record are
+//! queued, each with the view in which it arrived. The delay is safe because, to the other members, this
+//! member merely appears slow.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -24,16 +25,18 @@ use crate::protocol::{CLOCK_BITS, Input, Machine, MemberId, Message, Record, Rol
 /// file again soon.
 const VACUUM_AFTER: Duration = Duration::from_secs(5);
 
-/// With more records than this to vacuum, the oldest are vacuumed early, so that the hash chains stay short.
+/// The limit on the number of empty records that wait to be vacuumed (deleted from all members). Above this
+/// limit, the oldest are vacuumed early, so that the tdb's hash chains stay short.
 const VACUUM_BACKLOG_MAX: usize = 30_000;
 
 /// The maximum number of records that one background step vacuums or scans, so that other events are not
 /// delayed for long.
 const STEP_LEN: usize = 256;
 
-/// The longest time for which a pulled record is kept on this node so that the requesting process can use it.
-/// The limit matters if the process hangs, or has no shim to release the record. If another node takes the
-/// record too early, the process requests it again.
+/// The longest time for which a record is reserved for the process that requested it, after it has arrived on
+/// this node. Other nodes cannot take the record during this time. The limit matters if the process hangs, or
+/// if it runs without the shim, which would otherwise release the record. If another node takes the record
+/// before the process has used it, the process requests it again.
 const HOLD_MAX: Duration = Duration::from_millis(10);
 
 pub(crate) type RecordKey = (DatabaseId, Arc<[u8]>);
@@ -57,8 +60,8 @@ pub(crate) struct Waiter {
     pub(crate) hold: Option<Hold>,
 }
 
-/// How long a pulled record is kept on this node, so that the requesting process can use it.
-/// [`Records::release`] ends either kind of hold.
+/// The condition that ends a hold. A hold keeps a pulled record on this node, so that the requesting process
+/// can use it before another node takes it. [`Records::release`] ends either kind of hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Hold {
     UntilChanged,
@@ -67,8 +70,8 @@ pub(crate) enum Hold {
 
 pub(crate) enum Output {
     Send(MemberId, RecordKey, Message<Value>),
-    /// Reply to a call with this data. `None` produces an error reply, which is sent if there is no space to
-    /// store an empty record.
+    /// Reply to the waiter's call with this data. `None` means an error reply instead. That happens if the
+    /// requested record is empty and there is no space to store it.
     Reply(Waiter, Option<Vec<u8>>),
     /// There is no space to store a record that contains data. The requesting process must be ended.
     NoSpace(Waiter),
@@ -84,7 +87,8 @@ pub(crate) enum Output {
 /// Why all records of a database are read.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Purpose {
-    /// The given member has requested a traverse, under the given request id.
+    /// A member has requested a traverse of the database. The fields are the id of that member and the id of
+    /// its request.
     Traverse(MemberId, u64),
     /// A member has been removed, so the records that it may have owned or locked need to be cleaned up.
     Departure,
@@ -104,8 +108,8 @@ pub(crate) struct Records {
     /// The backups that Samba has committed for the volatile records of persistent handles.
     backups: HashMap<RecordKey, Vec<u8>>,
     active: HashMap<RecordKey, Active>,
-    /// The records whose queued inputs must be retried, because a local process has the chain lock or has yet
-    /// to use the record.
+    /// The keys of the records whose queued inputs must be retried later. A record is listed if a local
+    /// process holds its chain lock, or if it is reserved for a local process that has not used it yet.
     blocked: HashSet<RecordKey>,
     /// Delayed inputs, mostly requests to vacuum a record. Each is handled once it has waited for
     /// [`VACUUM_AFTER`].
@@ -129,7 +133,8 @@ struct DelayedInput {
     input: Input<Value>,
 }
 
-/// A protocol input that waits until no local process has its record locked or reserved by a hold.
+/// A protocol input that is waiting for its record to become available. The record is unavailable while a
+/// local process has locked it, or while a `Hold` reserves it for a local process.
 struct QueuedInput {
     /// The view in which the input arrived.
     view: Arc<View>,
@@ -162,9 +167,9 @@ struct Active {
     /// Keeps the record on this node until the requesting process has used it. Without a hold, two members
     /// could take the record from each other for ever, and neither's process would get to use it.
     hold: Option<ActiveHold>,
-    /// Set while the record has the `IN_PROGRESS` flag, which means that a process is writing the record's
-    /// backup. It holds the sequence number of the copy that was pulled, which `restore` needs to repair the
-    /// record if the writer's node leaves the cluster.
+    /// `Some` while the record has the `IN_PROGRESS` flag, which means that a Samba process is writing the
+    /// record's backup. The number is the sequence number of the copy that was pulled. If the node of the
+    /// writing process leaves the cluster, `restore` needs this number to repair the record.
     in_progress: Option<u64>,
 }
 
@@ -243,7 +248,7 @@ impl Records {
         self.run(key, active)
     }
 
-    /// Handles an input in a few seconds, if the record still exists.
+    /// Queues `input` to be handled in a few seconds. It is dropped if the record no longer exists by then.
     pub(crate) fn input_later(&mut self, key: RecordKey, input: Input<Value>) {
         self.later.push_back(DelayedInput { queued_at: Instant::now(), key, input });
     }
@@ -290,7 +295,7 @@ impl Records {
         !self.blocked.is_empty() || !self.scans.is_empty() || self.is_vacuum_due(STEP_LEN)
     }
 
-    /// Whether more than `count` inputs of [`Self::input_later`] are due.
+    /// Whether more than `count` of the inputs that [`Self::input_later`] has queued are due to be handled.
     fn is_vacuum_due(&self, count: usize) -> bool {
         self.later.len() > VACUUM_BACKLOG_MAX + count
             || self.later.get(count).is_some_and(|delayed| delayed.queued_at.elapsed() >= VACUUM_AFTER)
@@ -407,9 +412,10 @@ impl Records {
                 file.tdb.invalidate_caches();
                 let is_empty = record.value.bytes.is_empty();
                 for output in self.outputs.range_mut(outputs..) {
-                    // `take_steps` may have queued replies that report a successful migration, which is no
-                    // longer true. If the record is empty, send an error instead. Otherwise end the process,
-                    // because after an error `smbd` would carry on as if the file had no locks or leases.
+                    // `take_steps` may have queued replies which tell a process that this node now owns the
+                    // record. That is no longer true, so replace them. If the record is empty, send an error
+                    // reply. If it has data, end the process, because after an error reply `smbd` would carry
+                    // on as if the file had no locks or leases.
                     if let Output::Reply(waiter @ Waiter { call: Call::Migrate, .. }, _) = *output {
                         *output =
                             if is_empty { Output::Reply(waiter, None) } else { Output::NoSpace(waiter) };
@@ -480,9 +486,10 @@ impl Records {
             .extend(outgoing.into_iter().map(|(peer, message)| Output::Send(peer, key.clone(), message)));
     }
 
-    /// Reconciles a pulled record with the backup that Samba keeps for persistent handles. `newest` is the
-    /// sequence number of the pulled copy. Only an empty value is replaced by the backup. Any other value is
-    /// up to date, because changes to persistent handles are mirrored to the other nodes.
+    /// Restores `value`, the value of a record that has been pulled from the other nodes, from the backup
+    /// that Samba keeps for persistent handles. The backup is used only if the pulled value is empty. A
+    /// non-empty value is already up to date, because changes to persistent handles are mirrored to the other
+    /// nodes. `newest` is the sequence number of the pulled copy.
     fn restore(&self, key: &RecordKey, newest: u64, value: &mut Value) {
         let writer = value.bytes.first_chunk().filter(|_| value.is_in_progress());
         let writer = writer.map(|id| self.numbering.node(ServerId::from_bytes(*id).vnn).0);
@@ -496,8 +503,9 @@ impl Records {
         let backup = self.backups.get(key);
         let bytes = match (value.without_writer(), backup) {
             ([], Some(backup)) => backup,
-            // Make up the marker record which tells Samba that the backups have already been copied into this
-            // database. Without it, Samba would copy them itself and overwrite records that are in use.
+            // Samba is looking for its marker record, and there is none, so supply one. The marker tells
+            // Samba that the backups of persistent handles have already been copied into this database.
+            // Without the marker, Samba would copy them itself and overwrite records that are in use.
             ([], None) if *key.1 == *MIGRATION_MARKER => &b"never\0"[..],
             (bytes, _) => bytes,
         };

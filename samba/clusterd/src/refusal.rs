@@ -15,7 +15,8 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tracing::warn;
 
-/// How long a refusal waits for a process that sends nothing, or whose standard error is blocked.
+/// The time limit for each of the two waits when `clusterd` refuses a process: the wait for the process's
+/// first request, and the wait to write the reason to its standard error.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The process that has opened a connection.
@@ -38,7 +39,8 @@ pub(crate) async fn close(stream: UnixStream, reason: String) {
     // Print the reason only if the process is still connected. If it has exited, its pid may belong to
     // another process by now.
     let still_waits = matches!(ready, Ok(Ok(ready)) if !ready.is_read_closed());
-    // Do not write to Holdfast's own processes, because a sidecar's standard error is its structured log.
+    // Do not print the reason if the connecting process is one of Holdfast's own, because a sidecar uses its
+    // standard error for its structured log.
     let is_other_program =
         |pid: &Pid| proc_file(*pid, "comm") != proc_file(rustix::process::getpid(), "comm");
     if let Some(pid) = peer(&stream).filter(|_| still_waits).filter(is_other_program) {

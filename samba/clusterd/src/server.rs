@@ -1,9 +1,9 @@
-//! The event loop. It must never wait for a lock, a disk or a slow reader, because every new open in the
-//! cluster depends on it.
+//! The event loop of `clusterd`. It must never wait for a lock, a disk or a slow reader, because opening a
+//! file on any node of the cluster depends on this loop.
 //!
-//! Each submodule handles the events of one party: `clients` are the processes of Samba, `peers` the other
-//! members, and `sidecar` the source of the replicated state. `queries` and `transactions` are two kinds of
-//! requests.
+//! Three submodules each handle the events from one source: `clients` those from Samba's processes, `peers`
+//! those from the other members, and `sidecar` those from the sidecar, which supplies the replicated state.
+//! The submodules `queries` and `transactions` each handle one kind of request.
 
 mod clients;
 mod peers;
@@ -51,7 +51,8 @@ const RETRY_INTERVAL: Duration = Duration::from_micros(100);
 /// The maximum number of queued events. While the queue is full, no connection is read.
 const EVENTS_MAX: usize = 256;
 
-/// The status warns unless there is space for a transaction of this many bytes.
+/// The size in bytes of an ordinary transaction. If there is not enough free disk space for a transaction of
+/// this size, the status shows a warning.
 const USUAL_TRANSACTION_LEN: u64 = 1 << 20;
 
 /// The state of the `clusterd` daemon. Its event loop dispatches each event to the responsible component.
@@ -67,8 +68,9 @@ pub struct Server {
     members: Members,
     questions: BTreeMap<u64, PendingQuestion>,
     sidecar: sidecar::Sidecar,
-    /// The encrypted transactions that have not been proposed yet, because `clusterd` first needs the chain
-    /// lock of their transaction lock's record in `g_lock.tdb`.
+    /// The encrypted transactions that have not been proposed yet. Samba keeps the transaction lock of each
+    /// database in a record in `g_lock.tdb`. A transaction waits here until `clusterd` gets the chain lock of
+    /// that record.
     sealed: Vec<SealedTransaction>,
 }
 
@@ -124,8 +126,8 @@ impl Databases {
         if !self.attached.contains_key(&id) {
             let (directory, flags) = match (is_persistent, persistent::backed_up(name)) {
                 (false, _) => (self.paths.volatile(), OpenFlags::volatile(&self.libtdb)),
-                // Put the backups of persistent handles into the volatile directory instead of on disk,
-                // because a handle must not outlive the replicated state.
+                // This database holds Samba's backups of persistent handles. Put it into the volatile
+                // directory instead of on disk, because a handle must not outlive the replicated state.
                 (true, Some(_)) => (self.paths.volatile(), OpenFlags::UNSYNCED),
                 (true, None) => {
                     (self.directory.clone().context("there are no contents yet")?, OpenFlags::PERSISTENT)
@@ -145,8 +147,8 @@ impl Databases {
         Ok(&self.attached[&id])
     }
 
-    /// Refuses a transaction unless every member has disk space for it. Once it is committed, a member that
-    /// cannot write it has to exit.
+    /// Returns an error unless every member has enough disk space for the transaction. The check is needed
+    /// because a member has to exit if it cannot write a committed transaction to its file.
     fn check_space(&self, Transaction { database, rows, .. }: &Transaction, members: &Members) -> Result<()> {
         if persistent::backed_up(database).is_some() {
             return Ok(());
@@ -206,19 +208,21 @@ impl Database {
     }
 }
 
-/// Identifies the Samba process and the request to which the reply to a CTDB control must be sent.
+/// The sender of a CTDB control. It identifies the Samba process and its request, so that the reply can be
+/// sent later.
 #[derive(Clone, Copy, Debug)]
 struct Caller {
     client: u64,
     pid: u32,
     request: Option<u32>,
-    /// The database to which this caller is committing, if `clusterd` has locked the `g_lock.tdb` record of
-    /// that database's transaction lock. The record stays locked until the commit ends, so that no other
-    /// process can take the transaction lock.
+    /// The id of the database to which this caller is committing. It is `Some` only if `clusterd` has locked
+    /// the record in `g_lock.tdb` that represents the database's transaction lock. `clusterd` keeps that
+    /// record locked until the commit ends, so that no other process can take the transaction lock.
     locked: Option<DatabaseId>,
 }
 
-/// Identifies the Samba process and the request to which the records of a database traverse must be sent.
+/// The recipient of a database traverse. It identifies the Samba process and its request, so that the records
+/// can be sent to it.
 struct Traversal {
     client: u64,
     id: u32,
@@ -249,14 +253,15 @@ enum Event {
     Client(u64, Option<BytesMut>),
     Sidecar(u64, Option<BytesMut>),
     Peer(u64, Option<BytesMut>),
-    /// The worker thread has written the transactions in an update from the sidecar to the database files.
+    /// The worker thread has finished writing an update from the sidecar: the update's transactions are now
+    /// in the database files.
     Updated(Box<pb::Update>, DatabaseCluster, Vec<Written>),
     Decided(pb::Decision),
     Sealed(Caller, Result<Transaction>),
     /// The records of a persistent database, for a traverse.
     Traversed(Traversal, Result<Vec<RawRecord>>),
-    /// This node's previous copy of the databases has been read, to initialise a cluster that has no contents
-    /// yet.
+    /// The worker thread has read this node's previous copy of the persistent databases. The cluster's
+    /// databases have not been initialised yet, and these changes will initialise them from that copy.
     InitialContents(VecDeque<DatabaseChange>),
     Failed(anyhow::Error),
 }
@@ -265,13 +270,13 @@ enum Event {
 type Job = Box<dyn FnOnce() -> Result<Event> + Send>;
 
 impl Server {
-    /// Serves Samba until this member is removed. `network` is called when Samba can connect. The caller
-    /// must end the process if a task or a thread panics.
+    /// Serves Samba until this `clusterd` is removed from the cluster. The callback `network` is called once
+    /// Samba's socket accepts connections. The caller must end the process if a task or a thread panics.
     ///
     /// # Errors
     ///
-    /// After an expulsion, or if a file or a socket cannot be used. The process must then exit, which ends
-    /// all processes of Samba on this node.
+    /// Fails if this `clusterd` has been expelled from the cluster, or if a file or a socket cannot be used.
+    /// The caller must then exit, which also ends all Samba processes on this node.
     pub async fn run(
         node: NodeId,
         key_file: PathBuf,

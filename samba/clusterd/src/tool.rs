@@ -1,8 +1,8 @@
 //! Which commands of the `ctdb` tool work, and what replaces the others.
 //!
-//! A command is accepted or refused by its name, as soon as the tool connects. Refusing its requests would be
-//! too late: `ctdb -n 1 shutdown` does not wait for a reply, and `ctdb writekey` changes a local record
-//! without any request.
+//! `clusterd` accepts or refuses a command as soon as the tool connects, based on the command's name. It
+//! would be too late to refuse the individual requests that the command sends: `ctdb -n 1 shutdown` does not
+//! wait for a reply, and `ctdb writekey` changes a local record without sending any request.
 
 use rustix::process::Pid;
 use tokio::net::UnixStream;
@@ -66,8 +66,9 @@ fn advice<'a>(arguments: impl Iterator<Item = &'a str>) -> Option<&'static str> 
     Some(SEE_GUIDE)
 }
 
-/// Refuses a connection to CTDB's event daemon. `ctdb scriptstatus` connects from a child process, and exits
-/// with 0 even if the child fails. So the parent is terminated, or a monitoring system would see a success.
+/// Refuses a connection to the socket of CTDB's event daemon. If the parent of the connecting process is
+/// `ctdb`, that parent is terminated. The reason is that `ctdb scriptstatus` connects from a child process,
+/// and exits with 0 even if the child fails. A monitoring system would take that for a success.
 pub(crate) async fn refuse_event_client(stream: UnixStream) {
     let reason = failure("no event scripts run; use hooks and `holdfast status --verbose`");
     match refusal::peer(&stream).and_then(parent).filter(|parent| is_ctdb(*parent)) {

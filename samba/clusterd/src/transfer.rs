@@ -58,17 +58,20 @@ fn counted(databases: &Databases) -> Vec<Transferred> {
     databases.iter().map(|(name, contents)| (name.clone(), contents.records.len())).collect()
 }
 
-/// Imports tdb files from a plain Samba or from CTDB, each in one transaction. If a source is a directory,
-/// Samba's shared databases in it are imported.
+/// Imports tdb files from a plain Samba or from CTDB, with one transaction for each file. Each of `sources`
+/// is a file or a directory. From a directory, only the databases that Samba shares between cluster nodes are
+/// imported.
 ///
-/// If `clusterd` has never served, or is waiting for CTDB's databases, the files become this node's local
-/// copy. The first member of a cluster commits that copy later. Otherwise the import waits for `clusterd`,
-/// and commits through it.
+/// In two cases the files are only stored as this node's local copy: if this node has CTDB's databases but no
+/// copy of its own yet, or if `clusterd` has never served Samba on this node and the attempt to connect to it
+/// fails. The first member to join the cluster later commits its local copy to the cluster. In all other
+/// cases, the import waits for `clusterd` to serve, and commits the files through it.
 ///
 /// # Errors
 ///
-/// Fails without any change if a file cannot be read, or if its database already has records and `replaces`
-/// is false. If a transaction fails, the earlier databases stay imported.
+/// Fails before changing anything if a file cannot be read, or if `replaces` is false and a target database
+/// already has records. Also fails if a transaction fails. In that case, the databases that were imported
+/// before the failure stay imported.
 pub fn import(paths: &Paths, sources: &[PathBuf], replaces: bool) -> anyhow::Result<Vec<Transferred>> {
     let libtdb = Tdb::load()?;
     let mut databases = read(sources)?;
@@ -93,8 +96,9 @@ pub fn import(paths: &Paths, sources: &[PathBuf], replaces: bool) -> anyhow::Res
             replaces || old.records.is_empty(),
             "the cluster's {name} has records: --replace discards them"
         );
-        // Delete all old records first. A key that is also imported keeps its new value, because only the
-        // last value in a transaction counts.
+        // Begin the transaction with a deletion of every old record. If the import has a record with the same
+        // key, that record comes later and survives, because only the last value of a key in a transaction
+        // counts.
         new.records
             .splice(..0, old.records.into_iter().map(|record| RawRecord { value: Vec::new(), ..record }));
         new.sequence = old.sequence;
@@ -180,7 +184,8 @@ fn commit(clusterd: &mut Connection, name: &str, contents: Contents) -> Result<(
     clusterd.commit(&packet::joined(&[packet::database_id(name)], &[&records]))
 }
 
-/// Makes the cluster use the newest key of the key files, and encrypts all databases with it.
+/// Makes the cluster switch to the newest key version in the members' key files, and re-encrypts all
+/// databases with that version.
 ///
 /// # Errors
 ///
@@ -241,8 +246,9 @@ pub fn serving_nodes(paths: &Paths) -> Vec<u64> {
     healthy.map(|node| numbering.node(node.pnn.0).0).collect()
 }
 
-/// Writes this node's copies of the databases into a new directory: for a plain Samba, or for the CTDB node
-/// with the number `ctdb_node`. Needs no running process.
+/// Writes this node's copies of the persistent databases into the new `directory`. If `ctdb_node` is `None`,
+/// the files are in the format of a plain Samba. Otherwise they are for the CTDB node with that number.
+/// `clusterd` need not be running.
 ///
 /// # Errors
 ///
@@ -279,8 +285,9 @@ pub fn export_to_ctdb(paths: &Paths, directory: &Path) -> anyhow::Result<Vec<Tra
     );
     let other = directory.join(format!("before-{}", std::time::UNIX_EPOCH.elapsed()?.as_secs()));
     let (libtdb, mut databases) = to_export(paths)?;
-    // CTDB's recovery uses the copy with the highest sequence number. Add the old file's sequence number to
-    // the new one, so that the exported copy wins over any node that still has the old files.
+    // CTDB's recovery uses the copy of a database that has the highest sequence number. Add the old file's
+    // sequence number to that of the exported database, so that CTDB prefers the export to the old files that
+    // other nodes may still have.
     for (name, old) in files.iter().filter_map(|file| Contents::read(&libtdb, file).ok()) {
         databases.entry(name).and_modify(|new| new.sequence += old.sequence);
     }

@@ -18,13 +18,15 @@ pub struct FileStamp {
     pub change_time_ns: i64,
 }
 
-/// Describes which versions of a file the client may have seen through its open.
+/// What is known about a file's last sync and about any later changes. This determines which versions of the
+/// file a client may have seen through its handle.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FileState {
     /// The file's size and timestamps as of the latest version that is known to be on stable storage.
     pub synced: FileStamp,
-    /// The time until which `smbd` has announced that it may change the file. It is 0 if no change has been
-    /// announced since `synced`.
+    /// `smbd` announces changes to the file in advance, and each announcement is valid until a given time.
+    /// This field holds that time. It is 0 if no change has been announced since the sync that `synced`
+    /// describes.
     pub changing_until_ns: i64,
     /// Whether the client may have seen changes that are not on stable storage.
     pub is_dirty: bool,
@@ -32,8 +34,8 @@ pub struct FileState {
     pub root_device: u64,
 }
 
-/// The state that a client has set on its handle. Samba keeps this state in memory, and does not write it to
-/// the open's record until the connection is lost.
+/// The state that a client has set on its handle. Samba keeps this state in memory, and writes it to the
+/// handle's database record only when the connection is lost.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HandleState {
     /// FilePositionInformation (MS-FSCC 2.4.40), in bytes.
@@ -54,11 +56,12 @@ pub enum Refusal {
     FileChanged = 0,
     /// The file is older than the version that was last reported as synced.
     FileRolledBack = 1,
-    /// There is no such file, or another file has its name.
+    /// The file no longer exists at its path. Either nothing is there, or a different file is.
     FileMissing = 2,
     /// The file has a different device number on this node.
     OtherDevice = 3,
-    /// The request came through a share whose path differs from that of the open's share.
+    /// The client opened the handle through one share, and tried to reclaim it through a share that has a
+    /// different path.
     OtherSharePath = 4,
     /// Samba could not open the file.
     NotOpened = 5,
@@ -109,7 +112,7 @@ pub struct Deletion {
 pub enum Deleted {
     /// The file has been deleted, or Samba has marked it for deletion on its last close.
     Done = 0,
-    /// The file no longer exists, but another file may have its name.
+    /// The file to be deleted no longer exists. A different file may now exist under the same name.
     Missing = 1,
     /// The file was not deleted, because it has changed since the deletion was requested.
     Changed = 2,
@@ -166,8 +169,8 @@ pub const DEVICE_LINE: &str = "device number";
 pub struct Rehearsed {
     /// What has failed and what to check, for operators. Empty after a success.
     pub failure: Vec<u8>,
-    /// The properties of the share's root that must be equal on all nodes, as lines of text for operators. It
-    /// is empty if they are unknown.
+    /// Human-readable lines that describe the share's root directory. They list the properties that must be
+    /// the same on all nodes. The text is empty if those properties are unknown.
     pub root: Vec<u8>,
     /// Whether the root is missing or has no entries, as if its storage were not mounted.
     pub is_empty: bool,

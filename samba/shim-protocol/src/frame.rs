@@ -29,13 +29,16 @@
 //! # Obligations of the sidecar
 //!
 //! - It creates its page before it listens, because a process maps the page before it connects.
-//! - It serves each process independently of all others, because a process sends requests while it holds the
-//!   chain lock of a record. A reply that waits for another process or for that lock may deadlock. The
-//!   records for a [`Reply::Need`] may be delayed until another process has got its reply. Only
-//!   [`Request::Look`], [`Request::ReclaimRefused`] and the requests about tree connects are always sent
-//!   without a lock, so only their replies may wait for a lock. The wait for [`ANY_FILE`] has a timeout.
-//! - It replies `Proceed` only after the page names the instance of the process
-//!   ([`crate::LeaseWriter::bind`]) and the page tracks all keys that the reply grants.
+//! - It serves each `smbd` process independently of all others. A process may hold the chain lock of a record
+//!   while it waits for a reply, so the sidecar could deadlock if that reply waited for the lock or for
+//!   another process. Likewise, a process may be unable to send the records for a `Reply::Need` until another
+//!   process has got its own reply. Only `Look`, `ReclaimRefused`, `LeaseRefused`, `AwaitWrites` and the
+//!   requests about tree connects are always sent without a lock, so only the replies to these may wait for a
+//!   lock. When the sidecar delays its reply to an `Opening` request for `ANY_FILE`, that delay has a
+//!   timeout.
+//! - It updates the shared page before it replies `Proceed`. The page must name the `smbd` instance to which
+//!   the process belongs ([`crate::LeaseWriter::bind`]). The page's filter must also contain the keys of
+//!   everything that the reply grants.
 //! - It treats a reset connection like a closed one: a process may exit without reading a reply.
 
 use crate::file::{
@@ -50,8 +53,9 @@ pub const PROTOCOL: u16 = 11;
 /// The oldest version that the sidecar serves: that of release 0.2.0. It lacks the [`Appended`] fields.
 pub const PROTOCOL_MIN: u16 = 10;
 
-/// A wildcard file key that no real file has. While any file is waiting to be deleted, the page that the
-/// sidecar shares with `smbd` marks this key as due for deletion too.
+/// A wildcard file key that no real file has. While at least one file is waiting to be deleted, the sidecar
+/// also marks this key as due for deletion in the shared page. By looking up this key, `smbd` can tell
+/// whether any deletion is pending.
 pub const ANY_FILE: [u8; 24] = [0; 24];
 
 /// Bytes before the payload.
@@ -89,10 +93,11 @@ pub struct Record {
 pub enum Intent {
     /// A CREATE has made its open durable.
     New = 0,
-    /// The process begins to reclaim an open that it does not own yet. The reply is [`Reply::Claimed`], or
-    /// [`Reply::Proceed`] in an unprotected share.
+    /// The process begins a reclaim: it asks the cluster to assign it an open that it does not own yet. The
+    /// reply is [`Reply::Claimed`], or [`Reply::Proceed`] if Holdfast does not protect the share.
     Claim = 1,
-    /// Samba has opened the file of a claimed open, and gives the open to its client.
+    /// The process completes a reclaim. The cluster has already assigned the open to this process, and Samba
+    /// has reopened the file. Samba now returns the handle to the client.
     Grant = 2,
     /// The process changes an open that it already owns.
     Change = 3,
@@ -113,9 +118,9 @@ pub enum Request {
     Hello {
         /// [`PROTOCOL`] of the shim.
         protocol: u16,
-        /// Identifies one start of the SMB service: random bytes chosen by the process that opened the
-        /// databases first, and inherited by all processes that it forks. The bytes authenticate a new
-        /// connection, regardless of the process's current user.
+        /// Identifies one run of the SMB service. The first process to open the databases chooses these
+        /// random bytes, and all processes that it forks inherit them. The bytes also authenticate a new
+        /// connection to the sidecar, whichever user the process is running as at the time.
         instance: [u8; 16],
         /// The process that chose `instance`.
         main_pid: u32,
@@ -135,8 +140,8 @@ pub enum Request {
         /// for this Samba version. Usually empty.
         differences: Vec<u8>,
     },
-    /// Asks for permission to store a record that is not the record of an open. `smbd` stores it only after
-    /// [`Reply::Proceed`].
+    /// Asks for permission to store a record. Records that describe an SMB open use `StoreOpen` instead.
+    /// `smbd` stores the record only after [`Reply::Proceed`].
     Store {
         /// The database.
         database: Database,
@@ -156,16 +161,18 @@ pub enum Request {
         value: Vec<u8>,
         /// The TreeId of the current SMB request. It is also the key of the tree connect's record.
         tree_id: u32,
-        /// Whether the last CREATE of this process has made an open with FILE_DELETE_ON_CLOSE.
+        /// Whether the last CREATE request that this process handled opened its file with
+        /// FILE_DELETE_ON_CLOSE.
         deletes_file: bool,
-        /// The file state for the open that most recently became durable in this process.
+        /// The `FileState` of the file whose handle most recently became durable in this process.
         file_state: FileState,
         /// The groups that the open's user got at logon. Only the shim decodes them.
         groups: Appended<Vec<u8>>,
     },
-    /// Samba has admitted a client to a file share, but has not accessed the share's storage yet. After
-    /// [`Reply::Proceed`], the tree connect lasts until [`Request::LeaveShare`]. After [`Reply::Skip`] the
-    /// share is not protected, and no other request follows.
+    /// Reports that Samba has admitted a client to a file share, but has not accessed the share's storage
+    /// yet. If the reply is [`Reply::Proceed`], the tree connect lasts until the process sends
+    /// [`Request::LeaveShare`]. If it is [`Reply::Skip`], Holdfast does not protect the share, and the
+    /// process sends no further requests about this tree connect.
     TreeConnect {
         /// The TreeId, which is the key of the tree connect's record.
         tree_id: u32,
@@ -176,10 +183,11 @@ pub enum Request {
         /// Whether the client speaks SMB1.
         is_smb1: bool,
     },
-    /// Asks whether a client may enter the share of this tree connect, now that `smbd` has resolved the
-    /// share's directory. The client gets its response after [`Reply::Proceed`]. After [`Reply::Retry`], the
-    /// process checks the directory and asks again. The request is also sent for each directory outside the
-    /// share that a client reaches through a symbolic link (`wide links`).
+    /// Asks whether the client of this tree connect may enter the share. It is sent once `smbd` has resolved
+    /// the share's directory. If the reply is [`Reply::Proceed`], `smbd` responds to the client. If it is
+    /// [`Reply::Retry`], the process checks the directory and asks again. With `wide links`, a client can
+    /// follow a symbolic link to a directory outside the share, and this request is also sent for each such
+    /// directory.
     EnterShare {
         /// The TreeId.
         tree_id: u32,
@@ -191,9 +199,9 @@ pub enum Request {
         /// `EnterShare`.
         follows_wide_links: bool,
     },
-    /// Reports that a tree connect has `holdfast:durability = relaxed`, before its first CREATE. The tree
-    /// connect keeps that mode even if `smb.conf` changes later. If the reply is not [`Reply::Proceed`], the
-    /// tree connect uses `strict` instead.
+    /// Reports that the share of a tree connect has the option `holdfast:durability = relaxed`. It is sent
+    /// before the first CREATE in that tree connect. The tree connect stays `relaxed` even if `smb.conf`
+    /// changes later. If the reply is not [`Reply::Proceed`], the tree connect uses `strict` instead.
     Relaxed {
         /// The TreeId.
         tree_id: u32,
@@ -225,8 +233,8 @@ pub enum Request {
     /// in these cases:
     /// - under CTDB, for an open that may have belonged to another node
     ///   ([`crate::PageReader::must_ask_before_read`]);
-    /// - for the share modes of a file whose orphans may be missing
-    ///   ([`crate::PageReader::must_ask_before_share_modes`]);
+    /// - for a file's share-mode record, if it may still lack the entries of orphaned opens, which no longer
+    ///   belong to any SMB server ([`crate::PageReader::must_ask_before_share_modes`]);
     /// - without CTDB, for an open that may belong to another process.
     ///
     /// The reply may be delayed until CTDB has recovered, or until the other process has released the open.
@@ -237,10 +245,10 @@ pub enum Request {
         /// The key.
         key: Vec<u8>,
     },
-    /// Reports a message that asks another process to break an oplock or a lease of a tracked file. The
-    /// sidecar needs this report because Samba's records do not show that a break is in flight, and the
-    /// sender does not always wait for the break to complete. `smbd` sends the message regardless of the
-    /// reply.
+    /// Reports that this process is about to send another process a message to break an oplock or a lease, on
+    /// a file that the sidecar tracks. The sidecar needs this report because Samba's records do not show that
+    /// a break is in flight, and the sender does not always wait for the break to complete. `smbd` sends the
+    /// break message whatever the sidecar replies.
     Break {
         /// The receiver: its server id in Samba's format.
         receiver: [u8; 24],
@@ -255,9 +263,10 @@ pub enum Request {
         /// The new state.
         state: HandleState,
     },
-    /// Reports changes to an open's share modes, lease and locks that the process has already stored without
-    /// asking the sidecar. The changed records are sent in a `Records` message before this request. The
-    /// sidecar uses only the parts that describe this open.
+    /// Reports changes that the process has already stored without asking the sidecar. They concern the share
+    /// modes, the lease and the locks of the handle `open`. The process sends the changed records in a
+    /// `Records` message before this request. The sidecar uses only those parts of the records that describe
+    /// `open`.
     CatchUp {
         /// The open.
         open: u32,
@@ -270,9 +279,10 @@ pub enum Request {
         file: [u8; 24],
         /// The durable opens of the file in this process.
         opens: Vec<u32>,
-        /// When the announcement expires, by the file system's clock. Later changes need a new one.
+        /// The time at which this announcement expires, by the file system's clock. To change the file after
+        /// that time, the process must send another `Changing` request.
         until_ns: i64,
-        /// Whether the data change, and not only the metadata.
+        /// Whether the changes affect the file's data, and not only its metadata.
         changes_data: bool,
         /// Whether the process acknowledges changes before they are on stable storage.
         is_dirty: bool,
@@ -297,14 +307,15 @@ pub enum Request {
         /// The reason for the refusal.
         refusal: Refusal,
     },
-    /// Reports that `smbd` has refused a reclaim before the open was claimed from the cluster.
+    /// Reports that a client tried to reclaim an open, and that `smbd` refused before the cluster had
+    /// assigned the open to this process.
     OpenNotFound {
         /// The open that the client has asked for.
         open: u32,
     },
-    /// Reports that `smbd` has refused a CREATE, possibly because the lease record has an outdated name for
-    /// the file. It is sent without a chain lock. [`Reply::Retry`] means that the sidecar has updated the
-    /// name.
+    /// Reports that `smbd` has refused a CREATE, possibly because the record in `leases.tdb` has an outdated
+    /// name for the file. The process holds no chain lock when it sends this request. The reply
+    /// [`Reply::Retry`] means that the sidecar has updated the name.
     LeaseRefused {
         /// The key of the lease in `leases.tdb`.
         lease: [u8; 32],
@@ -363,15 +374,16 @@ pub enum Request {
         /// The session.
         session: StorageSession,
     },
-    /// Delays the opening of a file until no write from a killed process can still reach that file. This
-    /// request is sent without a chain lock, and only if [`crate::StorageTraits::has_late_writes`] is set.
+    /// Asks the sidecar to reply only once no outstanding write from a killed process can still reach `file`.
+    /// `smbd` waits for the reply before it opens the file. The process holds no chain lock when it sends
+    /// this request, and sends it only if [`crate::StorageTraits::has_late_writes`] is set.
     AwaitWrites {
         /// The key of the file in `locking.tdb`.
         file: [u8; 24],
     },
-    /// Reports that a change to this record cannot be sent, because it is too large for a frame or for the
-    /// available memory. The sidecar stops protecting the opens in the record before it replies, and `smbd`
-    /// then makes the change.
+    /// Reports that a change to this record cannot be sent to the sidecar, because the change is too large
+    /// for a frame or for the available memory. Before the sidecar replies, it stops protecting the handles
+    /// that the record describes. `smbd` then makes the change.
     Unreported {
         /// The database.
         database: Database,
@@ -400,8 +412,9 @@ pub enum Request {
         /// The error that occurred.
         tdb_error: TdbError,
     },
-    /// Reports that the self-fence timer has killed a child. The main process sends this between its
-    /// requests, and expects no reply.
+    /// Reports that a child process of `smbd` has been killed by its self-fence timer, which fires when the
+    /// service lease expires. The main `smbd` process sends this message between its requests, and expects no
+    /// reply.
     TimerKill {
         /// The killed process.
         pid: u32,
@@ -413,7 +426,8 @@ pub enum Request {
 pub enum Reply {
     /// Hello was accepted.
     Welcome,
-    /// The `smbd` that sent Hello does not belong to this node. From now on, it runs as if without the shim.
+    /// The `smbd` that sent Hello is not the one that this sidecar is responsible for. From now on, that
+    /// `smbd` runs as if the shim were not loaded.
     Stranger,
     /// Perform the operation. The cluster has committed everything that the operation requires.
     Proceed,
@@ -436,9 +450,9 @@ pub enum Reply {
         /// The keys of the records.
         keys: Vec<RecordKey>,
     },
-    /// The process must exit at once, without storing another record or responding to its client, which will
-    /// reconnect. This is sent if a newer instance of `smbd` has replaced the one to which the process
-    /// belongs, or if no correct response to the client is possible.
+    /// The process must exit at once, without storing another record or responding to its client. The client
+    /// will then reconnect. The sidecar sends this reply in two cases: the process belongs to an `smbd`
+    /// instance that a newer instance has replaced, or no correct response to the client is possible.
     SelfFence,
     /// The process should repeat its request, which may succeed now. For example, the storage of a share may
     /// have been mounted in the meantime.
@@ -452,18 +466,19 @@ pub enum Reply {
     /// The cluster has assigned the reclaimed open to the process. The process now stores the open's record,
     /// and compares the file with `known` to detect unexpected changes.
     Claimed {
-        /// The states of the file that the client may have seen. `None` for a persistent handle, whose file
-        /// other clients may have changed.
+        /// Describes the versions of the file that the client may have seen. It is `None` for a persistent
+        /// handle, because other clients may have changed the file of such a handle.
         known: Option<FileState>,
     },
-    /// Like [`Reply::Proceed`], for a store that purges disconnected opens from the share modes. The process
-    /// removes the lease records of those opens afterwards.
+    /// Like [`Reply::Proceed`]. It is sent when the value to be stored drops disconnected opens from a file's
+    /// share-mode record. After storing the value, the process also removes the records of those opens'
+    /// leases.
     Purged {
         /// The keys of the leases in `leases.tdb`, 32 bytes each.
         leases: Vec<u8>,
     },
-    /// The open at which a [`Request::Break`] was aimed is disconnected. The process must send the break to
-    /// the open given here, which shares the same lease.
+    /// The reply to a [`Request::Break`] whose target is a disconnected open. The process must send the break
+    /// to another open instead, which has the same lease. The fields identify that other open.
     Redirect {
         /// The process that has the other open, as a server id in Samba's format.
         receiver: [u8; 24],
@@ -474,8 +489,8 @@ pub enum Reply {
     Delete(Box<Deletion>),
     /// Run this rehearsal, and report the result.
     Rehearse(Box<Rehearsal>),
-    /// The cluster does not protect the open of this record. A new open is granted without durability. For an
-    /// existing open, the store proceeds.
+    /// The cluster does not protect the open that this record describes. If the open is new, `smbd` grants it
+    /// as a non-durable handle. If it already exists, `smbd` stores the record as usual.
     NotDurable,
 }
 
@@ -493,7 +508,8 @@ impl Reply {
     }
 }
 
-/// Why bytes are not a valid frame, or a message does not fit into one.
+/// An error in decoding or encoding a frame: either the bytes are not a valid frame, or the message does not
+/// fit into one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FrameError {
     /// The length in the header is invalid.
@@ -606,7 +622,8 @@ macro_rules! messages {
     };
 }
 
-// The numbers of the kinds are never reused. Replies have the high bit set.
+// The number before each variant is the `kind` byte in the frame's header. A number is never reused. The
+// numbers of replies have the high bit set.
 messages!(Request {
     0x01 => Hello {
         protocol, instance, main_pid, pid, samba_version, client, smb_conf, unbound_hooks, differences

@@ -4,20 +4,21 @@
 //! always agree:
 //!
 //! - **Frames** on a unix stream socket ([`frame`]). A process sends a [`Request`] before it stores or
-//!   deletes a record, and before it reads the record of an open that may have belonged to another node. The
-//!   sidecar replies ([`Reply`]). Each process has at most one request in flight, because `smbd` uses its
-//!   databases in one thread.
-//! - **A shared page** ([`page`]): a small file that the sidecar writes and every process maps. With a few
-//!   memory loads, a process learns which keys require a request, how long this node may serve, and which
-//!   persistent ids this node may use.
+//!   deletes a record. It also sends one before it reads an open's record, if that open may have belonged to
+//!   another node. The sidecar answers with a [`Reply`]. Each process has at most one request in flight,
+//!   because `smbd` uses its databases in one thread.
+//! - **A shared page** ([`page`]): a small file that the sidecar writes and every `smbd` process maps. With a
+//!   few memory loads, a process learns for which record keys it must send a request to the sidecar, how long
+//!   this node may serve clients, and which persistent ids this node may use.
 //!
 //! Both sides also share the table of Samba's versions ([`Release`]).
 //!
 //! # What it does not do
 //!
-//! It neither decodes records (see the `samba` crate) nor knows the cluster (see `node`). A record is
-//! bytes under a key of a [`Database`]. The only I/O is to map the page and to create its directory. There
-//! are no threads, and `libc` is the only dependency, because the shim becomes part of `smbd`.
+//! This crate does not decode records (see the `samba` crate), and knows nothing about the cluster (see
+//! `node`). It treats a record as opaque bytes, stored under a key in a [`Database`]. Its only I/O is to map
+//! the page and to create the page's directory. Because the shim is loaded into `smbd`, this crate starts no
+//! threads and depends only on `libc`.
 //!
 //! # What must stay true
 //!
@@ -65,23 +66,25 @@ pub const PRINT_FIELDS_ENV: &str = "HOLDFAST_PRINT_FIELDS";
 /// The usual data directory of the sidecar.
 pub const DEFAULT_DATA_DIR: &str = "/var/lib/holdfast";
 
-/// The name of a symbolic link in the data directory that points to the run directory. If the link exists,
-/// `smbd` assumes [`Mode::Observe`] until the shared page sets a mode. This tells `smbd` the mode after a
-/// reboot, before the sidecar has started.
+/// The name of a symbolic link in the data directory. The link points to the run directory. If the link
+/// exists, `smbd` assumes [`Mode::Observe`] until the sidecar sets a mode in the shared page. The link thus
+/// tells `smbd` the mode after a reboot, when the sidecar has not started yet.
 pub const OBSERVE_LINK: &str = "observe";
 
 /// The name of the shim's thread in `ps -T`. An `smbd` with this thread is controlled by a sidecar.
 pub const THREAD_NAME: &std::ffi::CStr = c"holdfast-fence";
 
-/// How long after the end of the service lease the self-fence timer kills the listening `smbd` process, if
-/// that process is stopped or hung. A hung listener affects only new clients, so the delay is as long as the
-/// time for which remediation tolerates failing connection attempts.
+/// The delay between the expiry of the service lease and the moment when the self-fence timer kills the
+/// listening `smbd` process. The timer kills that process only if it is stopped or hung. A hung listener
+/// affects only new clients. The delay therefore equals the time for which remediation (the cluster's
+/// automatic response to faults) tolerates failing connection attempts.
 pub const LISTENER_TIMER_DELAY: std::time::Duration = std::time::Duration::from_secs(60);
 
-/// The name of the threads in `smbd` that run the syncs for which no client waits.
+/// The name of the `smbd` threads that sync files in the background, when no client is waiting for the sync.
 pub const BACKGROUND_SYNC_THREAD: &str = "background-sync";
 
-/// The directory in the run directory for files that only `smbd` and the sidecar may access.
+/// The name of a subdirectory of the run directory. It holds the files that only `smbd` and the sidecar may
+/// access.
 pub const PRIVATE_DIR: &str = "private";
 
 /// The sidecar's `SOCK_STREAM` socket in the run directory.
@@ -90,7 +93,8 @@ pub const SOCKET_FILE: &str = "private/shim.sock";
 /// The shared page in the run directory.
 pub const PAGE_FILE: &str = "private/page";
 
-/// A placeholder file mode (`st_ex_mode`), which the sidecar uses when it writes the record of an orphaned
-/// open into Samba's databases. No real file has this mode, so Samba refuses to give the open back to its
-/// client unless the shim has verified the file and replaced the placeholder with the real mode.
+/// A placeholder for a file's mode (`st_ex_mode`). The sidecar uses it when it writes the record of an
+/// orphaned open (one that no longer belongs to any SMB server) into Samba's databases. No real file has this
+/// mode, so Samba would refuse to give the open back to its client. The reclaim can therefore succeed only
+/// after the shim has verified the file and replaced the placeholder with the real mode.
 pub const MODE_TO_BE_READ: u64 = u64::from_le_bytes(*b"HOLDFAST");

@@ -34,20 +34,23 @@
 //!
 //! # What must stay true
 //!
-//! - *False positives are allowed, false negatives are not.* A false positive costs one unnecessary request.
-//!   A clear bit for a tracked key would let a change pass without a request. So the bits are set before the
-//!   corresponding grant is acknowledged, and a restarted sidecar sets its bits before it clears the old
-//!   ones.
-//! - The file is never truncated: a process that has mapped it would crash. A file with another layout is
-//!   replaced by a new file with the same name. Processes that mapped the old file see no more lease
-//!   extensions, and are killed at their deadline. [`PageReader::is_current`] detects the replacement
-//!   earlier.
-//! - A process never reads another instance's `lease_deadline_ns`: the deadline passes to a new instance only
-//!   while `instance_tag` is 0 ([`LeaseWriter::bind`], [`PageReader::serving_until`]).
+//! - *In the Bloom filter, false positives are allowed, but false negatives are not.* A false positive costs
+//!   one unnecessary request. After a false negative, `smbd` would change a record that the sidecar tracks
+//!   without asking the sidecar. So the sidecar sets a key's bits before it acknowledges the grant of the
+//!   open that uses the key. After a restart, the sidecar sets the bits of all its keys before it clears the
+//!   bits left by its previous run.
+//! - The file is never truncated, because a process that has mapped it would crash. If the existing file has
+//!   a different layout, the sidecar replaces it with a new file of the same name. Processes that mapped the
+//!   old file then see no more extensions of the service lease, and are killed when the lease expires. With
+//!   [`PageReader::is_current`], a process can detect the replacement before then.
+//! - A process never takes the `lease_deadline_ns` of another `smbd` instance for its own. To ensure this,
+//!   the sidecar writes the deadline of a new instance only while `instance_tag` is 0 ([`LeaseWriter::bind`],
+//!   [`PageReader::serving_until`]).
 //!
-//! Bits are read and written with sequentially consistent operations. The sidecar sets a bit and then replies
-//! to a request over the socket. A process that learns of this reply in any way must also see the bit, and
-//! the strongest ordering ensures that in every case. For the reader, it costs no more than a plain load.
+//! The bits of the Bloom filter are read and written with sequentially consistent operations. The sidecar
+//! sets a bit, and then replies to a request over the socket. Any process that learns of this reply, even
+//! indirectly, must also see the bit. Sequential consistency ensures that in every case, and for the reader
+//! it costs no more than a plain load.
 
 #![expect(unsafe_code, reason = "the page is a file mapped into memory")]
 
@@ -68,8 +71,9 @@ pub const LAYOUT_VERSION: u32 = 6;
 /// The length in bytes of the page's header, which precedes the Bloom filter.
 const HEADER_LEN: usize = mem::size_of::<PageLayout>();
 
-/// The maximum length of the record for [`PageWriter::set_allocator`]. An `open_global` record that is not
-/// durable has about 260 bytes in all supported versions of Samba.
+/// The maximum length in bytes of the `in_use_record` that is passed to [`PageWriter::set_allocator`]. For
+/// comparison, the `open_global` record of a non-durable open has about 260 bytes in all supported versions
+/// of Samba.
 pub const IN_USE_RECORD_MAX: usize = 1024;
 
 /// The bits of the page's `look_at_all` field. Each bit makes `smbd` ask the sidecar before one kind of
@@ -89,9 +93,9 @@ pub const NODE_SLOTS: u32 = 8;
 const MAGIC: u64 = u64::from_le_bytes(*b"HOLDFAST");
 const NO_SLOT: u32 = 0xFF;
 
-/// The bounds on the size of the Bloom filter, in 64-bit words. Within these bounds, the filter has one word
-/// for each open that the cluster allows. An open adds up to four keys, so the false positive rate is 1.4 %
-/// at the maximum number of opens.
+/// The bounds on the size of the Bloom filter, in 64-bit words. Within these bounds, the number of words
+/// equals the maximum number of open handles that the cluster allows. Each handle adds up to four keys to the
+/// filter, so the false positive rate is 1.4 % at the maximum number of handles.
 const FILTER_WORDS_MIN: usize = 1 << 12;
 const FILTER_WORDS_MAX: usize = 1 << 22;
 
@@ -155,11 +159,14 @@ impl PageLayout {
 /// The properties of the shared storage that affect how `smbd` has to behave.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StorageTraits {
-    /// Whether a storage fence can discard data that this machine has buffered.
+    /// Whether the cluster may fence this machine off from the storage in a way that discards the data that
+    /// the machine has buffered.
     pub is_fenced: bool,
-    /// Whether the storage fence needs the ids of `smbd`'s sessions with the storage.
+    /// Whether the cluster needs the ids of `smbd`'s storage sessions in order to fence this machine off from
+    /// the storage.
     pub has_sessions: bool,
-    /// Whether a write of a killed process can overwrite a later write of another node.
+    /// Whether a write from a killed process can reach the storage so late that it overwrites newer data from
+    /// another node.
     pub has_late_writes: bool,
 }
 
@@ -172,9 +179,9 @@ pub struct Limits {
     pub opens_max: usize,
 }
 
-/// The format of the prelude, which is the first part of each value in `locking.tdb`. The prelude lists the
-/// processes that wait for the record or hold its lock, so it is not replicated. It begins with the number of
-/// items in that list, as a u32.
+/// The format of the prelude, which is the first part of each value in `locking.tdb`. The prelude is not
+/// replicated, because it only lists the processes that hold the record's lock or are waiting for the record.
+/// The prelude begins with the number of items in that list, as a u32.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Prelude {
     /// The length in bytes of a prelude whose list is empty. It includes the item count.
@@ -193,8 +200,8 @@ impl Prelude {
     }
 }
 
-/// A node's share of the persistent ids. The ids are divided into eight slots, so that no two nodes allocate
-/// the same id.
+/// The subset of the persistent ids that one node may allocate. The ids are divided into eight such slots, so
+/// that no two nodes allocate the same id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeSlot(u8);
 
@@ -215,8 +222,9 @@ impl NodeSlot {
     }
 }
 
-/// The clock of the service lease. It cannot be set, and continues while the machine is suspended. The other
-/// nodes do not wait for a suspended machine, so its lease must expire during the suspension.
+/// The clock against which the service lease is measured. Nobody can set this clock, and it keeps running
+/// while the machine is suspended. That is necessary because the other nodes do not wait for a suspended
+/// machine, so the machine's lease must expire during the suspension.
 ///
 /// A time namespace adds an offset to this clock. The times in the page exclude that offset, so they mean the
 /// same to all processes of a machine.
@@ -232,7 +240,8 @@ pub fn now_ns() -> u64 {
 }
 
 /// Converts a time returned by [`now_ns`] to a time on this process's [`CLOCK`], by adding the offset of the
-/// time namespace. The result is used to set a timer, so it is never 0, which would disarm the timer.
+/// time namespace. The result is always at least 1, because it is used to set a timer, and a value of 0 would
+/// disarm the timer.
 pub fn on_own_clock(time_ns: u64) -> u64 {
     time_ns.saturating_add_signed(clock_offset_ns()).max(1)
 }
@@ -273,15 +282,16 @@ pub fn key_hash(key: &[u8]) -> u64 {
 /// A key in the page's Bloom filter, which tells `smbd` when it has to ask the sidecar.
 #[derive(Clone, Copy, Debug)]
 pub enum FilterKey<'a> {
-    /// A tracked persistent id. Processes ask the sidecar before they store or delete the record with this
-    /// id, and never allocate the id for a new open.
+    /// The persistent id of an open that the sidecar tracks. `smbd` processes ask the sidecar before they
+    /// store or delete the record with this id, and never allocate the id for a new open.
     Open(u32),
     /// The id of an open that may belong, or may have belonged, to another node. Under CTDB, processes ask
     /// the sidecar before they read the open's record ([`PageReader::must_ask_before_read`]).
     RemoteOpen(u32),
-    /// A tracked file id: processes ask before they change its `locking` and `brlock` records.
+    /// The id of a file that the sidecar tracks. `smbd` processes ask the sidecar before they change the
+    /// file's records in `locking.tdb` and `brlock.tdb`.
     File(&'a [u8]),
-    /// A file that has several tracked opens.
+    /// The id of a file for which the sidecar tracks more than one open handle.
     SharedFile(&'a [u8]),
     /// A file that is to be deleted: processes ask before they open it.
     DeletedFile(&'a [u8]),
@@ -290,8 +300,8 @@ pub enum FilterKey<'a> {
 }
 
 impl FilterKey<'_> {
-    /// Converts the key to the bytes that are hashed. The numbers of the kinds are part of the page layout,
-    /// and must not change.
+    /// Converts the key to the bytes that are hashed. The first byte is a number that identifies the variant.
+    /// These numbers are part of the page layout, and must not change.
     fn encode(self) -> Key {
         match self {
             Self::Open(id) => Key::new(0, &id.to_be_bytes()),
@@ -380,10 +390,10 @@ impl PageWriter {
 
     /// Restricts Samba to allocating the persistent ids in `slot`.
     ///
-    /// When Samba's allocator looks up an id that this node must not use, the shim returns `in_use_record`,
-    /// so that the id appears to be taken. The installed Samba must be able to decode these bytes as the
-    /// record of an open in use. (Samba 4.17 dereferences a null pointer if a client asks for an id whose
-    /// record is invalid.)
+    /// Samba's allocator looks up each candidate id to see whether it is free. If this node must not use the
+    /// id, the shim answers the lookup with `in_use_record`, so that the id appears to be taken. The
+    /// installed Samba must be able to decode `in_use_record` as the record of a handle that is in use. (If a
+    /// client asks for an id whose record is invalid, Samba 4.17 dereferences a null pointer.)
     ///
     /// # Panics
     ///
@@ -425,29 +435,29 @@ impl PageWriter {
         self.mapping.layout().expected_until_ns.store(deadline_ns, Ordering::SeqCst);
     }
 
-    /// Publishes the format of the prelude of a `locking.tdb` record, which lists the processes that lock or
-    /// wait for the record. With it, `smbd` can recognise a store that changes only the prelude, and need not
-    /// ask the sidecar about that store.
+    /// Publishes the format of the prelude. The prelude is the first part of a `locking.tdb` record, and
+    /// lists the processes that lock or wait for the record. Knowing the format, `smbd` can recognise a write
+    /// that changes only the prelude, and can make that write without asking the sidecar.
     pub fn set_locking_prelude(&mut self, prelude: Prelude) {
         let packed = u32::from(prelude.fixed_len) | u32::from(prelude.item_len) << 16;
         self.mapping.layout().locking_prelude.store(packed, Ordering::SeqCst);
     }
 
-    /// Sets the length of one lock in `brlock.tdb`, so that processes need not send all locks of a file when
-    /// one changes.
+    /// Publishes the length in bytes of one lock in a `brlock.tdb` record. Knowing the length, an `smbd`
+    /// process can send the sidecar only the locks that have changed, instead of all locks of the file.
     pub fn set_lock_len(&mut self, lock_len: u32) {
         self.mapping.layout().lock_len.store(lock_len, Ordering::SeqCst);
     }
 
-    /// Publishes the minimum length in bytes of a durable open's `open_global` record. A shorter record
-    /// cannot belong to a durable open, so `smbd` stores it without asking the sidecar, unless the sidecar
-    /// tracks its id. In a new page, the minimum is 0.
+    /// Publishes the minimum length in bytes of a durable handle's `open_global` record. A shorter record
+    /// cannot describe a durable handle, so `smbd` stores it without asking the sidecar, unless the sidecar
+    /// tracks the record's id. In a new page, the minimum is 0.
     pub fn set_open_global_durable_min_len(&mut self, len: u32) {
         self.mapping.layout().open_global_durable_min_len.store(len, Ordering::SeqCst);
     }
 
-    /// Sets whether processes must ask before they read the record of any open. This is needed while this
-    /// node may not know all opens of other nodes.
+    /// Sets whether `smbd` processes must ask the sidecar before every read of an `open_global` record. This
+    /// is needed as long as other nodes may have open handles that this node does not know of.
     pub fn set_ask_before_all_reads(&mut self, look_at_all: bool) {
         self.set_look_at(ALL_OPENS, look_at_all);
     }
@@ -458,8 +468,9 @@ impl PageWriter {
         self.set_look_at(ALL_FILES, asks);
     }
 
-    /// Sets whether processes must ask before they open any file. This is needed while a dead node's writes
-    /// may still arrive. That node's share modes may be lost, so it is not known which files it was writing.
+    /// Sets whether `smbd` processes must ask the sidecar before they open any file. This is needed while
+    /// writes from a dead node may still reach the storage. It has to cover all files, because the dead
+    /// node's share modes may be lost, so it is not known which files that node was writing.
     pub fn set_ask_before_opens(&mut self, asks: bool) {
         self.set_look_at(NEW_OPENS, asks);
     }
@@ -544,16 +555,17 @@ pub struct PageLease {
     pub deadline_ns: u64,
 }
 
-/// Writes the service lease: which instance may serve, and until when. Its methods are single atomic stores,
-/// so a thread that extends the lease never waits. There is only one writer, in the sidecar.
+/// Writes the service lease into the page. The lease says which `smbd` instance may serve clients, and until
+/// when. `extend` is a single atomic store, so a thread that extends the lease never waits. There is only one
+/// writer, in the sidecar.
 #[derive(Clone, Debug)]
 pub struct LeaseWriter {
     mapping: Arc<Mapping>,
 }
 
 impl LeaseWriter {
-    /// Opens the page at `path`, or creates one with these permissions if there is none with this layout. The
-    /// lease in an existing page is kept.
+    /// Opens the page at `path`, and keeps the service lease that is recorded in it. If the file is missing
+    /// or has a different layout, creates a new page with the permissions `mode`.
     ///
     /// # Errors
     ///
@@ -562,7 +574,8 @@ impl LeaseWriter {
         Ok(Self { mapping: Arc::new(Mapping::open_or_create(path, mode, 0)?) })
     }
 
-    /// Opens the page of an earlier run of the sidecar. Returns `None` if there is none with this layout.
+    /// Opens the page that an earlier run of the sidecar has left at `path`. Returns `None` if the file is
+    /// missing or has a different layout.
     ///
     /// # Errors
     ///
@@ -599,7 +612,8 @@ impl LeaseWriter {
         layout.instance_tag.store(tag, Ordering::SeqCst);
     }
 
-    /// Revokes the service lease. All bound processes exit when they next check the page.
+    /// Revokes the service lease. The processes of the `smbd` instance that held the lease exit when they
+    /// next check the page.
     pub fn unbind(&self) {
         self.mapping.layout().instance_tag.store(0, Ordering::SeqCst);
     }
@@ -610,7 +624,8 @@ impl LeaseWriter {
         self.mapping.layout().lease_deadline_ns.store(deadline_ns, Ordering::SeqCst);
     }
 
-    /// Increments the number of instances that the self-fence has ended.
+    /// Increments the page's `times_fenced` counter, which counts the `smbd` instances that have lost their
+    /// service lease and were therefore ended by the self-fence.
     pub fn count_fence(&self) {
         self.mapping.layout().times_fenced.fetch_add(1, Ordering::SeqCst);
     }
@@ -643,8 +658,8 @@ impl LeaseWriter {
     }
 }
 
-/// An `smbd` process's read-only view of the page. It never allocates memory or takes a lock, so it remains
-/// usable after a fork at any moment.
+/// An `smbd` process's read-only view of the page. Its methods never allocate memory or take a lock. A child
+/// process can therefore use it, no matter at which moment the parent forked.
 #[derive(Debug)]
 pub struct PageReader {
     mapping: Mapping,
@@ -669,15 +684,16 @@ impl PageReader {
         found && stat.st_dev == self.mapping.device && stat.st_ino == self.mapping.inode
     }
 
-    /// Until when this instance may serve, on the clock of [`now_ns`]. Returns `None` if it may not.
+    /// Returns the time, on the clock of [`now_ns`], until which the `smbd` instance `instance` may serve
+    /// clients. Returns `None` if that instance does not hold the service lease.
     pub fn serving_until(&self, instance: &[u8; 16]) -> Option<u64> {
         let layout = self.mapping.layout();
         let bound = || layout.instance_tag.load(Ordering::SeqCst) == instance_tag(instance);
         // Check the instance tag both before and after reading the deadline, because the sidecar may be
-        // passing the lease to another instance. The sidecar sets the tag after the deadline, so the first
-        // check ensures that we do not read an earlier instance's deadline. It clears the tag before it
-        // writes the next instance's deadline, so the second check ensures that we did not read a later
-        // instance's deadline.
+        // passing the lease to another instance. The sidecar writes our deadline before it sets our tag. So
+        // if the first check passes, the deadline that we read is not that of an earlier instance. The
+        // sidecar also clears our tag before it writes the next instance's deadline. So if the second check
+        // passes, the deadline is not that of a later instance either.
         let before = bound();
         let lease_deadline_ns = layout.lease_deadline_ns.load(Ordering::SeqCst);
         (before && bound()).then_some(lease_deadline_ns)
@@ -730,8 +746,9 @@ impl PageReader {
         u8::try_from(slot).ok().and_then(NodeSlot::new)
     }
 
-    /// Copies the fake record that marks an id as in use, and returns its length. Returns `None` if the
-    /// record is not set yet, or is being changed.
+    /// Copies the page's placeholder record into `copy`, and returns its length. The shim gives this record
+    /// to Samba to make a persistent id appear to be in use. Returns `None` if the sidecar has not set the
+    /// record yet, or is changing it.
     pub fn in_use_record(&self, copy: &mut [u8; IN_USE_RECORD_MAX]) -> Option<usize> {
         let layout = self.mapping.layout();
         let version = layout.in_use_version.load(Ordering::Acquire);
@@ -745,8 +762,8 @@ impl PageReader {
         (unchanged && (1..=IN_USE_RECORD_MAX).contains(&length)).then_some(length)
     }
 
-    /// Whether this persistent id may be tracked. The answer can be a false positive, but never a false
-    /// negative.
+    /// Whether the sidecar possibly tracks the open with this persistent id. The answer can be a false
+    /// positive, but never a false negative.
     pub fn may_track_id(&self, persistent_id: u32) -> bool {
         self.may_have(FilterKey::Open(persistent_id))
     }
@@ -782,13 +799,14 @@ impl PageReader {
         }
     }
 
-    /// Whether this file id may be tracked. The answer can be a false positive, but never a false negative.
+    /// Whether the sidecar possibly tracks the file with this id. The answer can be a false positive, but
+    /// never a false negative.
     pub fn may_track_file(&self, file_id: &[u8]) -> bool {
         self.may_have(FilterKey::File(file_id))
     }
 
-    /// Whether this file may have several tracked opens. The answer can be a false positive, but never a
-    /// false negative.
+    /// Whether the sidecar possibly tracks more than one open handle of this file. The answer can be a false
+    /// positive, but never a false negative.
     pub fn may_share_file(&self, file_id: &[u8]) -> bool {
         self.may_have(FilterKey::SharedFile(file_id))
     }
@@ -809,7 +827,8 @@ impl PageReader {
         self.mapping.layout().deleters_wanted.load(Ordering::SeqCst)
     }
 
-    /// Whether this lease may be tracked. The answer can be a false positive, but never a false negative.
+    /// Whether the sidecar possibly tracks this SMB lease. The answer can be a false positive, but never a
+    /// false negative.
     pub fn may_track_lease(&self, lease: &[u8]) -> bool {
         self.may_have(FilterKey::Lease(lease))
     }
@@ -848,8 +867,8 @@ impl Mapping {
     fn open_or_create(path: &Path, mode: u32, opens_max: usize) -> Result<Self, PageError> {
         match Self::open(&c_path(path)?, libc::O_RDWR) {
             Ok(mapping) => Ok(mapping),
-            // The page is missing or invalid, so create a new one. Any other error may be temporary, and must
-            // not cause a page in use to be replaced.
+            // The page is missing or invalid, so create a new one. Do not do this after any other error: such
+            // an error may be temporary, and `smbd` may still be using the existing page.
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidData) => {
                 Self::create(path, mode, HEADER_LEN + 8 * opens_max.clamp(FILTER_WORDS_MIN, FILTER_WORDS_MAX))
             }
@@ -913,7 +932,8 @@ impl Mapping {
             return Err(io::ErrorKind::InvalidData.into());
         }
         let protection = if writable { libc::PROT_READ | libc::PROT_WRITE } else { libc::PROT_READ };
-        // SAFETY: a new shared mapping at an address of the kernel's choice touches nothing that exists.
+        // SAFETY: the address argument is null, so the kernel chooses an unused range for the new mapping. No
+        // existing memory is affected.
         let address = unsafe { libc::mmap(ptr::null_mut(), len, protection, libc::MAP_SHARED, fd, 0) };
         if address == libc::MAP_FAILED {
             return Err(io::Error::last_os_error());

@@ -7,8 +7,8 @@ use std::path::{Component, Path};
 /// The NTSTATUS for a deletion whose path leads outside its share (`STATUS_OBJECT_PATH_INVALID`).
 pub const OUTSIDE_SHARE: u32 = 0xC000_0039;
 
-/// A relative path without `..`. When it is appended to a directory, only a symbolic link can lead outside
-/// that directory.
+/// A relative path without `..` components. Appending it to a directory gives a path inside that directory,
+/// unless a symbolic link on the way leads outside.
 #[derive(Debug)]
 pub struct RelativePath(CString);
 
@@ -45,15 +45,16 @@ pub struct ConfiguredPath<'a> {
 pub struct ShareRoot(CString);
 
 impl ShareRoot {
-    /// Validates `recorded`, a share root taken from Samba's records. Returns `None` unless this node's
-    /// configured path could expand to that directory for some client. Samba records a root with its symbolic
-    /// links resolved, so this function may have to resolve the configured path too, which can block.
+    /// Validates `recorded`, a share's root directory as it appears in Samba's records. Returns `None` unless
+    /// `configured`, the share's path on this node, could expand to that directory for some client. This
+    /// function can block. Samba stores a root with its symbolic links resolved, so the function may have to
+    /// resolve the links in `configured` too.
     #[must_use]
     pub fn new(recorded: &[u8], configured: ConfiguredPath<'_>) -> Option<Self> {
         let root = path(recorded);
-        // Match the template twice: with the user's name substituted, so that a symbolic link with that name
-        // is resolved, and with the variable left as a wildcard, in case Samba has mapped the user to another
-        // name.
+        // Try the template in two forms. In the first, the user's name is substituted, so that a symbolic
+        // link named after the user can be resolved. In the second, the variable for the user's name is left
+        // as a wildcard, in case Samba has mapped the user to another name.
         let fits = |user| {
             let template = ConfiguredPath { user, ..configured }.expanded();
             matches(root, path(&template)) || matches_behind_links(root, path(&template))
@@ -70,7 +71,8 @@ impl ShareRoot {
 }
 
 impl ConfiguredPath<'_> {
-    /// Whether the path has a link to something missing, such as storage that is not mounted. May block.
+    /// Whether the path, or a directory above it, is a symbolic link whose target is missing. For example,
+    /// the target may be on storage that is not mounted. This call may block.
     #[must_use]
     pub fn has_dangling_link(&self) -> bool {
         path(&self.expanded()).ancestors().any(|above| above.is_symlink() && !above.exists())
@@ -110,8 +112,9 @@ pub fn component_matches(name: &OsStr, pattern: &OsStr) -> bool {
     }
 }
 
-/// The leading components of a `path` in `smb.conf` that have no variables, such as `/srv` in `/srv/%U/mail`.
-/// It is empty if the path begins with a variable.
+/// Returns the part of `template`, a `path` from `smb.conf`, that comes before the first component with a
+/// variable. For example, it returns `/srv` for `/srv/%U/mail`. The result is empty if the path begins with a
+/// variable.
 #[must_use]
 pub fn fixed_part(template: &Path) -> &Path {
     let is_fixed = |above: &&Path| !above.as_os_str().as_bytes().contains(&b'%');

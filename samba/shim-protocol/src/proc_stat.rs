@@ -13,8 +13,8 @@ pub struct ProcStat {
     pub is_exiting: bool,
     /// Whether a signal or a debugger has stopped it.
     pub is_stopped: bool,
-    /// The parent's process id. That is the process that forked this one or, after its exit, the adopting
-    /// process.
+    /// The id of the parent: the process that forked this one, or the process that adopted this one after the
+    /// original parent exited.
     pub parent: u32,
     /// When the process was started, in kernel ticks since boot. This time distinguishes the process from a
     /// later one that reuses its process id.
@@ -47,7 +47,8 @@ impl ProcStat {
     fn parse(stat: &str) -> Option<Self> {
         /// The kernel's PF_EXITING.
         const EXITING: u64 = 0x4;
-        /// The number of fields between the parent and the flags: group, session, terminal, and its group.
+        /// The number of fields in `/proc/PID/stat` between the parent's id and the flags. They are the
+        /// process group, the session, the terminal, and the terminal's foreground process group.
         const BEFORE_FLAGS: usize = 4;
         /// The number of fields between the flags and the start time.
         const BEFORE_START: usize = 12;
@@ -68,8 +69,8 @@ impl ProcStat {
     }
 }
 
-/// Whether a file under `/proc/PID` cannot be read because the process has ended. That may happen after the
-/// file was opened.
+/// Whether `error`, from opening or reading a file under `/proc/PID`, means that the process has ended. The
+/// process can also end after the file was opened, in which case the read fails.
 pub fn is_gone(error: &io::Error) -> bool {
     error.kind() == ErrorKind::NotFound || error.raw_os_error() == Some(libc::ESRCH)
 }

@@ -16,13 +16,13 @@ const WRITE_OF_OTHERS: u32 = 0o022;
 /// The sticky bit: in such a directory, users can remove only their own files.
 const STICKY: u32 = 0o1000;
 
-/// Creates the run directory and [`PRIVATE_DIR`] in it, unless they exist. Returns whether other users had
-/// access to the private directory until now.
+/// Creates the run directory and its subdirectory [`PRIVATE_DIR`], unless they exist. If the subdirectory
+/// already exists and is accessible to other users, removes their access and returns true.
 ///
 /// # Errors
 ///
-/// `PermissionDenied`, with advice, if another user can replace the private directory or owns it. Otherwise
-/// the error of the system call that failed.
+/// Fails with `PermissionDenied` if another user owns the private directory or could replace it. The message
+/// of that error says what to do. Any other failure returns the error of the system call that failed.
 pub fn make_private_dir(run_dir: &Path) -> io::Result<bool> {
     let denied = |what: String| Err(io::Error::new(ErrorKind::PermissionDenied, what));
     // SAFETY: the function takes no arguments.

@@ -1,12 +1,13 @@
 //! Databases and error codes, with the names of libtdb and Samba.
 
-/// One of Samba's volatile databases that contain opens.
+/// One of the volatile databases in which Samba keeps the state of open files.
 ///
 /// The numbers are part of the protocol, and are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Database {
-    /// `smbXsrv_open_global.tdb`: an open by its global id (four bytes, big endian).
+    /// `smbXsrv_open_global.tdb`, which has one record for each SMB open. The key is the open's global id
+    /// (four bytes, big endian).
     OpenGlobal = 0,
     /// `locking.tdb`: the share modes of a file, by file id (24 bytes).
     Locking = 1,
@@ -124,9 +125,11 @@ impl DatabaseFile {
 
 /// libtdb's `enum TDB_ERROR`: the result of `tdb_error()` after a failed call.
 ///
-/// `smbd` maps the error to an NTSTATUS for its client, so a refusal picks the error that yields the intended
-/// status. Each variant names the status that Samba 4.17 sends if it fails to store a tree connect or a
-/// durable open. There is no `TDB_SUCCESS`: with it, a failed store would count as `STATUS_OK`.
+/// `smbd` maps this error to the NTSTATUS that it sends to its client. So when Holdfast refuses an operation,
+/// it picks the error that yields the intended status. The comment on each variant names the status that
+/// Samba 4.17 sends if that error keeps it from storing the record of a tree connect or of a durable open.
+/// There is no variant for `TDB_SUCCESS`, because Samba would map it to `STATUS_OK` even though the record
+/// was not stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum TdbError {
@@ -144,8 +147,8 @@ pub enum TdbError {
     NoLock = 6,
     /// A wait for a lock has timed out.
     LockTimeout = 7,
-    /// `STATUS_NOT_FOUND`. If the record of an open could not be stored, the shim turns it into
-    /// `STATUS_OBJECT_NAME_NOT_FOUND`.
+    /// `STATUS_NOT_FOUND`. If this error kept `smbd` from storing an open's record, the shim changes the
+    /// status to `STATUS_OBJECT_NAME_NOT_FOUND`.
     NoExist = 8,
     /// `STATUS_INVALID_PARAMETER`.
     Einval = 9,

@@ -31,19 +31,21 @@ pub struct Release {
 
 /// The layout of Samba's records, and the rules by which `smbd` treats them.
 ///
-/// A layout is never guessed. A record in the wrong layout loses at least a handle, and may make smbd fail.
+/// Holdfast never guesses the layout. If it wrote a record in the wrong layout, at least one handle would be
+/// lost, and smbd might fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Layout {
-    /// The number that identifies the layout in stored images, such as 422 for Samba 4.22. A number is never
-    /// reused.
+    /// The number that identifies this layout, such as 422 for Samba 4.22. It is stored in each image (the
+    /// data from which another node rebuilds Samba's records for an open). A number is never reused.
     pub number: u16,
-    /// The length in bytes of the record of an open that is not durable, if its SID has 5 sub-authorities.
+    /// The length in bytes of the record for a non-durable open. This assumes that the SID in the record has
+    /// 5 sub-authorities.
     pub open_len: u16,
     /// The length of an open's entry among the share modes, in bytes.
     pub share_mode_entry_len: u16,
     /// Whether the record of an open begins with the unused pointer `db_rec`.
     pub open_has_db_rec: bool,
-    /// Whether the record of an open has its session, its tree connect and its CreateAction.
+    /// Whether an open's record has fields for the open's session, tree connect and CreateAction.
     pub open_has_create_action: bool,
     /// Whether a share-mode entry has `private_options`.
     pub entry_has_private_options: bool,
@@ -55,8 +57,9 @@ pub struct Layout {
     /// Whether Samba stores version 1 of its structures. That version adds persistent handles, refers to
     /// inner structures by pointer, and no longer duplicates timestamps.
     pub has_version_1: bool,
-    /// Whether the flags of a share-mode record say if any open of the file has write or handle caching.
-    /// Older versions have such a flag only for read caching.
+    /// Whether a share-mode record has summary flags for write caching and handle caching. Such a flag is set
+    /// if any open of the file has that kind of caching. Older versions have a summary flag only for read
+    /// caching.
     pub summarises_all_caching: bool,
     /// Whether `smbd` keeps a disconnected open that has byte-range locks but no write caching. Newer
     /// versions close such an open, as Windows does (smbtorture's durable-open.lock-noW-lease).
@@ -186,8 +189,9 @@ impl Release {
     /// Describes how an installed Samba differs from this version, with one phrase for each symbol or
     /// structure.
     ///
-    /// `fields` has a line `STRUCTURE: FIELD FIELD …` for each structure. A field is its name, followed by
-    /// `/` and its length if Samba shows one. The shim gets them from Samba's `ndr_print_*` functions.
+    /// `fields` describes the installed Samba, with one line of the form `STRUCTURE: FIELD FIELD …` for each
+    /// structure. Each `FIELD` is the name of a field, followed by `/` and the field's length if Samba prints
+    /// a length. The shim collects this information from Samba's `ndr_print_*` functions.
     #[must_use]
     pub fn differences(&self, fields: &str) -> Vec<String> {
         let expected = structures(self.fields);

@@ -135,7 +135,8 @@ fn call(databases: &mut HashMap<String, *mut c_void>, words: &[&str]) -> Option<
             if fetched.dptr.is_null() {
                 return Some("-".to_owned());
             }
-            // SAFETY: libtdb returned a buffer of this length from malloc, which is ours and freed once.
+            // SAFETY: `fetched.dptr` points to `fetched.dsize` bytes that libtdb has allocated with malloc.
+            // We own that buffer, and free it only once.
             unsafe {
                 let value = to_hex(std::slice::from_raw_parts(fetched.dptr, fetched.dsize));
                 libc::free(fetched.dptr.cast());
@@ -187,7 +188,7 @@ fn ok_if(succeeded: bool) -> String {
 }
 
 fn block(time: Duration) -> Option<String> {
-    // SAFETY: all-zero bytes are a valid set of signals, and it outlives the calls.
+    // SAFETY: all-zero bytes are a valid `sigset_t`, and `all` outlives the calls that use it.
     unsafe {
         let mut all: libc::sigset_t = std::mem::zeroed();
         libc::sigfillset(&mut all);
@@ -238,7 +239,7 @@ fn symbol<F: Copy>(name: &CStr) -> Option<F> {
     assert_eq!(size_of::<F>(), size_of::<*mut c_void>(), "F is a function pointer");
     // SAFETY: the string argument is NUL-terminated.
     let address = unsafe { libc::dlsym(libc::RTLD_DEFAULT, name.as_ptr()) };
-    // SAFETY: the types above are libtdb's signatures of the functions of these names.
+    // SAFETY: each caller chooses `F` to match the C signature of the function `name`.
     (!address.is_null()).then(|| unsafe { std::mem::transmute_copy(&address) })
 }
 

@@ -3,19 +3,20 @@
 //!
 //! # Connecting
 //!
-//! Only the [`self_fence`] thread connects. The socket's directory is accessible only to the user that
-//! started `smbd`. The self-fence thread always runs as that user, while the thread that sends requests
-//! mostly runs as its client's user. So the sidecar sees the same user on every connection, and other users
-//! cannot connect.
+//! Only the [`self_fence`] thread connects to the sidecar, because only the user that started `smbd` can
+//! access the socket's directory. The self-fence thread always runs as that user, whereas the thread that
+//! sends requests mostly runs as the SMB client's user. As a result, the sidecar sees the same user on every
+//! connection, and other users cannot connect.
 //!
 //! # Timeouts
 //!
-//! A process is *bound* once it has a service lease. A bound process waits without a timeout, because the
-//! self-fence kills it when the lease expires. An unbound process resets its client's connection as soon as
-//! no lease is expected ([`self_fence::is_without_service`]), and its requests time out after
-//! [`UNBOUND_WAIT_MAX_NS`]. After one timeout, further stores fail at once until the sidecar is back, because
-//! `smbd` makes several calls before it exits. Stores also fail at once for [`REFUSAL_BACKOFF_NS`] after a
-//! refused hello.
+//! A process is *bound* once it has a service lease. A bound process waits for the sidecar without a timeout,
+//! because the self-fence kills the process when the lease expires. The requests of an unbound process time
+//! out after [`UNBOUND_WAIT_MAX_NS`]. An unbound process also resets its SMB client's connection as soon as
+//! it can no longer expect to get a lease ([`self_fence::is_without_service`]). After one timeout, further
+//! attempts to store a record fail at once until the sidecar is back. Otherwise `smbd` would wait again for
+//! each of the several calls that it makes before it exits. Such attempts also fail at once for
+//! [`REFUSAL_BACKOFF_NS`] after the sidecar has refused the process's hello.
 //!
 //! # Robustness
 //!
@@ -63,8 +64,8 @@ const SLEEP_MAX_MS: c_int = 1000;
 /// The length of the longest reply to a hello: a refusal with its error.
 const HELLO_RESPONSE_LEN_MAX: usize = HEADER_LEN + 1;
 
-/// The lowest descriptor number for the connection to the sidecar. It is below every usual limit of open
-/// files.
+/// The lowest descriptor number for the connection to the sidecar. The number is below every usual limit on a
+/// process's open files.
 ///
 /// When a process dies, the kernel closes its descriptors from the highest number to the lowest, and the
 /// client's socket has a low number. So the sidecar notices the death before the client does, even if the
@@ -156,8 +157,9 @@ fn reply_to(request: &Request, expected: Vec<Record>) -> Option<Reply> {
 /// restarted sidecar. Only the [`self_fence`] thread calls this function, which neither blocks nor allocates
 /// memory.
 ///
-/// Also resets the client's connection if no service lease is expected, even while the main thread is
-/// blocked. In the main process, it reports the children that were killed by their self-fence timer.
+/// This function also resets the SMB client's connection if this process cannot expect to get a service
+/// lease. That works even while the main thread is blocked. In the main `smbd` process, the function also
+/// tells the sidecar which child processes were killed by their self-fence timers.
 pub(crate) fn keep_connected() {
     let Some(process) = instance::current() else { return };
     if self_fence::is_without_service() {
@@ -207,7 +209,8 @@ pub(crate) fn begin() {
         unbound_hooks: process.unbound_hooks.clone(),
         differences: version::running().differences.clone().into(),
     };
-    // If the allocation fails, the hello stays empty, and the sidecar will not accept this process.
+    // If there is not enough memory to encode the hello, `connection.hello` stays empty, and the sidecar will
+    // not accept this process.
     let _ = hello.encode(HELLO_ID, &mut connection.hello);
 }
 
@@ -270,7 +273,8 @@ enum Failure {
 }
 
 impl Connection {
-    /// Gives a request its id, and returns the id and the frame; `None` if there is not enough memory.
+    /// Assigns the next request id to `request`, and encodes the request. Returns the id and the encoded
+    /// frame, or `None` if there is not enough memory.
     fn encode(&mut self, request: &Request, expected: Vec<Record>) -> Option<(u32, Vec<u8>)> {
         self.request_id = self.request_id.checked_add(1).unwrap_or(HELLO_ID + 1);
         Some((self.request_id, frame_of(request, expected, self.request_id)?))
@@ -282,8 +286,8 @@ impl Connection {
             return Ok(Reply::Refuse { tdb_error });
         }
         let conversed = self.exchange(request_id, frame, wait);
-        // Also disconnect after a timeout during the hello, because part of its reply may be left in the
-        // socket.
+        // Disconnect if the connection is lost. Also disconnect if we timed out while waiting for the reply
+        // to the hello, because part of that reply may be left in the socket.
         if conversed.as_ref().is_err_and(|failure| matches!(failure, Failure::Lost) || !self.welcomed) {
             self.disconnect();
         }
@@ -368,8 +372,8 @@ impl Connection {
     /// Connects and sends the hello, without waiting.
     fn connect(&mut self, process: &Process) -> Result<(), Failure> {
         process.regain_user();
-        // The sidecar creates the shared page before it listens, so there is no point in connecting without a
-        // page.
+        // Do not try to connect if the shared page is not available. The sidecar creates the page before it
+        // listens on its socket, so the attempt would be pointless.
         if !self_fence::follow_page(&process.page_path) {
             return Err(Failure::Lost);
         }
@@ -419,8 +423,9 @@ impl Connection {
         file_of(self.fd) == Some(self.file)
     }
 
-    /// Reads the reply to the hello if it has arrived. Returns whether the sidecar has closed the connection
-    /// or refused the hello. Does not allocate memory.
+    /// Returns whether the connection is broken. It is broken if there is no socket, if `smbd` has closed or
+    /// reused the socket's descriptor, or if the sidecar has closed the connection or refused the hello. To
+    /// detect a refusal, this reads the reply to the hello if that has arrived. Does not allocate memory.
     fn is_broken(&mut self) -> bool {
         if self.fd < 0 || !self.is_own() {
             return true;
@@ -552,7 +557,7 @@ fn would_block_or_interrupted() -> bool {
     matches!(errno(), libc::EAGAIN | libc::EINTR)
 }
 
-/// The timeout of one request, over all attempts.
+/// Tracks the timeout of one request. All attempts to send the request share this timeout.
 struct Wait {
     began_ns: u64,
 }

@@ -1,10 +1,13 @@
-//! `libholdfast_tdb.so`: the library that `smbd` preloads. With it, no durable open is acknowledged before
-//! the cluster has committed it, and no change through such an open is lost without an error.
+//! `libholdfast_tdb.so`: the library that `smbd` preloads. It gives two guarantees. First, `smbd`
+//! acknowledges a durable open only after the cluster has committed it. Second, if a change made through such
+//! an open is lost, the client gets an error.
 //!
-//! The library hooks into Samba in two ways. First, it interposes libtdb, and so sees the *records* of opens.
-//! For the five databases of [`shim_protocol::Database`], it checks in the shared page whether a store or
-//! delete concerns the cluster. If so, it asks the sidecar, and makes the real call only after `Proceed`.
-//! Second, it is a *VFS module* on top of each share's modules, and so sees the files.
+//! The library hooks into Samba in two ways. First, it interposes libtdb, and so sees the database *records*
+//! that describe opens. When Samba stores or deletes a record in one of the five databases of
+//! [`shim_protocol::Database`], the library checks whether the change concerns the cluster, using a memory
+//! page that it shares with the sidecar. If so, the library asks the sidecar, and calls the real libtdb
+//! function only after the reply `Proceed`. Second, the library is a *VFS module* on top of each share's
+//! modules, and so sees the operations on files.
 //!
 //! ```text
 //!   smbd ── tdb_store ──► records ── concerns the cluster? ── no ─────────────────► libtdb
@@ -27,27 +30,33 @@
 //!
 //! # Limits
 //!
-//! The library does not decode records. It knows only their keys, the length of CTDB's header, and where a
-//! byte-range lock has the id of its open. It keeps no records and links only libc. It starts a self-fence
-//! thread in each process that serves, and a thread for each sync outside Samba's pool; neither uses a
-//! database. It does not interpose `tdb_append`, `tdb_wipe_all` and transactions, because Samba does not use
-//! them on these databases.
+//! The library does not decode Samba's records. It knows only three things about them: their keys, the length
+//! of CTDB's header, and the position of the open's id within a byte-range lock. The library keeps no
+//! records, and links only libc. It starts a self-fence thread in each process that serves clients. It also
+//! starts a thread for each sync that does not run in Samba's thread pool. None of these threads uses a
+//! database. The library does not interpose `tdb_append`, `tdb_wipe_all` or transactions, because Samba does
+//! not use them on the databases that the library watches.
 //!
 //! # What must stay true
 //!
 //! - Without [`shim_protocol::RUN_DIR_ENV`], `smbd` works as if the library were not loaded. If the variable
 //!   is set but the library cannot work, the process refuses all tree connects, and writes the reason to
 //!   syslog once.
-//! - In a Samba whose structures are unknown, the library accesses none of them (`module::without_module`).
-//! - A Samba that lacks a declared symbol is unknown (`abi::symbols`).
-//! - Only functions that Samba calls from another library are interposed. The linker may bind calls within
-//!   one library (`-Bsymbolic-functions`).
-//! - No request is refused after Samba has changed something for it (`records::refuse`,
-//!   `module::create_file`).
-//! - `errno` after a call is that of libtdb.
-//! - A bound process that can serve a client never outlives the service lease: a kernel timer kills it.
-//! - A forked child never uses its parent's connection or timer. A child that only runs a program gets
-//!   nothing from this library (`self_fence::child`).
+//! - If the library does not know the structures of the running Samba, it accesses none of them
+//!   (`module::without_module`).
+//! - The running Samba counts as an unknown version if it lacks any symbol that this library declares
+//!   (`abi::symbols`).
+//! - The library interposes a function only if Samba calls it from outside the shared object that defines it.
+//!   The linker may bind a call within one shared object directly (`-Bsymbolic-functions`), and that call
+//!   would bypass this library.
+//! - The library refuses a client's request only before Samba has changed anything for that request
+//!   (`records::refuse`, `module::create_file`).
+//! - After an interposed libtdb call, `errno` has the value that libtdb left in it.
+//! - Once a process has a service lease (it is *bound*) and can serve a client, it never outlives that lease.
+//!   A kernel timer kills the process.
+//! - A forked child never uses its parent's connection to the sidecar, or its parent's timer. If a child only
+//!   runs another program, this library gives it no timer, thread or connection of its own
+//!   (`self_fence::child`).
 //! - A process waits for the sidecar while it holds the chain lock of a record. So the sidecar must serve
 //!   each process independently of all others, and must not need a chain lock to reply. The exceptions are in
 //!   [`shim_protocol::frame`].

@@ -1,7 +1,8 @@
 //! The VFS module, through which this library sees the files.
 //!
-//! The module is stacked on top of each share's modules, and needs no line in `smb.conf`. So it sees what a
-//! client asks for, and its own file operations go through the modules of the share.
+//! This module is stacked on top of each share's VFS modules, and needs no line in `smb.conf`. Because it is
+//! on top, it sees each operation as the client requested it, and its own file operations pass through the
+//! share's other modules.
 //!
 //! | module | contents |
 //! |---|---|
@@ -139,7 +140,8 @@ unsafe extern "C" fn lp_vfs_objects(share: c_int) -> *const *const c_char {
         Problem::NoModule.log_once();
     }
     let is_left_out = |name: &CStr| impersonation::is_for_rehearsal() && rehearsal::leaves_out(name);
-    // SAFETY: Samba uses the names no longer than it would use the result of the real `lp_vfs_objects`.
+    // SAFETY: the names stay valid for as long as the result of the real `lp_vfs_objects` would, and Samba
+    // does not use them beyond that.
     let configured = unsafe { smbd::modules_of(share) }.filter(|name| !is_left_out(name)).map(CStr::as_ptr);
     MODULES.with(|modules| {
         modules.replace([NAME.as_ptr()].into_iter().chain(configured).chain([ptr::null()]).collect());

@@ -26,13 +26,15 @@ use crate::{connection, module, self_fence};
 /// The number of hash chains of a new database if Samba specifies none. Samba uses the same number for
 /// `locking.tdb`.
 ///
-/// A process waits for the sidecar while it holds the lock of a record's chain. Samba 4.17 uses libtdb's
-/// default of 131 chains for three of the five databases. With so few chains, other clients would often wait
-/// for that lock.
+/// The number of chains matters because a process keeps a record's chain locked while it waits for the
+/// sidecar. For three of the five databases that the shim watches, Samba 4.17 uses libtdb's default of 131
+/// chains. With so few chains, the processes of other clients would often need the locked chain, and would
+/// have to wait too.
 const HASH_SIZE: c_int = 10007;
 
-/// The maximum length of a record whose report to the sidecar may be postponed. The limit is needed because
-/// an open's postponed records are sent together, and must fit into one protocol frame.
+/// The maximum length of a record that may be stored at once and reported to the sidecar later. The limit is
+/// needed because all such postponed records of one open are sent together, and must fit into one protocol
+/// frame.
 const POSTPONED_LEN_MAX: usize = shim_protocol::frame::MAX_FRAME / 8;
 
 /// Opens a database, and remembers its context if it is one of the five databases that the shim watches. The
@@ -226,8 +228,9 @@ unsafe extern "C" fn tdb_error(tdb: *mut Context) -> c_int {
     }
 }
 
-/// Passes a record to `parser`. If Samba looks up a persistent id that has no record but that this node must
-/// not allocate, the parser gets a fake record, so that the id appears to be in use.
+/// Passes a record to `parser`. Samba also calls this to check whether a persistent id is free. If the id has
+/// no record, but this node must not allocate it, `parser` gets a fake record. Samba then considers the id to
+/// be in use.
 ///
 /// # Safety
 ///
@@ -256,10 +259,11 @@ unsafe extern "C" fn tdb_parse_record(
         // SAFETY: the caller's arguments are passed through.
         return unsafe { libtdb::tdb_parse_record(tdb, key, parser, private_data) };
     }
-    // Record whether the parser is called, because the result does not distinguish a missing record from a
-    // failed parser.
+    // Wrap `parser` to find out whether libtdb calls it. The result of `tdb_parse_record` alone does not tell
+    // whether the record is missing or the parser has failed.
     let mut watched = WatchedParser { parser, private_data, called: false };
-    // SAFETY: `watched` outlives the call, and `call_watched` expects it.
+    // SAFETY: `call_watched` expects a pointer to a `WatchedParser` as its last argument, and `watched`
+    // outlives the call.
     let result = unsafe { libtdb::tdb_parse_record(tdb, key, call_watched, (&raw mut watched).cast()) };
     let mut copy = [0; IN_USE_RECORD_MAX];
     if !watched.called
@@ -274,8 +278,8 @@ unsafe extern "C" fn tdb_parse_record(
     result
 }
 
-/// Fetches a record. If Samba looks up a persistent id that has no record but that this node must not
-/// allocate, this returns a fake record, so that the id appears to be in use.
+/// Fetches a record. Samba also calls this to check whether a persistent id is free. If the id has no record,
+/// but this node must not allocate it, this returns a fake record. Samba then considers the id to be in use.
 ///
 /// # Safety
 ///
@@ -310,8 +314,9 @@ unsafe extern "C" fn tdb_fetch(tdb: *mut Context, key: Data) -> Data {
     }
 }
 
-/// Returns the fake record for an id that this node must not allocate. During a reclaim it returns `None`,
-/// because newer versions of Samba would check the owner of the fake record and answer ACCESS_DENIED.
+/// Returns a fake record if `key` is a persistent id that this node must not allocate. Always returns `None`
+/// during a reclaim, because newer versions of Samba would check the owner of the fake record and answer
+/// ACCESS_DENIED.
 fn in_use_record<'a>(key: &[u8], copy: &'a mut [u8; IN_USE_RECORD_MAX]) -> Option<&'a [u8]> {
     concern::in_use_record(self_fence::page().filter(|_| !module::is_reclaim()), key, copy)
 }
@@ -332,9 +337,10 @@ unsafe extern "C" fn call_watched(key: Data, data: Data, watched: *mut c_void) -
     unsafe { (watched.parser)(key, data, watched.private_data) }
 }
 
-/// Asks the sidecar to approve a store that concerns the cluster. Returns `None` if the caller should go on
-/// to call libtdb, or else the result to return to Samba. In a clustered database, CTDB's header is stripped
-/// from the value, and storing only the header counts as a delete.
+/// Asks the sidecar to approve the store of a record, if the change concerns the cluster. Returns `None` if
+/// the caller should go on to call libtdb. Otherwise returns the result that the caller must return to Samba.
+/// In a clustered database, the value begins with CTDB's header, which is stripped for the request. A value
+/// that consists only of that header counts as a delete.
 ///
 /// # Safety
 ///
@@ -391,8 +397,9 @@ fn instead_of_storing(
     let open =
         open_of(database, key).map(|open| (open, own_opens(|own| own.store(open, module::is_claiming()))));
     let module::NewOpen { tree_id, deletes_file, file_state, file } = module::new_open();
-    // A new open is sent to the sidecar together with the most recently noted share-mode record. With
-    // directory leases that would be the parent directory's record, so note the open's own file here.
+    // When the shim reports a new open to the sidecar, it also sends the share-mode record whose key was last
+    // passed to `recent::note`. With directory leases, that would be the record of the parent directory. So
+    // pass the key of the opened file now.
     if let (Some((_, Intent::New)), Some(file)) = (open, file) {
         recent::note(Database::Locking, &file.key());
     }
@@ -438,9 +445,9 @@ fn instead_of_deleting(database: Database, key: &[u8]) -> Option<c_int> {
     instead_of(database, key, TdbWrite::Delete, |key| Some(Request::Delete { database, key }))
 }
 
-/// Asks the sidecar for permission to read a record that concerns the cluster, and returns true if the read
-/// is refused. The request is skipped while this process holds a chain lock, because the reply may depend on
-/// another process that is waiting for that lock.
+/// If reading this record concerns the cluster, asks the sidecar for permission first. Returns true if the
+/// read is refused. The sidecar is not asked while this process holds a chain lock. That could deadlock,
+/// because the sidecar's reply may depend on another process that is waiting for the same lock.
 ///
 /// # Safety
 ///
@@ -460,8 +467,9 @@ unsafe fn refuses_read(tdb: *mut Context, key: Data) -> bool {
     }
     keeping_errno(|| {
         let database = file.database;
-        // During a reclaim, read the share modes without asking. The reclaim has already waited for the
-        // sidecar to restore its own open, and the sidecar restores all orphaned opens of a file together.
+        // During a reclaim, read the file's share modes without asking the sidecar. This process has already
+        // waited for the sidecar to restore the open that is being reclaimed. The sidecar restores all
+        // orphaned opens of a file together, so the share modes contain the others too.
         if database == Database::Locking && module::is_reclaim() {
             return false;
         }
@@ -481,9 +489,10 @@ unsafe fn refuses_read(tdb: *mut Context, key: Data) -> bool {
     })
 }
 
-/// Delays the opening of a file while a write from a killed process may still reach that file. Looking at the
-/// local share-mode record is enough even for opens on other nodes: after fetching the record from another
-/// node, Samba locks it again, which repeats this check.
+/// Delays the opening of a file for as long as a write from a killed process may still reach that file. This
+/// function reads only the local copy of the file's share-mode record. That is enough even if the file is
+/// open on other nodes: Samba then fetches the record from another node and locks it a second time, which
+/// calls this function again.
 fn wait_for_late_writes(key: &[u8]) -> Option<Reply> {
     let page = self_fence::page().filter(|page| page.storage().has_late_writes)?;
     let stored = databases::stored(Database::Locking, key).ok()?.unwrap_or_default();
@@ -530,8 +539,9 @@ fn instead_of(
             false => reply,
         };
         let error = match (reply, database, change) {
-            // The cluster will not protect this open. If the open is new, report success without storing the
-            // durable record, which leaves the non-durable record from earlier in the CREATE in place.
+            // The cluster will not protect this open. If the open is new, make it non-durable, skip the
+            // store, and report success to Samba. The database then keeps the non-durable record that Samba
+            // stored earlier in this CREATE.
             (Some(Reply::NotDurable), _, _) => {
                 return concern::global_id(key).is_some_and(module::withhold_durability).then_some(DONE);
             }
@@ -557,8 +567,8 @@ fn instead_of(
     })
 }
 
-/// Commits a new open while its file is synced. If the sync fails, the open is removed from the cluster
-/// again, and is granted without durability.
+/// Asks the cluster to commit a new durable open, and syncs the open's file at the same time. If the sync
+/// fails, this removes the open from the cluster again, and the client gets a non-durable handle.
 fn protect_new_open(open: u32, key: &[u8], request: Request) -> Option<Reply> {
     let grant = || deferred::grant(open, request, records_of_new_open(), module::deferrable());
     let (reply, synced) = module::sync_new_open_during(grant);
@@ -571,9 +581,10 @@ fn protect_new_open(open: u32, key: &[u8], request: Request) -> Option<Reply> {
 
 /// Makes the current libtdb call fail, or ends the process if it is too late for that.
 ///
-/// An error tells the client that its request had no effect, so it is allowed only if Samba has changed
-/// nothing yet. Otherwise the process ends without a response, and the client reconnects. Samba would panic
-/// anyway if it could not store share modes or locks.
+/// If the call fails, the client gets an error, which tells it that its request had no effect. So the call
+/// may fail only if Samba has not yet changed anything for that request. Otherwise this function ends the
+/// process, so that the client gets no response and reconnects. Samba would panic anyway if it could not
+/// store share modes or locks.
 fn refuse(database: Database, error: TdbError) {
     let is_in_time = match database {
         Database::TconGlobal => true,
@@ -595,11 +606,11 @@ fn records_of_new_open() -> Vec<Record> {
     connection::records_of(keys).unwrap_or_default()
 }
 
-/// Whether this change is part of a CLOSE, and so needs no request of its own.
+/// Whether this change of a record is part of a CLOSE, and so need not be reported to the sidecar separately.
 ///
-/// To close an open, Samba changes the share modes up to three times, the lease, and the byte-range locks,
-/// and then deletes the record of the open. The sidecar has to know only of the last step, unless the file
-/// has other opens.
+/// To close an open, Samba changes the file's share modes (up to three times), the lease and the byte-range
+/// locks. Finally it deletes the open's own record. If this is the file's only open, the sidecar needs to
+/// hear only of that final deletion.
 fn is_part_of_close(database: Database, key: &[u8]) -> bool {
     // In a CTDB cluster, every record change of a CLOSE must be reported, because other nodes use the same
     // records.
@@ -615,13 +626,16 @@ fn is_part_of_close(database: Database, key: &[u8]) -> bool {
     }
 }
 
-/// Reduces a request to the part that the sidecar needs, or to `None` if the change does not concern any
-/// open. It is enough to compare the new value with the stored value, which the cluster already knows: the
-/// cluster approves every store, except during the CLOSE of a file's only open.
+/// Reduces `request` to the part that the sidecar needs. Returns `Ok(None)` if the change does not affect any
+/// open. To find out what has changed, this compares the new value with the value in the local database. That
+/// is enough because the cluster approves a store before it happens, and so knows the stored value. There are
+/// two exceptions: stores during the CLOSE of a file's only open, and stores that `is_postponed` lets
+/// through, which the cluster learns of later from a deferred report.
 ///
-/// The old and the new share modes often differ only in the processes that wait for the record or hold its
-/// lock. For byte-range locks, only the added and removed locks are sent. Under CTDB the whole value is sent,
-/// because the stored value may lack locks that the cluster knows.
+/// Old and new share modes often differ only in which processes wait for the record or hold its lock, and
+/// such a change is not sent. For byte-range locks, only the added and the removed locks are sent. Under
+/// CTDB, however, the whole lock record is sent, because the locally stored value may lack locks that the
+/// cluster knows of.
 fn relevant_change(request: Request) -> Result<Option<Request>, TdbError> {
     let (database, key, new) = match &request {
         Request::Store { database, key, value } => (*database, key, value.as_slice()),

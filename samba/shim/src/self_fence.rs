@@ -1,8 +1,9 @@
 //! The self-fence, which ensures that no process of `smbd` outlives the service lease of its node.
 //!
-//! The sidecar records in the shared page which instance of `smbd` may serve, and when its lease ends. Each
-//! process has a kernel timer that sends SIGKILL at that moment. A thread of this library moves the timer
-//! when the lease is extended.
+//! The sidecar writes two things into a page of memory that it shares with `smbd`: which instance of `smbd`
+//! may serve clients, and when that instance's service lease ends. Each process has a kernel timer that kills
+//! it with SIGKILL when the lease ends. In each process, a thread of this library (the self-fence thread)
+//! postpones the timer whenever the lease is extended.
 //!
 //! | event | what ends the process, and when |
 //! |---|---|
@@ -12,26 +13,28 @@
 //! | the machine is suspended | the timer, on resume: the timer's clock includes the suspension |
 //! | the page names another instance, or none | the self-fence thread, at its next check |
 //!
-//! The threads of `smbd` are not involved. So their system calls may take any time, for example on a frozen
-//! file system or while a storage path fails over.
+//! The self-fence does not depend on `smbd`'s own threads. So their system calls may take arbitrarily long,
+//! for example on a frozen file system or while a storage path fails over.
 //!
-//! A process is *bound* once the page has named its instance. Until then nothing is enforced, and no durable
-//! open can exist, because every tree connect waits for the sidecar. From then on, the timer is always set.
-//! If a bound process loses its page, it keeps the last deadline.
+//! A process is *bound* once the shared page has granted the service lease to the process's instance of
+//! `smbd`. Before that, the self-fence enforces nothing. No durable open can exist at that stage, because
+//! every tree connect waits for the sidecar. Once a process is bound, its timer is always set. If a bound
+//! process loses its shared page, the timer keeps its last deadline.
 //!
 //! In observe mode, the timer is not set (see [`mode`]). In the main process, which serves no client, the
-//! timer fires a minute later (see [`listener`]).
+//! timer fires one minute after the lease has ended (see [`listener`]).
 //!
 //! # The thread
 //!
-//! The thread also maintains the connection to the sidecar, through a callback. All signals are blocked in
-//! this thread, so `smbd`'s handlers run in the same threads as without it. The one exception is the signal
-//! with which the C library's `setuid` changes all threads of a process; it cannot be blocked. Samba does not
-//! use `setuid`: it changes the user of one thread with system calls, so this thread keeps the user that
-//! started `smbd`.
+//! The self-fence thread also maintains the connection to the sidecar, through a callback. It blocks all
+//! signals, so `smbd`'s signal handlers run in the same threads as they would without this library. Only one
+//! signal cannot be blocked: the one that the C library's `setuid` uses to change the user of all threads in
+//! a process. But Samba does not call `setuid`. It uses raw system calls, which change the user of the
+//! calling thread only. So the self-fence thread keeps running as the user that started `smbd`.
 //!
-//! After its start, the thread never allocates memory or takes a lock that would stay locked after a fork.
-//! A forked process starts its own thread before it can reach a user's file ([`child`]).
+//! Once it has started, the self-fence thread never allocates memory. Nor does it take any lock that would
+//! remain locked in a forked child. A forked child starts its own self-fence thread before it can access a
+//! user's file ([`child`]).
 //!
 //! # Limits
 //!
@@ -42,8 +45,9 @@
 //!
 //! In these cases, only the storage or the host can fence the node; `docs/operating/install.md` says how.
 //!
-//! SIGKILL does not reach a process with id 1 in its PID namespace. There, the self-fence thread calls
-//! `_exit` at its next check. Such a process is the parent `smbd`, which does not serve clients.
+//! The timer's SIGKILL has no effect on a process that has id 1 in its PID namespace. In such a process, the
+//! self-fence thread calls `_exit` at its next check instead. Only the parent `smbd` can have that id, and it
+//! does not serve clients.
 
 #![expect(unsafe_code, reason = "timers, signals and threads are C interfaces")]
 
@@ -70,27 +74,30 @@ use self::event::{Event, NS_PER_SEC, timespec};
 use self::exclusive::Exclusive;
 use crate::abi::syslog::Problem;
 
-/// How often the self-fence thread checks the service lease until the shared page specifies an interval.
+/// The default interval at which the self-fence thread checks the service lease. It applies as long as the
+/// shared page specifies no interval.
 const TICK_DEFAULT_NS: u64 = 100_000_000;
 
-/// The accepted range for the check interval that the page specifies. The minimum limits the load, and the
-/// maximum is short enough for any useful lease.
+/// The shared page specifies the interval at which the self-fence thread checks the service lease. That
+/// interval is limited to this range. The minimum limits the CPU load, and the maximum is short enough for
+/// any useful lease.
 const TICK_NS: std::ops::RangeInclusive<u64> = 1_000_000..=NS_PER_SEC;
 
-/// How long a running sidecar may take to notice a new `smbd`. Clients are kept waiting meanwhile.
+/// The time that a running sidecar is given to notice a newly started `smbd`. During this time, `smbd` keeps
+/// its clients waiting.
 const FIRST_CONTACT_TIMEOUT_NS: u64 = NS_PER_SEC;
 
 /// The self-fence thread checks at least this many times within the remaining service lease. This shortens
 /// the configured check interval if the lease is short.
 const CHECKS_IN_A_LEASE: u64 = 4;
 
-/// The self-fence thread sleeps until this percentage of a full service lease is left, and then moves the
-/// kill timer. This reserve is how long the thread can be stalled without the process being killed: 2.1 s
-/// with the default timeout.
+/// The self-fence thread sleeps until only this percentage of a full service lease is left, and then
+/// postpones the kill timer. The time that is left is a reserve: the thread can be stalled for that long
+/// before the timer kills the process. With the default timeout, the reserve is 2.1 s.
 const RESERVE_PERCENT: u64 = 77;
 
-/// The upper limit for the sleep that [`RESERVE_PERCENT`] allows. The thread must also notice a restarted
-/// sidecar or a change of mode in time.
+/// The maximum time that the self-fence thread sleeps because of [`RESERVE_PERCENT`]. The limit is needed
+/// because the thread must also notice promptly if the sidecar has restarted or the mode has changed.
 const SLEEP_MAX_NS: u64 = 600_000_000;
 
 /// The niceness of the self-fence thread, as a fallback if real-time [`priority`] is not permitted.
@@ -142,7 +149,8 @@ pub(crate) fn begin(after_check: fn()) {
     // Call `now_ns` once before the self-fence thread starts. The first call reads a file and allocates
     // memory, which that thread must not do.
     now_ns();
-    // SAFETY: this process has only just joined the instance, so no other thread uses the deadline.
+    // SAFETY: this process has only just started or been forked, and has no self-fence thread yet. So no
+    // other thread uses `DEADLINE_NS`.
     *unsafe { DEADLINE_NS.take_over() } = 0;
     listener::resign();
     changes::begin();
@@ -177,8 +185,9 @@ pub(crate) fn is_bound() -> bool {
     BOUND.load(Ordering::Relaxed)
 }
 
-/// Whether this process has never had a service lease and cannot expect one: the sidecar is absent or hangs,
-/// has no quorum, or has refused this `smbd`. The client should then try another node.
+/// Returns true if this process has never had a service lease, and cannot expect to get one. That is the case
+/// if the sidecar is absent, hangs, has no quorum, or has refused this `smbd`. The client should then try
+/// another node.
 pub(crate) fn is_without_service() -> bool {
     let Some(process) = instance::current() else { return false };
     let promised_ns = page().map_or(0, PageReader::lease_expected_until);
@@ -186,7 +195,8 @@ pub(crate) fn is_without_service() -> bool {
     !is_passive() && !HAS_SERVED.load(Ordering::Relaxed) && now_ns() >= expected_until_ns
 }
 
-/// Whether this process runs as if this library were not loaded. See [`mode`].
+/// Whether this process is passive, which means that it behaves as though this library were not loaded. See
+/// [`mode`].
 pub(crate) fn is_passive() -> bool {
     match mode::current(page()) {
         Mode::Observe => true,
@@ -206,16 +216,18 @@ pub(crate) fn serves_passively() {
     check();
 }
 
-/// Call this before a tree connect. The kill timer of the main process normally fires late, because that
-/// process only listens. With `smbd --interactive` it also serves the client, so this removes the delay.
+/// Call this before a tree connect, so that the kill timer fires as soon as the service lease ends. In the
+/// main process, the timer normally fires later than that, because the main process only accepts connections.
+/// But with `smbd --interactive` it also serves the client, so this function removes the delay.
 pub(crate) fn before_tree_connect() {
     if listener::resign() && is_armed() {
         follow_lease();
     }
 }
 
-/// Permanently disables the shim in this process, because its `smbd` does not belong to this node. Does
-/// nothing if the process has a service lease, since it may then have protected opens.
+/// Permanently disables the shim in this process. Call this when the sidecar has replied that this `smbd`
+/// does not belong to its node. Does nothing if the process has a service lease, because the process may then
+/// hold protected opens.
 pub(crate) fn become_stranger() {
     if !is_bound() {
         mode::set_stranger();
@@ -239,9 +251,10 @@ fn lease() -> Lease {
     let before = mode::current(page);
     let until =
         page.zip(instance::current()).and_then(|(page, process)| page.serving_until(&process.instance));
-    // Read the mode both before and after the lease, so that a concurrent change of mode is not mistaken for
-    // a lost lease. The sidecar grants the lease before it leaves observe mode, and revokes the lease after
-    // it has entered that mode.
+    // Read the mode both before and after reading the lease. Otherwise, if the mode changed at the same time,
+    // this process could wrongly conclude that it has lost its lease. Two reads are enough because of the
+    // sidecar's order: it grants the lease before it leaves observe mode, and it revokes the lease only after
+    // it has entered observe mode.
     if [before, mode::current(page)].contains(&Mode::Observe) {
         return Lease::NotNeeded;
     }
@@ -300,7 +313,8 @@ pub(crate) fn end_process() -> ! {
 /// Returns the remaining lease time in nanoseconds, or `None` if the process needs no lease at present.
 fn follow_lease() -> Option<u64> {
     DEADLINE_NS.with(|set_to| {
-        // The page is read under the lock, so that the last thread to set the timer uses the newest deadline.
+        // Call `lease` while the lock on `DEADLINE_NS` is held. If two threads get here at once, the one that
+        // sets the timer last has then also read the newest deadline from the shared page.
         let deadline_ns = match lease() {
             Lease::Until(deadline_ns) => deadline_ns,
             Lease::Missing if needs_lease() => end_process(),

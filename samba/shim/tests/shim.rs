@@ -69,8 +69,9 @@ fn a_value_in_pieces_is_asked_about_as_one() {
 #[test(Libtdb)]
 fn a_refused_store_is_not_made_and_tdb_error_says_why() {
     let (rig, mut program) = Rig::bound(LONG);
-    // Skip `Oom`, which a real sidecar never sends. The shim uses that error internally for a change that
-    // does not fit into a frame, and then sends `Unreported` instead of failing the store.
+    // Skip `Oom`, which a real sidecar never sends. The shim uses that error internally to mean that a change
+    // is too large for one protocol frame. On `Oom`, the shim sends an `Unreported` request, and the store
+    // does not fail.
     for tdb_error in TdbError::ALL.into_iter().filter(|error| *error != TdbError::Oom) {
         let asked = rig.sidecar.request_of(&mut program, &store_durable_open("00000009"));
         asked.reply(Reply::Refuse { tdb_error });
@@ -112,8 +113,8 @@ fn what_does_not_concern_the_cluster_is_never_asked_about() {
         assert_eq!(program.call(&store(database, FILE_ID, "aa")), "ok");
         assert_eq!(program.call(&format!("delete {database} {FILE_ID}")), "ok");
     }
-    // Check that none of the calls above sent a request: the next request to arrive must be for this tracked
-    // store.
+    // Check that none of the calls above sent a request. To do that, store a tracked record, which does send
+    // one, and assert that this request is the first to arrive.
     let asked = rig.sidecar.request_of(&mut program, &store(TRACKED, "00000003", "aa"));
     assert!(matches!(asked.request, Request::Store { database: TRACKED, .. }));
 }
@@ -174,8 +175,8 @@ fn share_modes_that_stay_the_same_are_stored_without_a_question() {
     rig.sidecar.proceed(&mut program, &locking(changed));
     rig.sidecar.proceed(&mut program, &locking(empty));
     assert_eq!(program.call(&format!("delete {} {FILE_ID}", Database::Locking)), "ok");
-    // Only `locking.tdb` values have a prelude that the shim ignores. So storing `empty`, which needed no
-    // request at the start of this test, does cause a request in `brlock.tdb`.
+    // The shim skips a value's prelude only in `locking.tdb`. The rest of `empty` lists no opens, so the first
+    // store of this test needed no request. In `brlock.tdb`, the same bytes do need a request.
     rig.sidecar.proceed(&mut program, &store(Database::Brlock, FILE_ID, empty));
 }
 
@@ -600,8 +601,8 @@ fn a_refused_read_takes_no_lock_and_an_order_to_exit_ends_the_process() {
     rig.sidecar.page.set_ask_before_all_reads(true);
     rig.sidecar.request_of(&mut program, &lock).reply(Reply::Refuse { tdb_error: TdbError::Lock });
     assert_eq!(program.answer(), format!("error {}", TdbError::Lock as u8));
-    // A process never asks while it holds a chain lock, so this second request proves that the refused call
-    // took no lock.
+    // Try to lock the record again. The shim never asks the sidecar while the process holds a chain lock. So
+    // if this call sends a request, the refused call above cannot have taken the lock.
     rig.sidecar.request_of(&mut program, &lock).reply(Reply::SelfFence);
     assert_eq!(program.ended_by(), Some(SIGKILL));
 }

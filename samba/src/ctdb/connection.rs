@@ -23,13 +23,14 @@ use crate::records::ServerId;
 /// The interval between attempts to connect while ctdbd's listen backlog is full.
 const CONNECT_POLL: Duration = Duration::from_millis(10);
 
-/// The maximum number of requests in flight. Their replies fit into the socket's buffers, so ctdbd need not
-/// queue them. A higher limit would not speed up migrations, because this many requests already keep the
-/// other ctdbds busy.
+/// The maximum number of requests that may await a reply at the same time. The replies to this many requests
+/// fit into the socket's buffers, so ctdbd need not queue them. A higher limit would not make records migrate
+/// faster, because this many requests already keep the other nodes' ctdbds busy.
 const IN_FLIGHT_MAX: usize = 64;
 
-/// How long to wait for a migration before requesting it again. Retries are needed because ctdbd drops some
-/// requests during a recovery. For a record that is already on this node, ctdbd replies at once.
+/// How long to wait for a record to migrate to this node before sending the request again. Retries are needed
+/// because ctdbd drops some requests during a recovery. A retry does no harm if the record has already
+/// arrived, because ctdbd then replies at once.
 const MIGRATION_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How many bytes are read at once.
@@ -37,9 +38,9 @@ const READ_LEN: usize = 16 << 10;
 
 /// A connection to the ctdbd of this node.
 ///
-/// Calls block, but not longer than their documentation says. After [`CtdbError::Refused`] and
-/// [`CtdbError::Timeout`] the request can be retried. After any other error the connection is closed, and
-/// every call fails.
+/// Each method blocks, but no longer than its documentation says. After [`CtdbError::Refused`] or
+/// [`CtdbError::Timeout`], the connection is still usable and the request can be retried. After any other
+/// error, the connection is closed and every later call fails.
 #[derive(Debug)]
 pub struct Connection {
     stream: UnixStream,
@@ -103,9 +104,9 @@ impl Connection {
         Ok(self.tunable("EnableBans")? != 0)
     }
 
-    /// The minimum time that this node's ctdbd must be silent before the other nodes recover without it. That
-    /// is `KeepaliveInterval` × (`KeepaliveLimit` − 1), because the silence may begin anywhere in an
-    /// interval.
+    /// Returns the minimum time for which this node's ctdbd must be silent before the other nodes consider it
+    /// dead and run a recovery without it. That time is `KeepaliveInterval` × (`KeepaliveLimit` − 1). One
+    /// interval is subtracted because the silence may begin at any point within an interval.
     ///
     /// # Errors
     ///
@@ -123,9 +124,9 @@ impl Connection {
         Fields { rest: &reply.data, packet: "the tunable" }.u32("value").map_err(Into::into)
     }
 
-    /// The generation of a node: the id of the last recovery in which it participated. All participants have
-    /// the same generation. Returns `None` if the node has not participated in a recovery since it was
-    /// started, banned or stopped.
+    /// Returns the generation of `node`, which is the id of the last CTDB recovery in which that node took
+    /// part. All nodes that took part in the same recovery have the same generation. Returns `None` if `node`
+    /// has not taken part in any recovery since it was started, banned or stopped.
     ///
     /// # Errors
     ///
@@ -191,7 +192,7 @@ impl Connection {
     ///
     /// # Errors
     ///
-    /// As for [`Self::attach`]. After an error, the transaction may have been committed.
+    /// As for [`Self::attach`]. Even if this returns an error, the transaction may have been committed.
     pub fn commit(&mut self, transaction: &[u8]) -> Result<(), CtdbError> {
         self.query("commit a transaction", Opcode::Commit, transaction).map(drop)
     }
@@ -280,8 +281,9 @@ impl Connection {
         /// The `unique_id` of a process that has not registered one.
         const UNVERIFIED: u64 = u64::MAX;
 
-        // Treat impossible ids as dead without asking. No process id exceeds `i32::MAX`, and node numbers
-        // from `NODES_MAX` upwards address groups of nodes.
+        // Do not ask ctdbd about a `ServerId` that cannot exist, and treat its process as dead. No real
+        // process id exceeds `i32::MAX`. Node numbers of `NODES_MAX` and above do not name a single node,
+        // because CTDB uses them to address groups of nodes.
         let pid = i32::try_from(process.pid).ok().filter(|_| process.vnn < NODES_MAX);
         let Some(pid) = pid else { return Ok(false) };
         let node = Some(Pnn(process.vnn));

@@ -1,8 +1,8 @@
 //! Closes the connections between two ctdbds.
 //!
-//! CTDB considers a node dead when the connection to it closes, or (by default) after 25 s of silence. A
-//! machine that hangs, or loses power or its network, leaves its connections open. Closing them from this
-//! side spares CTDB the wait.
+//! CTDB considers a node dead when the connection to that node closes, or (by default) after 25 s of silence.
+//! If a machine hangs, or loses power or its network, its connections are not closed. This module closes them
+//! on the surviving node, so that CTDB need not wait for the 25 s.
 
 use std::net::SocketAddr;
 use std::process::Command;

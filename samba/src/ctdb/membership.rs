@@ -1,16 +1,18 @@
 //! Checks whether this node's copies of CTDB's records are current.
 //!
-//! CTDB considers an unresponsive node dead, and recovers without it. If the node was only hung or
-//! partitioned, its ctdbd later joins the others again with outdated copies. CTDB compares copies by how
-//! often a record has moved between nodes, not by the recovery they come from. So an outdated copy can
-//! replace a current one. Then closed opens and released locks come back, and new ones are lost.
+//! CTDB considers an unresponsive node dead, and runs a recovery without it. If the node was only hung or
+//! partitioned, its ctdbd later rejoins the cluster with outdated copies of the records. To choose between
+//! two copies, CTDB compares how often the record had migrated between nodes. It does not consider which
+//! recovery each copy comes from. So an outdated copy can replace a current one. Opens that were closed and
+//! locks that were released then reappear, and newer opens and locks are lost.
 
 use std::thread;
 use std::time::Duration;
 
 use super::connection::{Connection, CtdbError};
 
-/// The time within which all nodes learn that a recovery has begun. CTDB notifies all nodes at once.
+/// The time that it may take until all nodes know that a recovery has begun. It is short because CTDB
+/// notifies all nodes at once.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// Whether this node took part in CTDB's latest recovery, and therefore has current copies of the records.
@@ -18,8 +20,8 @@ const PROPAGATION_TIMEOUT: Duration = Duration::from_millis(20);
 pub enum Membership {
     /// This node participated in the same recovery as the others.
     Member,
-    /// The other nodes have recovered without this node, which has not noticed yet. Its records are outdated
-    /// and must not reach the other nodes.
+    /// The other nodes have run a recovery without this node, and this node has not noticed that yet. This
+    /// node's records are outdated, and must not reach the other nodes.
     Stale,
     /// A recovery has just begun, and not all nodes know of it yet.
     Undecided,

@@ -13,8 +13,9 @@
 //!     32     …  body         by operation
 //! ```
 //!
-//! Numbers are in native byte order, since both ends run on the same machine. In a body, the length fields
-//! come after all other fixed fields, and the variable-length data follow them.
+//! Numbers are in native byte order, since both ends run on the same machine. A body consists of the
+//! fixed-size fields, followed by the variable-length data. The fields that give the lengths of that data are
+//! the last of the fixed-size fields.
 
 use derive_more::Display;
 use shim_protocol::frame::MAX_FRAME;
@@ -40,7 +41,7 @@ const REPLY_ERROR: u32 = 4;
 const REQ_CONTROL: u32 = 7;
 const REPLY_CONTROL: u32 = 8;
 
-/// The flag that tells ctdbd not to reply to a control.
+/// The flag that tells ctdbd not to reply to a management request (a "control" in CTDB's terms).
 const CONTROL_FLAG_NO_REPLY: u32 = 1;
 
 /// The number of a node in a CTDB cluster, which is its position in the `nodes` file. In Samba's `server_id`,
@@ -79,7 +80,8 @@ pub(super) enum Opcode {
     ChangeKey = 0x4846_0001,
 }
 
-/// What a call does with its record. The numbers are those of ctdbd's built-in functions.
+/// The operation that a `Request::Call` performs on its record. Each value is the id of one of ctdbd's
+/// built-in functions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u32)]
 pub(super) enum Call {
@@ -151,7 +153,7 @@ pub(super) fn length_of(bytes: &[u8]) -> Result<u32, PacketError> {
     u32::try_from(bytes.len()).map_err(|_| PacketError::Length { length: bytes.len() as u64 })
 }
 
-/// A packet from ctdbd, with the fields that all packets have.
+/// A packet from ctdbd. Only the header, which all packets have in common, has been decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Packet<'a> {
     operation: u32,
@@ -176,7 +178,8 @@ pub(super) struct Reply {
 impl<'a> Packet<'a> {
     /// The first packet in `bytes`, and its length. `None` while the packet is incomplete.
     pub(super) fn parse(bytes: &'a [u8]) -> Result<Option<(Self, usize)>, PacketError> {
-        // Check the length first, so as not to wait for the rest of a malformed packet.
+        // Validate the length field first. Otherwise a malformed length would make the caller wait for more
+        // bytes.
         let mut fields = Fields { rest: bytes, packet: "packet" };
         let Ok(length) = fields.u32("length") else { return Ok(None) };
         let length = length as usize;
@@ -252,7 +255,7 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// A packet that is malformed, or of another kind than the request expects.
+/// A packet is malformed, or is not the kind of reply that the request expects.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum PacketError {
     /// The length is impossible.

@@ -6,9 +6,9 @@ use super::packet::Pnn;
 
 /// CTDB's header of a record. It names the record's master, and counts how often the record has migrated.
 ///
-/// Only ctdbd changes the header. A process stores a new value with the existing header. That value still
-/// counts as newer than all other copies, because ctdbd incremented the record's sequence number when the
-/// record migrated to this node.
+/// Only ctdbd changes the header. When a process stores a new value, it keeps the existing header. The new
+/// value still counts as newer than the copies on all other nodes, because ctdbd incremented the record's
+/// sequence number when the record migrated to this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecordHeader([u8; CTDB_HEADER_LEN]);
 
@@ -33,8 +33,8 @@ impl RecordHeader {
         u64::from_ne_bytes(std::array::from_fn(|byte| self.0[byte]))
     }
 
-    /// Splits a stored record into its header and its value. The value is `None` for a tombstone (a deleted
-    /// record). Returns `None` if there is no header.
+    /// Splits a stored record into its header and its value. For a tombstone (a deleted record), the result
+    /// is `Some((header, None))`. The whole result is `None` if `stored` has no header.
     #[must_use]
     pub fn split(stored: &[u8]) -> Option<(Self, Option<&[u8]>)> {
         let header = stored.first_chunk()?;

@@ -17,9 +17,10 @@ use crate::records::{
     lease_record_key, open_global_key,
 };
 
-/// How many orphans are handled in one batch, both when prefetching records and when storing a file's
-/// records. With larger batches, other processes would migrate or change the first prefetched records before
-/// they are used. Smaller batches would need more round trips to other nodes.
+/// The number of orphans in one batch. The same batch size is used for prefetching records and for storing a
+/// file's records. If batches were larger, other processes would migrate or change the first records of a
+/// batch between the prefetch and their use. If batches were smaller, more round trips to other nodes would
+/// be needed.
 const PLACED_AT_ONCE: usize = 64;
 
 /// An orphan whose records are missing or may be incomplete.
@@ -55,31 +56,34 @@ impl Orphan<'_> {
     }
 }
 
-/// A file's share-mode and byte-range lock records, as they were read before checking whether other opens
-/// conflict with the orphans. The orphans are added only if these records have not changed since.
+/// A snapshot of a file's share-mode record and byte-range lock record. It is taken before the orphans are
+/// checked for conflicts with the file's other opens. The orphans are added only if the stored records still
+/// equal this snapshot.
 struct FileRecords {
     locking: Option<Vec<u8>>,
     brlock: Option<Vec<u8>>,
 }
 
 impl LocalDatabases {
-    /// Places orphans, so that their clients can reclaim them from smbd. Returns one result for each, in
-    /// order.
+    /// Writes the records of `orphans` into smbd's databases, so that their clients can reclaim them from
+    /// smbd. Returns one result per orphan, in the same order.
     ///
     /// An orphan that is already placed is not changed. Records left by a dead process are replaced. If an
-    /// orphan cannot be placed, all its records are removed again. If CTDB's databases become unusable, the
-    /// remaining orphans are not tried. A large call takes time, so each orphan is placed only if the cluster
-    /// still knows it at that moment.
+    /// orphan cannot be placed, the records that were written for it are removed again. If CTDB's databases
+    /// become unusable, the remaining orphans are not tried. A call with many orphans takes time, and an open
+    /// may end meanwhile. So just before each orphan is placed, this checks that it is still in the cluster's
+    /// replicated state.
     ///
-    /// All orphans of a file must be placed in one call, because the call ends by removing all entries that
-    /// dead processes have left in the file's records.
+    /// Pass all orphans of a file in the same call. The call ends by removing every entry that a dead process
+    /// has left in the file's records, and a later call would need those entries to recognise its orphans.
     pub fn place(&mut self, orphans: &[Orphan<'_>]) -> Vec<Result<(), PlaceError>> {
         let file = |at: usize| orphans[at].image.file();
         let mut order: Vec<usize> = (0..orphans.len()).collect();
         order.sort_by_key(|at| file(*at));
         let mut results: Vec<_> = orphans.iter().map(|_| Err(PlaceError::NotTried)).collect();
         self.leases.clear();
-        // Positions in `order`: how many orphans have been tried, and how many have been prefetched.
+        // `tried` counts the orphans at the start of `order` that have been tried. `fetched` counts those
+        // whose records have been prefetched.
         let mut tried = 0;
         let mut fetched = 0;
         for places in order.chunk_by(|one, next| file(*one) == file(*next)) {
@@ -154,11 +158,13 @@ impl LocalDatabases {
             return Err(PlaceError::NotPreserved { id });
         }
         let local = self.open_global(id)?;
-        // Check for a conflict before anything is stored; `place_own` checks again under the record's lock.
-        // If the orphan's own record already exists, normally leave its other records alone: smbd may have
-        // purged the open for another client, and the share-mode entry must then stay deleted. Under CTDB,
-        // however, a recovery may have lost the entry, so place it again. That cannot revive a purged open,
-        // because the cluster closes an open before smbd purges it.
+        // Check for a conflict before anything is stored. `place_own` repeats the check later, under the
+        // record's lock. If the orphan's own record already exists (`is_there`), normally do not touch its
+        // other records. The reason is that smbd may have purged the open, that is, closed it because another
+        // client wants the file. Its share-mode entry must then stay deleted. Under CTDB, however, the entry
+        // may be missing because a recovery has lost it, so write the entry again. That cannot revive a
+        // purged open, because the cluster closes an open before smbd purges it, and such an open fails the
+        // `is_known` check above.
         let is_there = self.decide(|is_alive| orphan.own_record(local.as_ref(), is_alive))?? == Edit::Keep;
         if is_there && !self.store.can_revert() {
             return Ok(None);
@@ -168,8 +174,8 @@ impl LocalDatabases {
     }
 
     /// Finishes placing an orphan by writing its record to `smbXsrv_open_global.tdb`. `shared` is the result
-    /// of the preceding `place_shared` call, which lists the orphans that conflict with other opens and must
-    /// not be placed.
+    /// of the preceding call of `place_shared`. It lists the orphans that conflict with other opens, and
+    /// these must not be placed.
     fn place_own(
         &mut self,
         Unplaced { orphan, traces, is_there }: &Unplaced<'_>,
@@ -188,8 +194,8 @@ impl LocalDatabases {
                 Ok((edit.map(|open| open.encode(layout)), ()))
             })
         };
-        // Remove the records of an orphan that could not be placed. Errors are ignored here, because the next
-        // removal retries, and the caller needs the original error.
+        // If the orphan could not be placed, remove its records. Ignore any error from this clean-up: the
+        // next attempt to remove the orphan repeats the work, and the caller needs the error in `placed`.
         match &placed {
             Err(PlaceError::Contradicted { .. }) if *is_there => drop(self.remove(id, file)),
             Err(_) if !is_there => drop(self.remove_shared(file, *traces)),
@@ -198,8 +204,8 @@ impl LocalDatabases {
         placed
     }
 
-    /// Adds the orphans to their file's share modes and byte-range locks, and stores their leases. Returns
-    /// the ids of the orphans that were left out because other opens contradict them.
+    /// Adds the orphans to their file's share modes and byte-range locks, and stores their leases. An orphan
+    /// is left out if it conflicts with another open. Returns the ids of the orphans that were left out.
     fn place_shared(&mut self, unplaced: &[&Unplaced<'_>]) -> Result<BTreeSet<DurableFileId>, PlaceError> {
         let Some(first) = unplaced.first() else { return Ok(BTreeSet::new()) };
         let file = first.orphan.image.file();
@@ -269,9 +275,9 @@ impl LocalDatabases {
         })
     }
 
-    /// Returns the orphans of a file that can be placed, and stores their leases. An orphan is left out if an
-    /// open or a lock contradicts it, or if its client's cache may be outdated. `before` has the current
-    /// records of the file.
+    /// Checks which orphans of a file can be placed, stores the leases of those orphans, and returns them. An
+    /// orphan is left out if it conflicts with an open or a lock, or if its client's cache may be outdated.
+    /// `before` holds the current records of the file.
     fn without_contradictions<'a, 'b>(
         &mut self,
         unplaced: &[&'a Unplaced<'b>],
@@ -378,9 +384,9 @@ impl LocalDatabases {
         Ok(())
     }
 
-    /// Removes stale entries from the files of these orphans. Stale entries belong to killed processes, or
-    /// were brought back by a CTDB recovery. This must run after placing, which uses the entries of dead
-    /// processes to recognise the orphans.
+    /// Removes stale share-mode entries from the files that `orphans` refer to. A stale entry either belongs
+    /// to a killed process, or was brought back by a CTDB recovery. Call this only after the orphans have
+    /// been placed, because placing them relies on the entries of dead processes to recognise each orphan.
     fn remove_stale_entries_of(&mut self, orphans: &[Orphan<'_>], results: &mut [Result<(), PlaceError>]) {
         let placed = orphans.iter().map(|orphan| orphan.image.file()).zip(results);
         let mut files: BTreeMap<FileKey, Vec<&mut Result<(), PlaceError>>> = BTreeMap::new();

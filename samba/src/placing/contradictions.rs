@@ -1,10 +1,10 @@
-//! Checks whether an orphan is contradicted by opens or locks that were granted while it was missing from the
-//! records.
+//! Checks whether an orphan conflicts with opens or locks that smbd granted while the orphan was missing from
+//! Samba's databases. Such a conflict is called a contradiction.
 //!
-//! Once an orphan is in the records, smbd applies the protocol's rules to every other open of the file. But
-//! with CTDB, a node's death loses the records that were last used on that node. Another client may then open
-//! a file before its orphans are placed again. If that client's open contradicts the orphan, the open stays
-//! and the orphan is closed, because smbd has already granted the open.
+//! While an orphan is in Samba's records, smbd takes it into account when it applies the protocol's rules to
+//! other opens of the file. But with CTDB, the records that were last used on a node are lost when that node
+//! dies. Another client may then open the file before the file's orphans are placed again. If the new open
+//! contradicts an orphan, the orphan is closed. The new open is kept, because smbd has already granted it.
 //!
 //! # What must stay true
 //!
@@ -31,10 +31,10 @@ use crate::records::{BrlockEntry, LockingRecord, ServerId, ShareModeData, ShareM
 /// Whether another open in the share modes of the file contradicts an orphan. Two opens contradict each other
 /// if their share modes conflict, or if one would have broken the other's caching.
 ///
-/// Returns false if the orphan's own entry is still in the record (disconnected, or left by its dead
-/// process). smbd would have removed that entry if it had granted a conflicting open. So this function can be
-/// called before an orphan is placed, even if some of its records exist, and on a value that is about to be
-/// stored.
+/// Returns false if `record` still contains the orphan's own entry, either marked as disconnected or left by
+/// the orphan's dead process. smbd would have removed that entry if it had granted a conflicting open. It is
+/// therefore safe to call this function before an orphan is placed, even if some of the orphan's records
+/// already exist. It is also safe to call it on a value that is about to be stored.
 ///
 /// Entries of dead processes are ignored. `lease_state` returns the state of another entry's lease. If it
 /// returns `None`, the lease is assumed to allow all caching.
@@ -52,9 +52,10 @@ pub fn has_contradicting_open(
     if share_modes.entries.iter().any(|entry| traces.has_entry(entry)) {
         return false;
     }
-    // If delete-on-close was set while the orphan was missing, that is a conflict: it would have broken the
-    // handle caching that a durable open needs. Count only the delete-on-close marks for the orphan's file
-    // name, because a CTDB recovery may bring back the marks of a deleted file with the same inode.
+    // A durable open needs handle caching, and setting delete-on-close would have broken that caching. So it
+    // is a conflict if delete-on-close was set while the orphan was missing from the records. Count only the
+    // delete-on-close marks for the orphan's own file name, because a CTDB recovery may bring back the marks
+    // of a deleted file with the same inode.
     let own_marks = |data: &ShareModeData| {
         let marks = data.delete_tokens.marks.iter();
         marks.filter(|mark| mark.name_hash == image.entry().name_hash).count()
@@ -103,8 +104,9 @@ impl<'a> Caching<'a> {
         self.state.has_read_caching() || self.state.has_write_caching()
     }
 
-    /// Whether creating this open would break the oplock or lease of `other`. Access to read the security
-    /// descriptor breaks an oplock, but not a lease (MS-FSA 2.1.4.12).
+    /// Whether creating this open would break the oplock or lease of `other`. An open that asks for
+    /// `READ_CONTROL`, the right to read the security descriptor, breaks an oplock. That right alone does not
+    /// break a lease (MS-FSA 2.1.4.12).
     fn breaks_caching_of(&self, other: &Self) -> bool {
         let harmless = if other.entry.lease().is_some() { AccessMask::READ_CONTROL } else { 0 };
         !AccessMask(self.entry.access_mask.0 & !harmless).is_stat_only()
@@ -135,10 +137,10 @@ fn contradicts(orphan: &Caching<'_>, other: &Caching<'_>, other_is_disconnected:
         || (may_have_written && orphan.has_data())
 }
 
-/// Whether another open has taken a byte-range lock that contradicts an orphan, while the orphan was missing
-/// from the records. A lock contradicts the orphan if it conflicts with one of the orphan's locks, or if it
-/// would have broken the orphan's caching and thereby closed the orphan (MS-SMB2 3.3.4.7). `record` holds the
-/// share modes of the file.
+/// Whether any of `locks` contradicts the orphan `image`. Another open may have taken such a byte-range lock
+/// while the orphan was missing from the records. A lock contradicts the orphan if it conflicts with one of
+/// the orphan's own locks. It also does so if taking it would have broken the orphan's caching, because that
+/// break would have closed the orphan (MS-SMB2 3.3.4.7). `record` holds the share modes of the file.
 #[must_use]
 pub fn has_contradicting_lock(
     locks: &[BrlockEntry],
@@ -169,8 +171,8 @@ fn holder(process: ServerId, open: u64) -> (ServerId, Option<u64>) {
     (process, (process == ServerId::DISCONNECTED).then_some(open))
 }
 
-/// Groups the file's opens by [`holder`], and returns for each group whether all its opens use the same lease
-/// as the orphan `image`.
+/// Groups the share-mode entries in `record` by the key that [`holder`] returns. The result maps each key to
+/// true if all opens in that group use the same lease as the orphan `image`.
 fn holders_under_lease_of(
     record: &LockingRecord,
     image: &OpenImage,
@@ -187,8 +189,8 @@ fn holders_under_lease_of(
 /// Byte ranges with an overlap test in logarithmic time. The test must be fast, because one user can put tens
 /// of thousands of locks on a file, and all clients wait while that file's orphans are placed.
 struct Ranges {
-    /// The start of each range in ascending order, paired with the highest end among that range and all
-    /// earlier ranges.
+    /// One pair for each range, sorted by the start of the range. The first value is that start. The second
+    /// value is the highest end of this range and of all ranges before it.
     sorted: Vec<(u128, u128)>,
 }
 

@@ -1,18 +1,19 @@
-//! Stale entries, which a recovery of CTDB brings back.
+//! Finds and removes the stale share-mode entries and byte-range locks that a CTDB recovery brings back.
 //!
-//! When a node dies, the records that were last used on it are lost. The recovery then finds an older copy on
-//! another node, from the time when the record migrated away from that node. This copy may contain opens that
-//! were closed since, or that another process holds now.
+//! When a node dies, the records that were last used on it are lost. For such a record, the recovery finds an
+//! older copy on another node. That node has kept the copy since the record last migrated away from it. The
+//! copy may list opens that have since been closed, or that a different process holds now.
 //!
-//! In such a copy, the entries of live processes are correct. A process adds and removes only its own
-//! entries, its node keeps the copy that the process stored, and every newer copy has the same entries. All
-//! other entries are checked: an entry is *stale* if its process is dead, or if its open is disconnected and
-//! unknown to the cluster. Stale entries must not exclude other opens. They are removed, because smbd refuses
-//! reclaims while a file has stale entries.
+//! In such a copy, the entries of live processes are still correct, for the following reason. A process adds
+//! and removes only its own entries. Its node keeps the copy that the process stored, and every newer copy
+//! has the same entries for that process. All other entries have to be checked. An entry is *stale* if its
+//! process is dead. It is also stale if its open is disconnected and is not in the cluster's replicated
+//! state. A stale entry must not count as a conflict for other opens. Stale entries are removed, because smbd
+//! refuses reclaims while a file has any.
 //!
-//! A known gap: CTDB's vacuuming deletes the copies of an empty record node by node, and may stop half-way.
-//! The newest remaining copy can then be even older, and contain entries that a live process has removed
-//! since.
+//! Known limitation: CTDB's vacuuming deletes the copies of an empty record node by node, and may stop
+//! half-way. The newest copy that remains can then be even older than described above. It can contain entries
+//! that a live process has since removed.
 
 use statedb::{DurableFileId, FileKey};
 
@@ -44,7 +45,8 @@ impl<A: Fn(ServerId) -> bool, K: Fn(DurableFileId) -> bool> LiveHolders<A, K> {
         }
     }
 
-    /// A copy of the share modes without stale entries. The entries of the orphans in `placed` are kept.
+    /// Returns a copy of `record` without its stale share-mode entries. An entry that belongs to one of the
+    /// orphans in `placed` is always kept.
     #[must_use]
     pub fn entries_of(&self, record: &LockingRecord, placed: &[Traces]) -> LockingRecord {
         let mut record = record.clone();

@@ -11,20 +11,21 @@ use crate::placing::{Decide, Edit};
 use crate::records::ServerId;
 use crate::tdb::{LibtdbError, OpenFlags, RawRecord, Tdb, TdbFile};
 
-/// The databases of opens, as this node of the cluster sees them. A request for a record of another node
-/// blocks while a recovery is in progress.
+/// Gives access to CTDB's databases of opens from this node. While a CTDB recovery is in progress, a request
+/// blocks if it asks for a record that is on another node.
 ///
 /// # What must stay true
 ///
-/// - A record is changed only while its chain is locked, and only if its header, read under that lock, names
-///   this node as master. A recent migration is not enough: the record may have migrated away again, and a
-///   recovery gives every record a new master.
-/// - A store keeps the record's existing header.
+/// - A record is changed only while its hash chain is locked. The record's header is read under that lock,
+///   and must name this node as master. It is not enough that the record has just been migrated to this node:
+///   it may have migrated away again, and a recovery gives every record a new master.
+/// - When a new value is written, the record keeps its existing CTDB header.
 /// - A record that Samba keeps on disk is not changed.
-/// - To delete a record, only its header is stored. ctdbd removes the record when no node needs it any more.
+/// - A record is deleted by storing its header without a value. ctdbd removes the record when no node needs
+///   it any more.
 pub struct ClusterStore {
     connection: Connection,
-    /// The id of each database, and this node's copy.
+    /// For each database, its CTDB id and this node's copy of its file.
     databases: [LocalCopy; 4],
     lock_timeout: Duration,
 }
@@ -70,7 +71,8 @@ impl ClusterStore {
         &mut self.databases[table as usize].file
     }
 
-    /// Returns the records in this node's file whose headers satisfy `is_wanted`, without the headers.
+    /// Reads this node's copy of `table`, and returns each record for which `is_wanted` accepts the CTDB
+    /// header. The returned values do not include the header.
     fn values(
         &mut self,
         table: Table,

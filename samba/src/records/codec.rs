@@ -1,9 +1,10 @@
 //! The fields of each record in their stored order, for decoding and for encoding.
 //!
-//! `smbXsrv_open_global` and `smbXsrv_tcon_global` are structures inside a versioned envelope. The blobs
-//! inside `locking` and inside the durable cookie are plain structures. All of them are marshalled as NDR.
-//! The rest of `locking` is packed by hand without alignment, and `brlock` is an array of C structures.
-//! [`Layout`] says which members a version has.
+//! The records of `smbXsrv_open_global` and `smbXsrv_tcon_global` are structures that follow a header with a
+//! version number. The blobs inside a `locking` record and inside the durable cookie are structures without
+//! that header. All these structures are marshalled as NDR. Samba packs the rest of a `locking` record by
+//! hand, without alignment. A `brlock` record is an array of C structures. [`Layout`] says which fields each
+//! Samba version has.
 
 use statedb::Millis;
 
@@ -24,7 +25,8 @@ const COOKIE_MAGIC: [u8; 48] = *b"VFS_DEFAULT_DURABLE_COOKIE_MAGIC              
 /// The stored length in bytes of a `Watcher`, the entry for a process that waits for a record to change.
 pub(super) const WATCHER_LEN: usize = ServerId::LEN + size_of::<u64>();
 
-/// The length of a `struct lock_struct` of version 0 on a 64-bit machine.
+/// The length in bytes of Samba's `struct lock_struct`, in version 0 of the record format and on a 64-bit
+/// machine.
 const LOCK_STRUCT_LEN: usize = 72;
 
 /// Version 1 appends a flag byte to `struct lock_struct`. The compiler then adds this many bytes of padding,
@@ -285,7 +287,8 @@ fn share_mode_entry(ndr: &mut Ndr<'_>, entry: &mut ShareModeEntry) -> Result {
 }
 
 impl BrlockEntry {
-    /// The length of one lock in a record of `brlock.tdb`, in bytes. The first eight are [`Self::smblctx`].
+    /// The length in bytes of one lock in a record of `brlock.tdb`. The first eight bytes of a lock hold
+    /// [`Self::smblctx`].
     #[must_use]
     pub fn encoded_len(layout: Layout) -> usize {
         LOCK_STRUCT_LEN + if layout.has_version_1 { 1 + LOCK_STRUCT_PADDING } else { 0 }

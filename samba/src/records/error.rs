@@ -11,7 +11,8 @@ pub struct RecordError {
     pub record: Database,
     /// The field, with its name in Samba's interface definition.
     pub field: &'static str,
-    /// The offset of the field, or of the padding before it, in the value.
+    /// The offset within the record's value at which the field begins, or at which the padding before the
+    /// field begins.
     pub offset: usize,
     /// The error.
     pub problem: Problem,
@@ -45,8 +46,9 @@ pub enum Problem {
         /// The expected value.
         expected: &'static str,
     },
-    /// The two copies of a time stamp differ. Samba marshals each time stamp twice.
-    #[error("the two copies of the time stamp differ")]
+    /// The two copies of a field differ. Samba marshals some fields twice: time stamps and, in some versions,
+    /// the epoch and flags of the share-mode data.
+    #[error("the two copies of this field differ")]
     SecondPass,
     /// A string lacks its terminating zero, or contains a zero before its end.
     #[error("the string's NUL terminator is missing or misplaced")]

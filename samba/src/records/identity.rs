@@ -1,4 +1,4 @@
-//! Identities and times that several records contain.
+//! Types for identities and times that occur in several kinds of record.
 
 use std::fmt;
 use std::time::{Duration, SystemTime};

@@ -60,9 +60,10 @@ impl LeaseRecord {
         }
     }
 
-    /// Whether the client's cache may be outdated because it has not acknowledged a break of its read
-    /// caching. Unless the lease includes write caching, smbd lets others change the file without waiting for
-    /// that acknowledgement.
+    /// Whether the client's cache may be outdated. This is the case if a break is taking away the client's
+    /// read caching, the client has not acknowledged it yet, and the lease has no write caching. For a lease
+    /// without write caching, smbd lets other clients change the file without waiting for the
+    /// acknowledgement.
     #[must_use]
     pub fn may_be_outdated(&self) -> bool {
         self.breaking
@@ -72,9 +73,10 @@ impl LeaseRecord {
 
     /// Whether this record is older than `other`, another record of the same lease.
     ///
-    /// An upgrade and the beginning of a break increment the epoch. Later steps of the same break do not
-    /// (`downgrade_lease` and `process_oplock_break_message` in smbd's `smb2_oplock.c`). They only reduce the
-    /// lease, so at equal epochs the record with the smaller lease is newer.
+    /// smbd increments the epoch when it upgrades the lease, and when it begins a break. It does not
+    /// increment the epoch in later steps of the same break (`downgrade_lease` and
+    /// `process_oplock_break_message` in smbd's `smb2_oplock.c`). Those steps only take caching rights away.
+    /// So if the epochs are equal, the record with fewer caching rights is the newer one.
     #[must_use]
     pub fn is_older_than(&self, other: &Self) -> bool {
         let lost = |before: LeaseState, after: LeaseState| before != after && before.0 & after.0 == after.0;

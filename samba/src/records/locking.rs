@@ -20,7 +20,7 @@ pub struct LockingRecord {
 pub struct Watcher {
     /// The process.
     pub server_id: ServerId,
-    /// Distinguishes several waits of the same process.
+    /// A number that tells the watchers apart if the same process is waiting more than once.
     pub instance: u64,
 }
 
@@ -157,7 +157,7 @@ pub struct ShareModeEntry {
     pub op_mid: u64,
     /// Samba's code for the type of oplock, such as [`ShareModeEntry::LEASE_OPLOCK`].
     pub op_type: u16,
-    /// The client if the open has a lease, otherwise zero.
+    /// The client's GUID if the open has a lease, otherwise zero.
     pub client_guid: ClientGuid,
     /// The CreateGuid of a persistent handle, otherwise zero (since Samba 4.25).
     pub create_guid: CreateGuid,
@@ -171,8 +171,9 @@ pub struct ShareModeEntry {
     pub private_options: u32,
     /// When the open was made. This time links the entry to the open's record in `smbXsrv_open_global.tdb`.
     pub time: UnixMicros,
-    /// The number of the open within its process, or the persistent id if the open is disconnected. Samba
-    /// 4.24 also uses the persistent id after a reclaim, and 4.25 always uses it.
+    /// The number of the open within its process. If the open is disconnected, this field holds the open's
+    /// persistent id instead. Samba 4.24 also stores the persistent id here after a reclaim, and Samba 4.25
+    /// always stores it.
     pub share_file_id: u64,
     /// The Unix user.
     pub uid: u32,
@@ -187,7 +188,8 @@ impl ShareModeEntry {
     pub const NO_OPLOCK: u16 = 0;
     /// [`ShareModeEntry::op_type`] of an exclusive oplock.
     pub const EXCLUSIVE_OPLOCK: u16 = 1;
-    /// [`ShareModeEntry::op_type`] of a batch oplock: Samba's bits for exclusive and for batch.
+    /// The value of [`ShareModeEntry::op_type`] for a batch oplock. Samba sets both its "exclusive" bit and
+    /// its "batch" bit.
     pub const BATCH_OPLOCK: u16 = 3;
     /// [`ShareModeEntry::op_type`] of a level II oplock.
     pub const LEVEL_II_OPLOCK: u16 = 4;
@@ -272,7 +274,8 @@ impl LockingRecord {
         }
     }
 
-    /// The process that is changing the record. Until it has finished, no other process may change it.
+    /// Returns a process that holds the record's lock, if there is one. That process is changing the record,
+    /// and no other process may change the record until it has finished.
     #[must_use]
     pub fn lock_holder(&self) -> Option<ServerId> {
         let lock = self.lock.as_ref()?;

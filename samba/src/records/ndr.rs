@@ -67,7 +67,8 @@ enum Direction<'a> {
     Encode(&'a mut Vec<u8>),
 }
 
-/// A part of the value that is marshalled separately: alignment and referent ids count from its start.
+/// A part of a record's value that Samba marshals separately. Alignment is relative to the start of the blob,
+/// and the numbering of referent ids starts again in each blob.
 struct Blob {
     start: usize,
     /// The offset at which the blob ends. Only decoding uses it.
@@ -115,8 +116,8 @@ impl<'a> Ndr<'a> {
         }
     }
 
-    /// While decoding, fails with `problem` unless `is_valid`. `offset` and `field` locate the problem. While
-    /// encoding, does nothing.
+    /// While decoding, returns an error with `problem` if `is_valid` is false. The error names `offset` and
+    /// `field` as the location. While encoding, does nothing.
     pub(super) fn check(&self, is_valid: bool, offset: usize, field: Field, problem: Problem) -> Result {
         match self.direction {
             Direction::Decode { record, .. } if !is_valid => {

@@ -132,7 +132,8 @@ pub struct DurableCookie {
     pub close_write_time: NtTime,
     /// Whether the open was made with FILE_DELETE_ON_CLOSE (since Samba 4.25).
     pub initial_delete_on_close: bool,
-    /// The file's metadata. Without the shim, smbd refuses a reclaim if the file no longer matches them.
+    /// The file's metadata. Without the shim, smbd refuses a reclaim if the file's current metadata differ
+    /// from these values.
     pub stat: CookieStat,
 }
 
@@ -169,8 +170,8 @@ pub struct CookieStat {
     pub blocks: u64,
     /// `st_flags`; 0 on Linux.
     pub flags: u32,
-    /// Samba's own flags. The value 1 means that the creation time is computed from the other times, not
-    /// stored.
+    /// Samba's own flags. The value 1 means that the file has no stored creation time, so Samba computes one
+    /// from the other times.
     pub internal_flags: u32,
 }
 

@@ -11,7 +11,8 @@ use super::locking::{LockingRecord, ShareModeEntry};
 pub struct OplockBreak {
     /// The file.
     pub file: FileKey,
-    /// The `share_file_id` of the open to break, in the receiving process.
+    /// Identifies the open whose oplock or lease is to be broken. This is the open's `share_file_id` in the
+    /// process that receives the message.
     pub share_file_id: u64,
     /// The lease state to break to.
     pub break_to: LeaseState,

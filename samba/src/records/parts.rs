@@ -27,8 +27,9 @@ impl Ndr<'_> {
         self.packed_server_id(field, server_id)
     }
 
-    /// Decodes or encodes a server id that smbd stores without NDR's alignment to 8 bytes. The calls below
-    /// align to 4 bytes, but add no padding, because such an id always begins at a multiple of 4.
+    /// Decodes or encodes a server id that smbd stores without NDR's usual alignment to 8 bytes. The calls
+    /// below do align each field to 4 bytes. That never adds padding, because such an id always begins at a
+    /// multiple of 4.
     pub(super) fn packed_server_id(&mut self, field: Field, server_id: &mut ServerId) -> Result {
         self.udlong(field, &mut server_id.pid)?;
         self.u32(field, &mut server_id.task_id)?;

@@ -13,8 +13,9 @@ use super::open_global::OpenGlobal;
 use super::tcon_global::TconGlobal;
 use crate::Layout;
 
-/// The beginning of a record of `locking.tdb`, in all layouts: the number of watchers, the watchers, the
-/// exclusive holder of the lock, and the epochs of the lock and of the data. The shared holders follow.
+/// Describes the leading fields of a `locking.tdb` record, which are the same in all layouts. They are the
+/// number of watchers, the watchers, the exclusive holder of the lock, the lock epoch and the data epoch. In
+/// the record, the shared holders of the lock come after these fields.
 pub const LOCKING_PRELUDE: shim_protocol::Prelude = shim_protocol::Prelude {
     fixed_len: (size_of::<u32>() + ServerId::LEN + 2 * size_of::<u64>()) as u16,
     item_len: WATCHER_LEN as u16,
@@ -52,7 +53,7 @@ values! {
 }
 
 impl BrlockEntry {
-    /// Decodes the value of a record of `brlock.tdb`, or an empty value.
+    /// Decodes all locks in the value of a `brlock.tdb` record. `value` may be empty.
     ///
     /// # Errors
     ///

@@ -1,4 +1,4 @@
-//! Images of opens, captured from their records.
+//! Tests how the image of an open is captured from Samba's records.
 
 use std::collections::BTreeMap;
 
@@ -287,9 +287,9 @@ fn rename_and_removed_entry_are_noticed() {
     }
 }
 
-/// When a lease is broken to nothing, smbd first stores the entry without the lease, then deletes the lease.
+/// At a CLOSE, smbd first stores the share-mode entry without its lease, and then deletes the lease record.
 #[test]
-fn lease_that_was_broken_to_nothing_is_noticed() {
+fn the_removal_of_a_lease_is_noticed() {
     for layout in Layout::ALL {
         let situation = Situation::load(layout, "rwh_v2_locks");
         let mut image = situation.image();
@@ -451,9 +451,9 @@ fn pairs_of_layouts() -> impl Iterator<Item = (Layout, Layout)> {
     pairs.filter(|(from, to)| from != to)
 }
 
-/// smbd unlinks a file before it removes the open from the share-mode record. A new file that reuses the
-/// inode in between inherits that record, including the old name and delete-on-close mark. The image of an
-/// open of the new file must adopt neither.
+/// smbd unlinks a file before it removes the open from the file's share-mode record. If a new file reuses the
+/// inode between these two steps, it inherits that record, with the old file's name and delete-on-close mark.
+/// When an open of the new file is captured, its image must take neither the old name nor the mark.
 #[test]
 fn image_of_a_file_with_a_reused_inode_ignores_the_deleted_file() {
     const OF_DELETED: u32 = 0xDEAD;
@@ -487,8 +487,8 @@ fn image_of_a_file_with_a_reused_inode_ignores_the_deleted_file() {
         assert_eq!(image.data().changed_write_time, NtTime(if layout.delays_write_time { 5 } else { 0 }));
         assert!(image.data().delete_tokens.marks.is_empty());
 
-        // Changes to the new file itself must still be picked up: its own mark for deletion, and a rename,
-        // which smbd stores in two steps.
+        // The image must still pick up changes to the new file itself. Test two of them: a delete-on-close
+        // mark for the new file's own name, and a rename. smbd stores a rename in two steps.
         share_modes_of(&mut record).data.as_mut().unwrap().delete_tokens.marks[0].name_hash = own_hash;
         image.update_locking(Some(&record.encode(layout))).unwrap();
         image.restore_name(path, name_hash);

@@ -114,8 +114,9 @@ fn share_modes_exclude_in_both_directions() {
 }
 
 /// An open conflicts with an orphan if either would have broken the other's lease. Each row lists the
-/// orphan's lease and access, then the other open's access and lease. The two booleans say whether a conflict
-/// is expected if the other open is connected, and if it is disconnected.
+/// orphan's lease and access, then the other open's access and lease. The two booleans at the end say whether
+/// a conflict is expected. The first applies when the other open is connected, and the second when it is
+/// disconnected.
 #[test]
 fn caching_that_would_have_been_broken_contradicts() {
     for layout in Layout::ALL {
@@ -195,8 +196,8 @@ fn nothing_contradicts_an_orphan_that_is_in_the_record() {
     }
 }
 
-/// A delete-on-close mark for a different file name must not count as a conflict. Such a mark can be left
-/// over from a deleted file with the same inode, whose record a CTDB recovery has brought back.
+/// A delete-on-close mark for a different file name must not count as a conflict. Such a mark can come from a
+/// deleted file that had the same inode, if a CTDB recovery has brought back that file's record.
 #[test]
 fn only_a_mark_for_deletion_of_its_own_name_contradicts() {
     for layout in Layout::ALL {

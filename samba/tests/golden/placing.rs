@@ -14,7 +14,8 @@ use statedb::{ClientGuid, LeaseKey, LeaseState};
 
 use crate::situation::{Situation, entry_placed, images, placed_alone, share_modes_of, situations, stored};
 
-/// Returns the `Traces` of an open that has no local record, which match its entries and locks by id only.
+/// Returns the `Traces` for an open that has no record in this node's `smbXsrv_open_global.tdb`. These
+/// `Traces` recognise the open's share-mode entries and locks only by its persistent id.
 fn none(image: &OpenImage) -> Traces {
     Traces::of_record(image.durable_file_id(), None)
 }
@@ -44,14 +45,15 @@ fn orphan_looks_as_smbd_leaves_an_open_after_a_clean_loss() {
             let cookie = expected.backend_cookie.as_ref().unwrap();
             let mut placed =
                 stored(place_open_global(None, &image, expected.disconnect_time, alive).unwrap());
-            // Copy the fields that only the smbd process can know: how often it stored the record, whether
-            // the file was written, and which locks had a sequence number.
+            // Copy from `expected` the fields that only the smbd process can know. They record how often smbd
+            // stored the record, whether the file was written to, and which locks had a sequence number.
             placed.seqnum = expected.seqnum;
             placed.lock_sequence_array = expected.lock_sequence_array;
             let placed_cookie = placed.backend_cookie.as_mut().unwrap();
             placed_cookie.update_write_time_triggered = cookie.update_write_time_triggered;
-            // The placed cookie tells the shim to read the file's metadata at the reclaim, unless smbd has
-            // already stored them at a disconnect.
+            // The placed cookie normally tells the shim to read the file's metadata during the reclaim. But
+            // if smbd has already stored the metadata in the cookie at a disconnect, the placed cookie keeps
+            // those values.
             assert_eq!(placed_cookie.stat.mode, shim_protocol::MODE_TO_BE_READ);
             let mut lost_before = image.clone();
             lost_before.update_open_global(lost.value(Database::OpenGlobal)).unwrap();
@@ -313,8 +315,8 @@ fn remains_of_a_dead_process_are_replaced() {
         let open = stored(place_open_global(Some(&local), &image, NtTime(1), dead).unwrap());
         assert_eq!(open.server_id, ServerId::DISCONNECTED);
 
-        // The orphan's entries and locks are recognised in the same way whether or not smbd has already
-        // deleted its record from `smbXsrv_open_global.tdb`.
+        // The `Traces` that identify the orphan's entries and locks must be the same whether or not smbd has
+        // already deleted the orphan's record from `smbXsrv_open_global.tdb`.
         let traces = Traces::of_orphan(&image, None, dead);
         assert_eq!(traces, Traces::of_orphan(&image, Some(&local), dead));
         assert_eq!(traces, Traces::of_record(image.durable_file_id(), Some(&local)));

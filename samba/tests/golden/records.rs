@@ -46,8 +46,9 @@ fn every_truncation_is_an_error_that_names_record_and_offset() {
                     assert_eq!(error.record, database, "{name}");
                     assert!(error.offset <= length, "{name}, {length}: {error}");
                 }
-                // A truncated record can still be valid: it may simply have no locks, a lock without share
-                // modes, or fewer entries.
+                // A truncated record can still be valid. It may be a `brlock.tdb` record with no byte-range
+                // locks, or a `locking.tdb` record that has its lock but no share modes. It may also just
+                // have fewer entries.
                 Ok(again) => {
                     assert!(matches!(database, Database::Locking | Database::Brlock), "{name}, {length}");
                     assert_eq!(again, &value[..length], "{name}, {length}");
@@ -57,7 +58,8 @@ fn every_truncation_is_an_error_that_names_record_and_offset() {
     });
 }
 
-/// A damaged byte either makes decoding fail, or yields another valid record that encodes to the same bytes.
+/// After one byte of a record is changed, either decoding fails, or the result is another valid record that
+/// encodes back to the changed bytes.
 #[test]
 fn damaged_byte_is_detected_or_kept() {
     for_each_record(|name, layout, database, value| {

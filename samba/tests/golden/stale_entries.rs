@@ -86,8 +86,9 @@ fn only_stale_locks_are_removed() {
     }
 }
 
-/// Records that a CTDB recovery brings back may name an earlier process than the orphan's image does. Placing
-/// must still recognise the orphan's entry and locks in them, and replace rather than duplicate them.
+/// A CTDB recovery may bring back records in which the open still belongs to an earlier process, not to the
+/// process that the orphan's image names. Placing must still recognise the orphan's entry and locks in those
+/// records. It must replace them, not duplicate them.
 #[test]
 fn orphan_is_found_in_older_records_than_its_own() {
     for situation in situations("rwh_v2_locks") {
@@ -111,7 +112,8 @@ fn orphan_is_found_in_older_records_than_its_own() {
     }
 }
 
-/// If the local share-mode record predates a rename, placing the orphan must restore the file's new name.
+/// If the file was renamed after the local share-mode record was written, placing the orphan must write the
+/// file's new name into that record.
 #[test]
 fn name_of_an_orphans_file_is_taken_from_its_image() {
     for situation in situations("rwh_v2_locks") {

@@ -1,7 +1,8 @@
-//! A cluster with a given number of opens, and requests for more of them.
+//! Builds a replicated state with a given number of opens for benchmarks, and generates requests for further
+//! opens.
 //!
-//! Ids, GUIDs, files and names are random, so that opens which follow each other are not close together in
-//! any table. The same seed gives the same cluster.
+//! Ids, GUIDs, files and names are random, so that consecutive opens do not end up close together in any
+//! table. The same seed always produces the same state.
 
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};

@@ -16,7 +16,8 @@ pub struct AddressList {
     pub revision: u64,
     /// The encoded addresses, at most [`Self::BYTES_MAX`] bytes.
     pub entries: Arc<[u8]>,
-    /// Lets file servers authenticate the other fields. The state does not interpret it.
+    /// An authentication tag, with which file servers verify the other fields. The state machine does not
+    /// interpret it.
     pub tag: Vec<u8>,
 }
 

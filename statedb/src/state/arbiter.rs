@@ -2,7 +2,8 @@
 
 use derive_more::Display;
 
-/// The party that resolves conflicts between opens: which of them may share a file, and cache it.
+/// The party that resolves conflicts between opens. It decides which opens may use a file at the same time,
+/// and which may cache it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Display)]
 #[display(rename_all = "kebab-case")]
 pub enum Arbiter {

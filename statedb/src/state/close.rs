@@ -33,7 +33,8 @@ impl State {
         Ok(Outcome::Closed)
     }
 
-    /// Checks that `owner` may close an open. Returns the reason for the close; `None` for a client's CLOSE.
+    /// Checks that `owner` may close the open `id`. Returns the reason for closing it, or `None` if the
+    /// client itself has sent a CLOSE.
     fn reason_of_close_by(&self, owner: Owner, id: DurableFileId) -> Result<Option<CloseReason>, Rejection> {
         let open = self.opens.get(id).ok_or(Rejection::OpenNotFound(id))?;
         Ok(match open.holder() {
@@ -78,8 +79,8 @@ impl State {
         let Some(open) = self.remove_open(id) else { return };
         let loss = self.loss_of(&open);
         self.transitions.push(Transition::of(&open, TransitionKind::Closed { reason, loss }));
-        // Record that the client has lost its right to cache the file. This is unnecessary if the client
-        // closed the open itself, because it will then never try to reclaim it.
+        // Record that the client has lost its right to cache the file. Skip this if a connected client has
+        // closed the open itself, because that client will never try to reclaim the open.
         if reason.is_some() || loss != Loss::Nothing {
             self.note_caching(
                 open.description.file,
@@ -102,10 +103,10 @@ impl State {
     /// Disconnects an open, and returns the deadline for its reclaim. If the protocol does not preserve the
     /// open, closes it and returns `None`.
     ///
-    /// The client was promised that the open would be kept for its timeout after a disconnect (MS-SMB2
-    /// 2.2.14.2.12). If the open's SMB server has died, the timeout runs from its `NodeDown`. Otherwise it
-    /// runs from the current log entry, even if a node noticed the disconnect earlier. An open that is
-    /// already disconnected keeps its deadline.
+    /// The client was promised that, after a disconnect, the open would be kept for the length of the open's
+    /// timeout (MS-SMB2 2.2.14.2.12). If the open's SMB server has died, the timeout starts at the `NodeDown`
+    /// entry for that server. Otherwise it starts at the current log entry, even if a node noticed the
+    /// disconnect earlier. An open that is already disconnected keeps its deadline.
     pub(super) fn disconnect_open(&mut self, id: DurableFileId, keeper: Option<Owner>) -> Option<Timestamp> {
         let open = self.opens.get(id)?;
         if deletes_its_file(open) || !open.description.outlives_its_connection() {
@@ -174,9 +175,9 @@ impl State {
     }
 }
 
-/// Whether a durable open has delete-on-close, and so must be closed at a disconnect. Samba never
-/// preserves such an open, whether the flag was set in the CREATE or later. After a lost connection, Samba
-/// reports the close itself. If Samba dies, the cluster has to apply this rule.
+/// Whether `open` is durable and has delete-on-close set. Such an open must be closed at a disconnect,
+/// because Samba never preserves it, whether the flag was set in the CREATE or later. If only the connection
+/// is lost, Samba closes the open and reports that. If Samba dies, the cluster has to close the open instead.
 fn deletes_its_file(open: &Open) -> bool {
     let description = &open.description;
     matches!(description.durability, Durability::DurableV1 | Durability::DurableV2)

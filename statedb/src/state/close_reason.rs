@@ -12,7 +12,8 @@ pub enum CloseReason {
     Purged,
     /// An operator has closed the open.
     Operator,
-    /// The open's process or node has died while acknowledged changes were not on stable storage.
+    /// The process or node that held the open has died. Changes to the file had been acknowledged to the
+    /// client, but were not yet on stable storage.
     Dirty,
     /// Another client or a local program has changed its file.
     FileChanged,
@@ -28,9 +29,10 @@ pub enum CloseReason {
     SeveralOpens,
     /// Samba has refused the reclaim for another reason. See Samba's log.
     SambaRefused,
-    /// The storage fence of its node has failed, so a late write may still change its file.
+    /// The open's node could not be fenced from the storage, so a delayed write from that node may still
+    /// change the file.
     FenceFailed,
-    /// The open is not protected, because its user's opens have used up their budget.
+    /// The open is not protected, because the opens of its user have used up that user's budget.
     UserBudget,
     /// The open is not protected, because the cluster's budget for opens is used up.
     ClusterBudget,
@@ -43,12 +45,12 @@ pub enum CloseReason {
 }
 
 impl CloseReason {
-    /// The reasons for which an open is not protected, although its client may still use it.
+    /// The reasons why the cluster may leave an open unprotected. The client can still use such an open.
     pub const UNPROTECTED: [Self; 5] =
         [Self::UserBudget, Self::ClusterBudget, Self::TooLarge, Self::DiskFull, Self::NotReplicated];
 
-    /// Whether this reason is a refused reclaim: the open was protected, but even a client that reconnected
-    /// in time could not get it back.
+    /// Whether this reason means that a reclaim was refused. In that case the open was protected, but its
+    /// client could not get it back even by reconnecting in time.
     #[must_use]
     pub fn is_refusal(self) -> bool {
         !matches!(self, Self::Expired | Self::Purged | Self::Operator) && !Self::UNPROTECTED.contains(&self)

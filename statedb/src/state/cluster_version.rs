@@ -4,9 +4,10 @@ use derive_more::Display;
 
 /// Determines which commands, rules and fields the cluster may use. Each version includes all earlier ones.
 ///
-/// The version is one of the settings. A new cluster begins with 0. The leader raises the version when every
-/// node supports a newer one, and never lowers it. So all replicas start to apply a new rule at the same log
-/// entry. A rule checks the cluster version, never the release.
+/// The cluster version is one of the replicated settings. A new cluster begins with version 0. The leader
+/// raises the version when every node supports a newer one, and never lowers it. Because the change is a log
+/// entry, all replicas start to apply a new rule at the same entry. Code that implements a rule must check
+/// the cluster version, never the software release that the node runs.
 ///
 /// Every release supports all earlier versions. Versions 0 to 3 are identical, and the first release uses
 /// version 3.
@@ -14,8 +15,9 @@ use derive_more::Display;
 pub struct ClusterVersion(pub u32);
 
 impl ClusterVersion {
-    /// Adds the storage fence and the automatic drain of unhealthy nodes. Timeouts pause while clients wait,
-    /// and fewer reports count as conflicts.
+    /// This version adds the storage fence and the automatic drain of unhealthy nodes. From this version on,
+    /// timeouts are paused while clients are kept waiting, and the cluster treats fewer reports of SMB
+    /// servers as conflicts.
     pub const STORAGE_FENCE: Self = Self(4);
 
     /// From this version on, the leader decides every automatic response to a faulty node, such as a drain or

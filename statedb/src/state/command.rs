@@ -16,9 +16,9 @@ use crate::state::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
     /// Registers the SMB service of `node` after the service or its sidecar has started. If `instance` is
-    /// already registered, it keeps its incarnation. A new `instance` gets a new incarnation, and the
-    /// previous incarnation is declared down if it was still up. The proposer must therefore make sure that
-    /// the previous service has exited. An instance that was replaced or declared down cannot register again.
+    /// already registered, it keeps its incarnation. A new `instance` gets a new incarnation. If the previous
+    /// incarnation is still up, this command declares it down, so the proposer must first make sure that the
+    /// previous service has exited. An instance that was replaced or declared down cannot register again.
     RegisterNode {
         /// The node.
         node: NodeId,
@@ -27,16 +27,17 @@ pub enum Command {
         /// Who resolves conflicts between opens: this node's SMB server alone, or all SMB servers together.
         arbiter: Arbiter,
     },
-    /// The failure detector has found this incarnation dead. No effect if the node has a later incarnation,
-    /// or is down already.
+    /// Declares an incarnation down, because the failure detector has found that it is dead. Has no effect if
+    /// the node already has a later incarnation, or is already down.
     NodeDown {
         /// The node.
         node: NodeId,
         /// The dead incarnation. Later ones are not affected.
         incarnation: Incarnation,
-        /// Set if the leader declares the incarnation down because its heartbeats have stopped. In that case
-        /// the node's `clusterd` is expelled too. `None` if the node's own sidecar has reported that its SMB
-        /// service has ended. The values inside are used only for the failover history.
+        /// `Some` if the leader declares the incarnation down because the node's heartbeats have stopped. In
+        /// that case the node's `clusterd` is also expelled from the cluster databases. `None` if the node's
+        /// own sidecar has reported that the SMB service has ended. The fields of `Silence` are used only for
+        /// the failover history.
         silence: Option<Silence>,
     },
     /// Closes the disconnected opens whose deadline has passed. One entry handles at most
@@ -44,8 +45,9 @@ pub enum Command {
     /// Cluster time decides what has expired, not the proposer's clock.
     ExpireOpens,
     /// Turns opens of dead incarnations into orphans, or closes them if the protocol does not preserve them.
-    /// `NodeDown` does this itself for a small number of opens. Otherwise the leader proposes this command
-    /// until no such open is left. Other opens are not affected.
+    /// If a dead incarnation has only a few opens, `NodeDown` does this itself. If it has more, the leader
+    /// proposes this command repeatedly until none of them is left. Opens that do not belong to a dead
+    /// incarnation are not affected.
     OrphanOpens {
         /// A batch of the opens of dead incarnations.
         opens: Vec<DurableFileId>,
@@ -81,8 +83,9 @@ pub enum Command {
     },
     /// Reports the result of a hook on a node. Changes nothing: the entry is only for operators.
     ReportHook(HookReport),
-    /// An SMB service acquires a free public address, or the owner of an address releases or transfers it. No
-    /// effect if the address no longer belongs to `from`.
+    /// Changes the owner of a public address. An SMB service uses this command to acquire a free address, or
+    /// to release or transfer an address that it owns. Has no effect if the address no longer belongs to
+    /// `from`.
     MoveAddress {
         /// The address.
         address: PublicAddress,
@@ -91,8 +94,8 @@ pub enum Command {
         /// The new owner of the address. `None` to release the address.
         to: Option<Owner>,
     },
-    /// Replaces the list of public addresses. No effect unless the list has the next revision. Needs
-    /// [`ClusterVersion::REMEDIATION`].
+    /// Replaces the list of public addresses. Has no effect unless the new list's `revision` is the one that
+    /// follows the current revision. Needs [`ClusterVersion::REMEDIATION`].
     SetAddressList(AddressList),
     /// Changes the membership or the contents of Samba's cluster databases.
     ChangeDatabases(DatabaseChange),
@@ -107,7 +110,8 @@ pub enum Command {
         /// The step.
         change: StorageChange,
     },
-    /// A node records what other nodes need to know to fence it. Needs [`ClusterVersion::REMEDIATION`].
+    /// Records the information that other nodes need in order to fence the proposing node. Needs
+    /// [`ClusterVersion::REMEDIATION`].
     ChangeFenceTarget(TargetChange),
     /// Orders a corrective step for a faulty node. Needs [`ClusterVersion::REMEDIATION`].
     Remediate(Box<Remedy>),
@@ -126,7 +130,7 @@ pub enum Command {
         /// The new value.
         wait: bool,
     },
-    /// A request of an SMB server. It is applied exactly once, and only if its incarnation is up.
+    /// A request from an SMB server. It is applied exactly once, and only if the server's incarnation is up.
     FromSmbServer {
         /// The server that sent the request, and the request's sequence number.
         origin: Origin,
@@ -146,7 +150,7 @@ pub struct Silence {
     pub led_for: Millis,
 }
 
-/// Reports a step that a surviving node has completed in taking over the opens of a dead SMB service.
+/// Reports that a surviving node has completed one step of taking over the opens of a dead SMB service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Observation {
     /// The log index of the entry that declared the SMB service down.
@@ -169,7 +173,7 @@ pub enum ObservationKind {
     Admitted,
 }
 
-/// The origin of a request, and the number that makes retries idempotent.
+/// Identifies the sender of a request, and carries the sequence number that makes retries idempotent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Display)]
 #[display("{owner}#{sequence}")]
 pub struct Origin {
@@ -177,12 +181,14 @@ pub struct Origin {
     pub owner: Owner,
     /// The sequence number of the request within this incarnation. A retry reuses the original's number.
     pub sequence: u64,
-    /// Every request below this sequence is complete, so its cached response can be evicted. A restarted
-    /// sidecar sets this above every sequence that its previous run may still have in flight.
+    /// All requests with a lower sequence number than this are complete, so the cluster can evict their
+    /// cached responses. After a restart, a sidecar sets this higher than the sequence number of any request
+    /// from its previous run that may still be in flight.
     pub first_outstanding: u64,
 }
 
-/// What an SMB server reports or asks for. The server itself decides who may open, cache and lock a file.
+/// A report or request that an SMB server sends to the cluster. The server itself decides who may open, cache
+/// and lock a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
     /// The SMB server has deleted a file as instructed, or has failed to delete it.
@@ -190,19 +196,19 @@ pub enum Request {
     /// Adds a new open to the state. The SMB server sends this when it is about to grant the open to a
     /// client.
     Grant(Box<OpenDescription>),
-    /// Reports changes of opens. The proposer must hold the opens, or share their records with the holder
-    /// (CTDB). The update is atomic: if one change is refused, none is made. The id, CreateGuid, owner's SID,
-    /// share, file and state of an open do not change.
+    /// Reports changes to existing opens. The proposer must hold these opens, or share Samba's records with
+    /// their holder through CTDB. The update is atomic: if one change is refused, none is made. An update
+    /// cannot change an open's id, CreateGuid, owner's SID, share, file or state.
     Update(Update),
     /// The open has lost its connection, and the proposer's SMB server keeps it for a reclaim. If the
     /// protocol does not preserve the open, the cluster closes it.
     Disconnect(DurableFileId),
-    /// The open is closed, or purged because another client wants the file. The serving node of a share can
-    /// purge its orphans.
+    /// Reports that the open was closed, or that the SMB server has purged it because another client wants
+    /// the file. The serving node of a share can also purge the orphans in that share.
     Close(DurableFileId),
-    /// A client wants to connect to the share through the proposer, which becomes the serving node.
-    /// Disconnected opens that other nodes still hold in the share become orphans. Refused while another node
-    /// has a connected open there.
+    /// Makes the proposer the serving node of the share, because a client wants to connect to the share
+    /// through the proposer. If other nodes still hold disconnected opens in the share, those opens become
+    /// orphans. Refused while another node has a connected open in the share.
     ServeShare(ShareName),
     /// The proposing node gives up serving the share, because none of its clients is connected to the share
     /// any more.
@@ -230,7 +236,7 @@ pub enum Request {
     GrantClaim {
         /// The open.
         open: DurableFileId,
-        /// The time that was left until the open's deadline when it was claimed.
+        /// The time that remained until the open's deadline at the moment of the claim.
         left: Millis,
     },
     /// Closes a claimed open, because the SMB server has found that no client can reclaim it.
@@ -244,8 +250,9 @@ pub enum Request {
     FileChanging(FileChanging),
     /// Changes of a file are on stable storage.
     FileSynced(FileSynced),
-    /// Cancels the deletion that a dead SMB server left undone, because a client wants to write to the file.
-    /// Refused if a client has the file open, or if the deletion is in progress.
+    /// Cancels the pending deletion of a file, because a client wants to write to the file. The deletion is
+    /// pending because an SMB server died before it could delete the file. Refused if a client has the file
+    /// open, or if the deletion is in progress.
     KeepFile(FileKey),
     /// Reports that a change to an open cannot be replicated. The cluster drops the open, so that its
     /// outdated state cannot be reclaimed. A connected client can keep using its handle on the SMB server.
@@ -262,9 +269,9 @@ pub enum Request {
 pub struct Update {
     /// The new description of each changed open.
     pub opens: Vec<OpenDescription>,
-    /// For compare-and-swap: the digest of the previous image of each of `opens`. If a digest does not match,
-    /// another SMB server has changed that open first, and the update is refused. Empty if no other server
-    /// can have changed these opens.
+    /// For compare-and-swap: for each element of `opens`, the digest of the image that it replaces. If a
+    /// digest does not match the open's current image, another SMB server has changed that open first, and
+    /// the update is refused. Empty if no other server can have changed these opens.
     pub replaces: Vec<ImageDigest>,
     /// Changes of byte-range locks, for opens in which nothing else has changed.
     pub locks: Vec<LocksChange>,
@@ -314,8 +321,8 @@ impl LocksChange {
         change
     }
 
-    /// Removes from `taken` any lock that is in `known`, the open's current locks, so that a retried change
-    /// does not add a lock twice.
+    /// Removes from `taken` the locks that the open already has (`known`), so that a retried change does not
+    /// add a lock twice.
     #[must_use]
     pub fn without_known(mut self, known: &[ByteRangeLock]) -> Self {
         self.taken.retain(|lock| !known.contains(lock));

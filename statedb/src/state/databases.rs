@@ -1,13 +1,16 @@
-//! Samba's cluster databases: which `clusterd`s share them, and the contents of the persistent ones.
+//! The replicated state of Samba's cluster databases. It consists of the list of `clusterd` processes that
+//! share the databases (the *members*), and of the contents of the persistent databases.
 //!
 //! The rows are encrypted, and the state treats them as opaque bytes. Volatile records are not in the state.
 //!
 //! # What must stay true
 //!
-//! - A member is removed only while the SMB service of its node is down. `smbd` uses its node's local records
-//!   without asking `clusterd`, so it must have stopped before other members take over those records.
-//! - A member joins only while the SMB service of its node is down. Each incarnation therefore runs with only
-//!   one member, and its `NodeDown` cannot expel a member that joined later.
+//! - A member is removed only while the SMB service of its node is down. After the removal, other members
+//!   take over the records that are stored on that node. `smbd` uses those records without asking `clusterd`,
+//!   so it must have stopped by then.
+//! - From cluster version 4 on, a member joins only while the SMB service of its node is down. Each
+//!   incarnation of the service therefore runs with only one member. So the `NodeDown` entry for an
+//!   incarnation cannot expel a member that joined later.
 //! - A transaction is applied only if the database still has the sequence number that the writer read.
 
 use std::collections::BTreeMap;
@@ -21,14 +24,16 @@ use crate::state::{Arbiter, ClusterVersion, Instance, NodeId, Outcome, State};
 /// mappings.
 pub const DATABASE_BYTES_MAX: u64 = 128 << 20;
 
-/// The bytes that each row counts against the size limit of the databases, in addition to its content.
+/// The fixed overhead of a row, in bytes. Each row counts this much against the size limit of the databases,
+/// in addition to its content.
 const ROW_OVERHEAD: u64 = 96;
 
 /// How many persistent databases there may be. Samba has about 20.
 const DATABASES_MAX: usize = 128;
 
-/// The pseudo database that holds the rows of a large transaction until they move into their real database.
-/// Its name is empty, so it cannot clash with a real name. A staged row with empty content marks a deletion.
+/// The name of a pseudo database for staging. It holds the rows of a large transaction until they are moved
+/// into their real database. The name is empty, so it cannot clash with the name of a real database. A staged
+/// row with empty content marks a deletion.
 pub(super) const STAGED: &str = "";
 
 /// The `clusterd`s that share Samba's databases.
@@ -56,7 +61,8 @@ pub struct DatabaseMember {
     pub node: NodeId,
     /// The random id of this run of `clusterd`.
     pub instance: Instance,
-    /// The number of the view that began when this member joined. It is unique among the members.
+    /// The membership version (`DatabaseCluster::view`) that resulted from this member's join. No two members
+    /// have the same value.
     pub joined_at: u64,
     /// Whether the member is expelled. It is then removed once its node's SMB service is down.
     pub is_expelled: bool,
@@ -71,8 +77,8 @@ pub struct Transaction {
     pub sequence: u64,
     /// A random number, by which the writer recognises its transaction.
     pub id: u64,
-    /// The rows to store or delete, in order. The stored copy of a [`Staged`] transaction has no rows here,
-    /// because they arrive in parts and are kept separately.
+    /// The rows to store or delete, in order. For a [`Staged`] transaction, this list is empty in the copy
+    /// that the state keeps, because the rows arrive in parts and are stored separately.
     pub rows: Vec<SealedRow>,
 }
 
@@ -87,7 +93,8 @@ pub struct Staged {
     pub id: u64,
     /// How many rows are still to come. The transaction is committed when this reaches 0.
     pub missing: u64,
-    /// An upper bound on the bytes that the rows received so far add to the database.
+    /// An upper bound on the number of bytes by which the database will grow. It covers only the rows that
+    /// have been received so far.
     pub growth: u64,
 }
 
@@ -108,7 +115,8 @@ pub type RowKey = (Arc<str>, [u8; 16]);
 /// A change of the cluster databases. Each is idempotent, and has no effect unless its conditions hold.
 #[derive(Clone, Debug, PartialEq, Eq, Display)]
 pub enum DatabaseChange {
-    /// Adds a member. The node must not have a member yet, and the cluster must not be in observe mode.
+    /// Adds a member. The node must not have a member yet, and the cluster must not be in observe mode. From
+    /// cluster version 4 on, the node's SMB service must also be down.
     #[display("join-databases {node} view={view}")]
     Join {
         /// Its node.
@@ -121,9 +129,9 @@ pub enum DatabaseChange {
         /// Identifies the joining member's encryption key, which must match the cluster's key.
         key_id: Vec<u8>,
     },
-    /// Expels the member of a node. If that node's SMB service is up, the proposing node (`by`) must itself
-    /// be a member that is not expelled. This keeps two members that cannot reach each other from expelling
-    /// each other.
+    /// Expels the member that runs on `node`. If the SMB service of `node` is up, the proposing node `by`
+    /// must have a member that has not been expelled itself. So if two members lose contact and each proposes
+    /// to expel the other, only the first proposal takes effect.
     #[display("expel-from-databases {node} by={by} view={view}")]
     Expel {
         /// The member's node.
@@ -163,7 +171,8 @@ pub enum DatabaseChange {
         /// The drained node.
         node: NodeId,
     },
-    /// Changes the encryption key, which is used for new rows and which joining members must have.
+    /// Changes the encryption key. New rows are encrypted with the new key, and a member must have that key
+    /// in order to join.
     #[display("change-key view={view}")]
     ChangeKey {
         /// Identifies the key.
@@ -185,8 +194,9 @@ pub enum DatabaseChange {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Databases {
     pub(super) cluster: DatabaseCluster,
-    /// The newest transaction of each database, kept so that members can catch up. One transaction is usually
-    /// enough, because a writer waits for all members after each transaction.
+    /// The newest transaction of each database, kept so that a member that has fallen behind can catch up. A
+    /// member is usually at most one transaction behind, because a writer waits for all members after each
+    /// transaction.
     pub(super) newest: BTreeMap<Arc<str>, Transaction>,
     pub(super) rows: BTreeMap<RowKey, Arc<[u8]>>,
     bytes: u64,
@@ -263,8 +273,9 @@ impl Databases {
         is_next && growth <= DATABASE_BYTES_MAX.saturating_sub(self.bytes)
     }
 
-    /// How many bytes a transaction adds. Only growth counts against the budget, so that a password can be
-    /// changed even in a full database.
+    /// Returns the number of bytes by which a transaction grows the databases. A row that replaces another
+    /// counts only with its increase in size, so that a password can be changed even when the databases are
+    /// full.
     pub(super) fn growth(&self, Transaction { database, rows, .. }: &Transaction) -> u64 {
         let growth = rows.iter().filter(|row| !row.is_deleted).map(|row| {
             let before = self.row(&(Arc::clone(database), row.id));
@@ -371,7 +382,8 @@ impl State {
         }
     }
 
-    /// Removes each expelled member once its SMB service is down and can no longer overwrite newer data.
+    /// Removes each expelled member whose node can no longer write. That requires that the node's SMB service
+    /// is down, and that no delayed write from the node can still overwrite newer data.
     pub(super) fn remove_expelled(&mut self) {
         let mut members = self.databases.cluster.members.clone();
         let may_write = |node| self.is_service_up(node) || self.late_writers().any(|dead| dead.node == node);

@@ -1,10 +1,11 @@
 //! Files that are to be deleted: FileDeleteOnClose (MS-SMB2 3.3.1.12, MS-FSA 2.1.5.5).
 //!
-//! An SMB server normally deletes its files itself. The cluster takes over only if a durable open with
-//! delete-on-close loses its process or its node. The deletion is then *pending*, and becomes *due* when the
-//! file has no opens any more. The next serving node of the share, or any SMB server with the same records,
-//! is told to delete the file. The file cannot be opened until that server reports the deletion. If the
-//! server dies, the deletion is reassigned. If a client saves the file first, the deletion is cancelled.
+//! An SMB server normally deletes its files itself. The cluster takes over only if a durable open has
+//! delete-on-close set and its process or node dies. The deletion is then *pending*. It becomes *due* when
+//! the file has no opens left. The cluster then tells an SMB server to delete the file: either the next
+//! serving node of the share, or any server that shares Samba's records with the dead one. The file cannot be
+//! opened until that server reports the deletion. If that server dies, the deletion is assigned to another
+//! one. If a client saves the file first, the deletion is cancelled.
 
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
@@ -28,16 +29,16 @@ pub struct DeletePending {
     pub image: Arc<[u8]>,
     /// The authentication tag of the open that requested the deletion.
     pub tag: Vec<u8>,
-    /// The file's size and times as the client that requested the deletion knew them. If the file no longer
-    /// matches, it was saved again after that request.
+    /// The file's size and times, as known to the client that requested the deletion. If the file no longer
+    /// matches these values, it was saved again after that request.
     pub file_state: Option<FileState>,
     /// Whether the deletion is due, and which SMB server has to do it.
     pub state: DeleteState,
 }
 
 impl DeletePending {
-    /// The bytes that this deletion counts against the memory budgets of its user and of the cluster. This
-    /// never exceeds the size of the open that requested the deletion.
+    /// The number of bytes that this pending deletion counts against its user's memory budget and against the
+    /// cluster's. This never exceeds the size of the open that requested the deletion.
     pub(super) fn held_bytes(&self) -> u64 {
         OpenDescription::FIXED_BYTES + (self.path.len() + self.image.len()) as u64
     }
@@ -48,8 +49,8 @@ impl DeletePending {
 pub enum DeleteState {
     /// The file still has opens.
     Pending,
-    /// The file has no opens left, and the given incarnation has to delete it. `None` if no suitable SMB
-    /// server is up.
+    /// The file has no opens left, and must now be deleted. The value is the incarnation that has to delete
+    /// it, or `None` if no suitable SMB server is up.
     Due(Option<Owner>),
 }
 

@@ -1,8 +1,8 @@
 //! Drained nodes: an operator keeps clients away from them, for example before maintenance.
 //!
-//! The SMB service of a drained node disconnects its clients, and gets no further share. Its clients reclaim
-//! their opens through other nodes, as after a lost connection. In the topology with all nodes active, the
-//! drained SMB service then stops.
+//! The SMB service of a drained node disconnects its clients, and cannot become the serving node of any
+//! further share. The clients reclaim their opens through other nodes, as they would after a lost connection.
+//! In the topology where all nodes are active, the drained SMB service then stops.
 
 use crate::state::{EventKind, NodeId, Outcome, Owner, Rejection, State, StorageState};
 
@@ -20,8 +20,9 @@ impl State {
         self.nodes.values().any(|node| node.can_serve() && node.drained_at.is_none())
     }
 
-    /// Drains a node. If the node was already drained automatically, the drain now counts as an operator's.
-    /// Refused if all other nodes are drained, because the clients would have nowhere to go.
+    /// Drains the node `id`. If the node was already drained automatically, the drain is from now on treated
+    /// as one that an operator requested. Refused if all other nodes are drained, because no node would be
+    /// left for the clients.
     pub(super) fn drain_node(&mut self, id: NodeId) -> Result<Outcome, Rejection> {
         let drained_at = self.applied().map(|log_id| log_id.index);
         if !self.is_drained(id) {
@@ -76,8 +77,9 @@ impl State {
 
     /// Sets or clears the drain of a node. Returns the node's newest incarnation.
     fn set_drained(&mut self, id: NodeId, drained_at: Option<u64>) -> Result<Owner, Rejection> {
-        // Record the storage as attached again, which invalidates any `Release` command that is still in
-        // flight. Such a command belongs to an earlier drain, and the node may have served clients since.
+        // If the node's storage state is `Attached`, set it to `Attached` again. This advances its
+        // `changed_at`, so that any `Release` command still in flight is ignored. Such a command belongs to
+        // an earlier drain, and the node may have served clients since.
         self.restate_attached(id, StorageState::Attached);
         self.nodes.get_mut(&id).ok_or(Rejection::NodeNotFound(id))?.drained_at = drained_at;
         self.mark_unhealthy(id, false)

@@ -1,7 +1,7 @@
 //! Events: what the cluster reports to operators, hooks and SMB servers.
 //!
-//! All replicas number the events alike, so a listener can resume at another node. The state contains only
-//! the next number, not the events.
+//! All replicas give each event the same number, so a listener that switches to another node can resume where
+//! it left off. The replicated state contains only the number of the next event, not the events themselves.
 
 use std::fmt;
 use std::sync::Arc;
@@ -27,7 +27,8 @@ pub struct Event {
     pub subject: Option<Subject>,
 }
 
-/// Describes, for operators, the open that an event is about. The values date from the time of the event.
+/// Details for operators about the open that an event concerns. The values are those at the time of the
+/// event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Subject {
     /// Its share.
@@ -47,15 +48,15 @@ impl EventKind {
         self.opens().is_some_and(|(open, subject)| id == open || id == subject)
     }
 
-    /// Returns two ids: the open to which the event happened, and the open that the event's [`Subject`]
-    /// describes.
+    /// Returns two ids. The first is the open to which the event happened. The second is the open that the
+    /// event's [`Subject`] describes.
     fn opens(&self) -> Option<(DurableFileId, DurableFileId)> {
         match *self {
             Self::Reclaimed { open, .. }
             | Self::ReclaimRefused { open, .. }
             | Self::OpenClosed { open, .. } => Some((open, open)),
-            // Describe the existing open (`with`), because the new open (`open`) may not be in the state.
-            // Both belong to the same file.
+            // Use the existing open (`with`) as the event's subject, because the new open (`open`) may not be
+            // in the state. Both are opens of the same file.
             Self::ConflictRefused { open, with, .. } | Self::Contradiction { open, with } => {
                 Some((open, with))
             }
@@ -130,8 +131,8 @@ pub enum EventKind {
         disconnected: u64,
         /// How many of its opens are closed.
         closed: u64,
-        /// How many of the incarnation's opens are left for later log entries to orphan or close. If any are
-        /// left, `disconnected` and `closed` are both 0.
+        /// The number of the incarnation's opens that later log entries still have to orphan or close. If
+        /// this is not 0, `disconnected` and `closed` are both 0.
         left: u64,
     },
     /// Remediation has taken a corrective step for a faulty node, or has decided to withhold a step.
@@ -168,7 +169,7 @@ pub enum EventKind {
         open: DurableFileId,
         /// The existing open that conflicts with it.
         with: DurableFileId,
-        /// The owner or keeper of the existing open.
+        /// The incarnation that holds the existing open, whether or not that open's client is connected.
         holder: Option<Owner>,
     },
     /// An SMB server has granted an open that is incompatible with an existing open. Normally the cluster
@@ -189,7 +190,8 @@ impl State {
         self.emit_about(to, kind, subject);
     }
 
-    /// Emits an event about an open that is not in the state any more.
+    /// Emits an event with the given `subject`. Call this directly if the event is about an open that is no
+    /// longer in the state, because `emit` could not look that open up.
     pub(super) fn emit_about(&mut self, to: Option<Owner>, kind: EventKind, subject: Option<Subject>) {
         self.events.push(Event { sequence: self.next_event, to, kind, at: self.now, subject });
         self.next_event += 1;

@@ -1,5 +1,6 @@
-//! Describes which machine and sessions a node's storage fence cuts off, and when. The node records this
-//! while it is healthy, because it cannot be asked after it has failed.
+//! The information that is needed to fence a node from the storage: which machine and which sessions to cut
+//! off, and when. Each node records this information about itself while it is healthy, because the node
+//! cannot be asked after it has failed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -44,8 +45,9 @@ pub struct FenceTerms {
     /// The grace period between declaring the node down and fencing it. A fence discards the node's buffered
     /// writes, so the node first gets a chance to come back.
     pub grace: Millis,
-    /// Whether the storage itself prevents a delayed write from overwriting newer data. If so, the fence only
-    /// speeds up the failover, and clients wait for it only if they use a file that the dead node had open.
+    /// Whether the storage itself prevents a delayed write from overwriting newer data. If so, fencing the
+    /// node only speeds up the failover. A client then has to wait for the fence only if it uses a file that
+    /// the dead node had open.
     pub orders_writes: bool,
     /// Whether the node has identified all of its sessions, so that [`FenceTarget::sessions`] is complete.
     pub is_identified: bool,
@@ -61,7 +63,8 @@ pub struct StorageSession {
     pub id: u64,
     /// The fsid of the Ceph cluster.
     pub cluster: Arc<str>,
-    /// The boot id of the node's kernel, followed by a slash and an id for this start of its container.
+    /// Identifies one boot of the node. It consists of the kernel's boot id, a slash, and an id for this
+    /// start of the node's container.
     pub boot: Arc<str>,
     /// The entry of `[storage] mounts` that uses this session. Empty if there is no such entry.
     pub mount_point: Arc<str>,
@@ -106,7 +109,8 @@ impl FenceTarget {
         self.sessions.iter().filter(|session| !(session.is_shared && self.terms.is_stopped))
     }
 
-    /// Whether the storage counts as released as soon as the node's SMB service ends.
+    /// Whether the node counts as having released the storage as soon as its SMB service ends, so that it
+    /// does not have to be fenced.
     pub(super) fn is_released_in_advance(&self) -> bool {
         self.terms.is_stopped && self.terms.orders_writes && self.sessions_to_end().next().is_none()
     }

@@ -1,5 +1,4 @@
-//! What the cluster knows about the file of an open, so that a reclaim fails if the file's data was lost or
-//! changed.
+//! Tracks the state of each open's file, so that a reclaim fails if the file's data was lost or changed.
 //!
 //! An SMB server announces that it is about to change a file ([`FileChanging`]), and reports when the changes
 //! are on stable storage ([`FileSynced`]). One announcement covers all changes up to a given time, so a WRITE
@@ -22,21 +21,23 @@ pub struct FileStamp {
     pub change_time_ns: i64,
 }
 
-/// What the client of an open knows about its file: the last synced state, and the announced changes.
+/// The state of an open's file, as far as the open's client knows it. It consists of the last state that was
+/// synced to stable storage, and of the changes that were announced since.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FileState {
     /// The newest state that is known to be on stable storage.
     pub synced: FileStamp,
-    /// The time until which an SMB server has announced that it may change the file. 0 if no change was
-    /// announced since `synced`.
+    /// An SMB server has announced that it may change the file until this time. 0 if no change was announced
+    /// since `synced`.
     pub changing_until_ns: i64,
     /// Whether the client has received acknowledgements for changes that are not on stable storage.
     pub is_dirty: bool,
     /// Whether another client has changed the data while this open's client still caches reads.
     pub is_stale: bool,
     /// Whether the open uses relaxed durability. For such an open, the log entry that sets `is_dirty` is
-    /// acknowledged before a quorum has synced it, and a power failure can lose that entry. The open is
-    /// therefore assumed to be dirty whenever the log may have lost entries. Needs cluster version 5.
+    /// acknowledged before a quorum has synced it to disk. A power failure can therefore lose that entry. So
+    /// whenever the log may have lost entries, the cluster assumes that the open is dirty. Needs cluster
+    /// version 5.
     pub is_relaxed: bool,
     /// The device number of the share's root, as the SMB server sees it. 0 if it is unknown.
     pub root_device: u64,
@@ -49,7 +50,8 @@ pub struct FileChanging {
     pub file: FileKey,
     /// The opens of the file that this process serves. There may be none.
     pub opens: Vec<DurableFileId>,
-    /// When this announcement expires. To change the file after that time, the process must announce again.
+    /// The time at which this announcement expires. To change the file after that time, the process must send
+    /// a new announcement.
     pub until_ns: i64,
     /// Whether the change affects the file's contents, and not only its metadata.
     pub changes_data: bool,
@@ -64,16 +66,16 @@ pub struct FileSynced {
     pub file: FileKey,
     /// The opens of the file that this process serves.
     pub opens: Vec<DurableFileId>,
-    /// The expiry time of the last `FileChanging` announcement by this process. This report ends that
-    /// announcement, but an announcement that expires later remains in effect.
+    /// The expiry time of the last `FileChanging` announcement that this process sent. This `FileSynced`
+    /// report ends that announcement. Any announcement with a later expiry time remains in effect.
     pub until_ns: i64,
     /// The size and times of the file after the sync.
     pub synced: FileStamp,
 }
 
 impl FileState {
-    /// Returns the reason to close the open if it is stale or dirty. Such an open cannot be reclaimed, even
-    /// if its file appears unchanged.
+    /// If the open is stale or dirty, returns the reason with which it must be closed. Such an open cannot be
+    /// reclaimed, even if its file appears unchanged.
     #[must_use]
     pub fn loss(&self) -> Option<CloseReason> {
         let stale = self.is_stale.then_some(CloseReason::FileChanged);

@@ -22,8 +22,8 @@ pub struct LogId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
 pub struct NodeId(pub u64);
 
-/// The number of one start of a node's SMB service. It increases with each start, and is the fencing token:
-/// all requests of a superseded or dead incarnation are refused.
+/// A number that identifies one start of a node's SMB service. Each start gets a higher number. The number is
+/// the fencing token: the cluster refuses all requests from an incarnation that was superseded or is dead.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
 pub struct Incarnation(pub u64);
 
@@ -150,7 +150,8 @@ pub struct AppInstanceVersion {
     pub low: u64,
 }
 
-/// A lease as the server identifies it: lease keys are unique only within one client (MS-SMB2 3.3.1.11).
+/// Identifies a lease on the server. The client's GUID is part of the id, because a lease key is unique only
+/// within one client (MS-SMB2 3.3.1.11).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LeaseId {
     /// The client.

@@ -1,5 +1,5 @@
-//! What must be true of every [`State`], and of every step from one state to the next: one function for each
-//! property.
+//! The invariants of a [`State`], with one function for each. Some must hold in every state, and the others
+//! must hold for every step from one state to the next.
 //!
 //! Tests check this after every command. A running node does not, because each check reads the whole state.
 
@@ -31,8 +31,8 @@ impl State {
         event_numbers_only_grow(before, self);
         for open in self.opens() {
             if let Some(earlier) = before.open(open.description.durable_file_id) {
-                // One command can close a dead node's open and reuse its id. The two opens are then
-                // unrelated, so skip the comparison.
+                // A single command can close an open of a dead node and then give the same id to a new open.
+                // `earlier` and `open` are then unrelated, so do not compare them.
                 let may_be_closed = before.declared_down_at(earlier).is_some();
                 if may_be_closed && !earlier.description.is_same_open(&open.description) {
                     continue;
@@ -70,8 +70,9 @@ fn id(open: &Open) -> DurableFileId {
     open.description.durable_file_id
 }
 
-/// Checks the incarnation that holds each open. It must be up, or be waiting for its storage fence, or be
-/// listed as a dead incarnation whose opens are still being turned into orphans.
+/// Checks the incarnation that holds each open. The incarnation must be up, or be waiting for its storage
+/// fence, or be listed in `dead_incarnations`. A dead incarnation is listed there while its opens are being
+/// turned into orphans.
 fn opens_are_held_by_a_live_incarnation(state: &State, found: &mut Vec<String>) {
     for open in state.opens() {
         if let Some(holder) = open.holder()
@@ -102,8 +103,9 @@ fn opens_of_a_served_share_are_held_by_its_serving_node(state: &State, found: &m
     }
 }
 
-/// Checks that every orphan is of a kind that survives a disconnect. Orphans in a Samba cluster are exempt,
-/// because they can lose their handle caching shortly before a server closes them.
+/// Checks that every orphan is an open of a kind that survives a disconnect. Orphans in a Samba cluster are
+/// exempt, because such an orphan can lose its handle caching shortly before a server closes it. In between,
+/// it would fail this check.
 fn orphans_outlive_their_connection(state: &State, found: &mut Vec<String>) {
     for open in state.opens().filter(|open| open.arbiter != Arbiter::SmbCluster) {
         if open.holder().is_none() && !open.description.outlives_its_connection() {
@@ -188,7 +190,8 @@ fn indexes_agree_with_the_records(state: &State, found: &mut Vec<String>) {
 
 fn limits_are_kept(state: &State, found: &mut Vec<String>) {
     let limits = state.limits();
-    // Renames and deletions can exceed the byte budget slightly, so check only the number of opens.
+    // Renames and deletions can take the state slightly over its byte budget. So check only that the number
+    // of opens, at `FIXED_BYTES` each, fits into the budget.
     if state.opens_len() as u64 * OpenDescription::FIXED_BYTES > limits.state_bytes_max {
         found.push(format!("{} opens in a budget of {} bytes", state.opens_len(), limits.state_bytes_max));
     }
@@ -282,9 +285,9 @@ fn opens_stay_the_same_open(earlier: &Open, later: &Open) {
     assert!(earlier.description.is_same_open(&later.description), "open {} has another identity", id(later));
 }
 
-/// An open must become an orphan before it moves from a live incarnation to another incarnation. The
-/// exception is SMB servers that share their records: a disconnected open can move directly from one of them
-/// to another.
+/// Checks that an open does not move directly from a live incarnation to another incarnation: it must become
+/// an orphan in between. There is one exception. If SMB servers share their records, a disconnected open may
+/// move directly from one of these servers to another.
 fn opens_are_orphans_before_they_move(before: &State, earlier: &Open, later: &Open) {
     let may_be_fetched = later.arbiter == Arbiter::SmbCluster && earlier.connected_through().is_none();
     if let (Some(from), Some(to)) = (earlier.holder(), later.holder())

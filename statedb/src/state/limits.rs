@@ -3,8 +3,9 @@
 //! Opens are limited in bytes, because a client controls their size: a path has up to 4 KiB, and Samba stores
 //! it in three records. There is one budget for the cluster, and one for each user.
 //!
-//! New opens may fill three quarters of a budget. The rest is reserved for existing opens, which grow by
-//! locks or by a longer name. So a flood of new opens cannot make an existing open lose its protection.
+//! New opens may fill only three quarters of a budget. The rest is reserved for existing opens, which grow
+//! when they take locks or get a longer name. So even after a flood of new opens, an existing open has room
+//! to grow, and does not lose its protection.
 
 use crate::state::{Millis, OpenDescription, Rejection, Sid, State};
 
@@ -27,8 +28,8 @@ pub struct Limits {
     pub outstanding_max: u64,
     /// The maximum number of byte-range locks of one open.
     pub locks_max: u64,
-    /// The maximum number of opens that one log entry expires, or disconnects after the death of their node.
-    /// Further entries handle the rest. At least 1.
+    /// The maximum number of opens that one log entry may expire, or may disconnect because their node has
+    /// died. Any remaining opens are handled by further entries. The value must be at least 1.
     pub opens_per_entry_max: u64,
     /// Five obsolete limits from release 0.1.0. No rule reads them, but nodes of that release include them in
     /// the digest of their state. Every replica must keep the values from the log, or the digests would
@@ -41,12 +42,13 @@ impl Limits {
     ///
     /// - `state_bytes_max`: about 170,000 new opens of 2.3 KiB each.
     /// - `user_bytes_max`: about 40,000 such opens, more than twice Samba's limit for one connection.
-    /// - `open_bytes_max`: an image consists of a few records of Samba. The longest contains two paths of at
-    ///   most 4 KiB.
+    /// - `open_bytes_max`: an open's image consists of a few records from Samba's databases. The longest
+    ///   record contains two paths of at most 4 KiB.
     /// - `durable_open_timeout_max`: SMB servers grant timeouts of minutes, but an administrator may set
     ///   hours.
     /// - `shares_max`: every home directory can be a share.
-    /// - `outstanding_max`: more than the number of a node's SMB server processes that wait at the same time.
+    /// - `outstanding_max`: more than the number of SMB server processes on one node that wait for a response
+    ///   at the same time.
     /// - `locks_max`: a database may lock tens of thousands of records in one file.
     /// - `opens_per_entry_max`: disconnecting a thousand opens blocks all other requests for some
     ///   milliseconds.
@@ -100,8 +102,9 @@ impl State {
         Ok(())
     }
 
-    /// Checks an open against the limits on its size, its number of locks and its timeout. An open that
-    /// already had `locks_before` locks may keep that many, even if the limit has since been lowered.
+    /// Checks that an open is within the limits for its size, its number of locks and its timeout.
+    /// `locks_before` is the number of locks that the open already had. It may keep that many, even if the
+    /// limit has since been lowered.
     pub(super) fn check_limits(
         &self,
         description: &OpenDescription,

@@ -7,10 +7,11 @@
 //!
 //! # What must stay true
 //!
-//! - There are orphans only in `Protect`. In the other modes, the cluster forgets the opens of a dead SMB
-//!   server, and deletes no file for them. Without the self-fence, that server may still be running and using
-//!   the opens.
-//! - When `Protect` begins, there are no opens, and no incarnation from observe mode is up.
+//! - Orphans exist only in `Protect`. In the other modes, the cluster forgets the opens of an SMB server that
+//!   is declared down, and deletes no files on their behalf. The reason is that the self-fence, which would
+//!   kill that server, may not be armed. So the server may still be running and using the opens.
+//! - At the moment when `Protect` begins, the state contains no opens, and every incarnation that registered
+//!   in observe mode is down.
 
 use crate::state::{CloseReason, DurableFileId, Mode, NodeState, Open, Owner, State};
 
@@ -31,9 +32,9 @@ impl State {
         self.mode() == Mode::Protect
     }
 
-    /// Drops the opens and pending deletions of dead SMB servers when the cluster switches to observe mode.
-    /// All of them are dropped in one log entry, although the work per entry is normally bounded. That is
-    /// acceptable because the switch is rare, and does not hold up any service lease.
+    /// Drops all pending deletions, and the opens of dead SMB servers. Called when the cluster switches to
+    /// observe mode. Normally one log entry does only a bounded amount of work, but here a single entry drops
+    /// everything. That is acceptable because the switch is rare, and does not delay any service lease.
     pub(super) fn end_protection(&mut self) {
         self.abandon_fences();
         for id in self.ids_of_opens(|open| open.holder().is_none_or(|holder| !self.is_up(holder))) {
@@ -44,9 +45,9 @@ impl State {
         }
     }
 
-    /// Prepares the switch to protect mode by discarding what is left from observe mode. Forgets all opens,
-    /// and declares down every incarnation that registered before log index `armed_at`, where the switch
-    /// began. The mode is still `Arming` during this call.
+    /// Prepares the switch to protect mode by discarding what is left from observe mode. `armed_at` is the
+    /// log index at which the switch began. Declares down every incarnation that registered before that
+    /// index, and forgets all opens. The mode is still `Arming` during this call.
     pub(super) fn prepare_protection(&mut self, armed_at: u64) {
         let observers =
             self.nodes().filter(|(_, node)| node.state == NodeState::Up && node.registered_at < armed_at);
@@ -58,7 +59,7 @@ impl State {
         }
     }
 
-    /// Forgets the opens of a dead SMB server, and returns their ids.
+    /// Forgets all opens of the dead SMB server `owner`. Returns the ids of at most `LISTED_MAX` of them.
     pub(super) fn forget_opens_of(&mut self, owner: Owner) -> Vec<DurableFileId> {
         let mut ids = self.opens.held_by(owner);
         for id in &ids {

@@ -13,9 +13,10 @@ use crate::state::{
 /// How many nodes may ever register. A cluster has at most eight, but the ids of removed machines stay known.
 const NODES_MAX: usize = 256;
 
-/// How many earlier runs (instances) of a node's SMB service are remembered, so that they can be refused if
-/// they register again. That happens only if a message was delayed or the old service was never killed, and
-/// neither is expected to outlast this many restarts.
+/// How many earlier runs (instances) of a node's SMB service the state remembers. A remembered run is refused
+/// if it tries to register again. An earlier run can try that only if its message was delayed, or if it was
+/// never killed. Neither a delayed message nor a surviving run is expected to last through this many
+/// restarts.
 const SUPERSEDED_INSTANCES_MAX: usize = 16;
 
 /// Whether the SMB service of a node may act.
@@ -42,32 +43,37 @@ pub struct Node {
     /// The ids of the most recent earlier runs of the SMB service. These runs may not register again, because
     /// other nodes may have taken over their opens.
     pub superseded: BTreeMap<Incarnation, Instance>,
-    /// The party that resolves conflicts between the node's opens.
+    /// Who resolves conflicts between this node's opens and other opens: a single SMB server, or a Samba
+    /// cluster.
     pub arbiter: Arbiter,
     /// Whether its SMB service may act.
     pub state: NodeState,
-    /// The node's dead incarnations that still have opens to be orphaned. Each maps to the time at which its
-    /// failover began: its `NodeDown`, or the end of its storage fence.
+    /// The node's dead incarnations whose opens have not all become orphans yet. The value is the time at
+    /// which the incarnation's failover began. That is the time of its `NodeDown` entry or, if it had to wait
+    /// for a storage fence, the time at which that wait ended.
     pub dead_incarnations: BTreeMap<Incarnation, Timestamp>,
     /// The log index at which the current incarnation registered. The SMB service with the longest uptime has
     /// the smallest index.
     pub registered_at: u64,
-    /// The node has received the responses to all requests with a sequence number below this value. Those
-    /// responses are evicted from the cache, and retries of those requests are refused.
+    /// The lowest sequence number for which the node may still be waiting for a response. The node has
+    /// received the responses to all earlier requests. Those responses are evicted from the cache, and
+    /// retries of those requests are refused.
     pub first_outstanding: u64,
     /// The responses that the proposer may not have received yet, by sequence. There are at most
     /// `Limits::outstanding_max`. Empty while the node is down.
     pub responses: BTreeMap<u64, Outcome>,
     /// The log index of the `DrainNode` command. `None` if the node is not drained.
     pub drained_at: Option<u64>,
-    /// Whether remediation drained the node because it is unhealthy. Remediation may end such a drain, but
-    /// not an operator's.
+    /// Whether the node was drained automatically, by remediation, because it is unhealthy. Remediation may
+    /// undrain the node in that case, but not if an operator drained it.
     pub is_sick: bool,
     /// The state of the node's access to the storage. `None` if the storage needs no fence.
     pub storage: Option<StorageClient>,
-    /// The machine and sessions that fencing the node would cut off. `None` until the node has recorded them.
+    /// The machine and the storage sessions that would be cut off from the storage if this node were fenced.
+    /// `None` until the node has recorded them.
     pub fence_target: Option<Box<FenceTarget>>,
-    /// Whether clients of its SMB service wait for the sidecar, for CTDB or for the storage.
+    /// Whether clients of this node's SMB service are currently waiting for the sidecar, for CTDB or for the
+    /// storage.
     pub clients_wait: bool,
     /// The corrective steps that remediation has taken for this node. `None` if there has been no remedy yet.
     pub remediation: Option<Box<Remediation>>,
@@ -94,7 +100,8 @@ impl Node {
         }
     }
 
-    /// The node's record for its next incarnation, whose request sequence starts anew.
+    /// Returns the `Node` record for this node's next incarnation. The sequence numbers of requests start
+    /// afresh in that incarnation.
     fn superseded_by(&self, instance: Instance, arbiter: Arbiter, registered_at: u64) -> Self {
         let mut superseded = self.superseded.clone();
         superseded.insert(self.incarnation, self.instance);
@@ -205,11 +212,12 @@ impl State {
 
     /// Builds the response to a registration, which tells the sidecar its first request sequence number.
     ///
-    /// The first sequence is chosen so that no two runs of the sidecar use the same sequence. A run that
-    /// registers at entry *i* starts at *i* × `outstanding_max`. Each completed request takes a log entry,
-    /// and at most `outstanding_max` others are in flight. So the run has not reached *j* × `outstanding_max`
-    /// when a later run registers at entry *j*. The first request of the later run moves the window past all
-    /// requests that the earlier run can still have in flight.
+    /// `first_sequence` is chosen so that two runs of the sidecar never use the same sequence number. A run
+    /// that registers at log index *i* starts at *i* × `outstanding_max`. Suppose that a later run registers
+    /// at index *j*. Each completed request of the earlier run has taken one log entry, and at most
+    /// `outstanding_max` more are in flight. So the earlier run's numbers are still below *j* ×
+    /// `outstanding_max`, where the later run starts. The later run's first request then moves the node's
+    /// request window past every request that the earlier run can still have in flight.
     fn registered(&self, incarnation: Incarnation) -> Outcome {
         let first_sequence = self.registration_index().saturating_mul(self.limits.outstanding_max);
         Outcome::Registered { incarnation, first_sequence }
@@ -220,7 +228,8 @@ impl State {
         self.applied().expect("a registration is an applied entry").index
     }
 
-    /// Returns who checks the opens of `owner` for conflicts, as declared when its node registered.
+    /// Returns the `Arbiter` that checks the opens of `owner` for conflicts. The node of `owner` named its
+    /// arbiter when it registered.
     pub(super) fn arbiter_of(&self, owner: Owner) -> Arbiter {
         self.nodes.get(&owner.node).map_or(Arbiter::SmbServer, |node| node.arbiter)
     }

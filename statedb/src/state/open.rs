@@ -76,12 +76,12 @@ impl ImageDigest {
     }
 }
 
-/// What an SMB server reports about an open when it grants the open, and whenever the open changes. The
-/// structure is flat, like `Open` in MS-SMB2 3.3.1.10.
+/// The properties of an open. An SMB server reports them when it grants the open, and again whenever the open
+/// changes. The structure is flat, like `Open` in MS-SMB2 3.3.1.10.
 ///
 /// The state machine never interprets `app_instance`, `create_action`, `lock_sequence_array`, `position` or
-/// `allocation_size`. It stores them for the server that rebuilds the open. Samba's opens have values in
-/// these fields, so the fields affect the digest of the state.
+/// `allocation_size`. It only stores them for the server that rebuilds the open. They still affect the digest
+/// of the state, because they are filled in for Samba's opens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OpenDescription {
     /// The persistent half of its FileId.
@@ -103,20 +103,21 @@ pub struct OpenDescription {
     pub file: FileKey,
     /// The granted access.
     pub granted_access: AccessMask,
-    /// What other opens may do at the same time.
+    /// The kinds of access that other opens of the file may have while this open exists.
     pub share_access: ShareAccess,
     /// The options of the CREATE.
     pub create_options: CreateOptions,
     /// What the CREATE did to the file. If the client replays the CREATE, it gets the same value again.
     pub create_action: CreateAction,
-    /// The oplock or lease: what its client may cache.
+    /// The open's oplock or lease, which determines what the client may cache.
     pub oplock: Oplock,
     /// Whether a break of the oplock or lease is in progress.
     pub oplock_state: OplockState,
     /// The kind of durability that the client was granted.
     pub durability: Durability,
-    /// How long the open is kept after its connection is lost. The open must not expire sooner, because a v2
-    /// client was told this timeout, and a v1 client relies on the server's fixed value.
+    /// How long the open is kept after its connection is lost. The open must not expire sooner. The client of
+    /// a durable v2 open was told this timeout, and the client of a durable v1 open relies on the server's
+    /// fixed timeout.
     pub durable_open_timeout: Millis,
     /// Its byte-range locks.
     pub byte_range_locks: Vec<ByteRangeLock>,
@@ -131,9 +132,11 @@ pub struct OpenDescription {
     pub allocation_size: u64,
     /// The address of the client's machine when it opened the file. Empty if unknown. For operators only.
     pub client_address: Arc<str>,
-    /// The last synced state of the file, and the announced changes. `None` if the SMB server reports none.
+    /// The last synced state of the file, and the changes to the file that SMB servers have announced since.
+    /// `None` if the SMB server does not report this information.
     pub file_state: Option<FileState>,
-    /// What the SMB server needs to rebuild its own records; opaque here.
+    /// The data that the SMB server needs to rebuild its own records of the open. The state machine does not
+    /// interpret it.
     pub image: Arc<[u8]>,
     /// An authentication tag of up to 64 bytes, which proves that a file server made this description. The
     /// state does not interpret it.
@@ -141,11 +144,12 @@ pub struct OpenDescription {
 }
 
 impl OpenDescription {
-    /// The bytes that every open counts against the budgets for its fixed-size fields and its index entries.
+    /// The number of bytes that every open is charged against the memory budgets. It covers the open's
+    /// fixed-size fields and its index entries.
     pub const FIXED_BYTES: u64 = 1024;
 
-    /// The bytes that a byte-range lock counts against the budgets. An upper bound on its size in memory and
-    /// in a log entry.
+    /// The number of bytes that each byte-range lock is charged against the memory budgets. It is an upper
+    /// bound on the size of a lock, both in memory and in a log entry.
     pub const LOCK_BYTES: u64 = 32;
 
     /// The bytes that the open counts against the memory budgets of its user and of the cluster. This is an
@@ -169,8 +173,9 @@ impl OpenDescription {
         self.file_state.is_some_and(|known| known.is_dirty)
     }
 
-    /// Whether the SMB server preserves the open by itself, as Samba does with a persistent handle. The
-    /// cluster then only lists the open for operators, and knows neither its records nor its access mask.
+    /// Whether the cluster merely lists this open for operators, because the SMB server preserves the open by
+    /// itself. Samba does that for a persistent handle. The cluster then has neither the server's records of
+    /// the open (`image`) nor its access mask.
     #[must_use]
     pub fn is_only_listed(&self) -> bool {
         self.durability == Durability::Persistent && self.image.is_empty() && self.granted_access.0 == 0
@@ -235,7 +240,7 @@ pub enum OpenState {
         /// The incarnation whose SMB server still has the open in its databases. `None` if the open is an
         /// orphan, because that server has died or the share has moved to another node.
         keeper: Option<Owner>,
-        /// Until when it can be reclaimed (`Open.DurableOpenScavengerTimeout`).
+        /// The deadline for reclaiming the open (`Open.DurableOpenScavengerTimeout`).
         durable_open_scavenger_timeout: Timestamp,
     },
 }
@@ -246,7 +251,8 @@ pub struct Open {
     /// The open's properties, as last reported by its SMB server.
     pub description: OpenDescription,
     /// Who has checked this open for conflicts with the file's other opens: a single SMB server, or a Samba
-    /// cluster. The value is copied from the registration of the server that last held the open.
+    /// cluster. Each server names its arbiter when it registers. This is the arbiter of the last server that
+    /// held the open.
     pub arbiter: Arbiter,
     /// Whether it is connected, and which SMB server has it.
     pub state: OpenState,
@@ -260,7 +266,8 @@ impl Open {
         self.deadline().is_some_and(|deadline| deadline <= now)
     }
 
-    /// The owner or keeper: the incarnation whose SMB server has the open. `None` for an orphan.
+    /// Returns the incarnation whose SMB server has the open: the `owner` of a connected open, or the
+    /// `keeper` of a disconnected one. `None` for an orphan.
     #[must_use]
     pub fn holder(&self) -> Option<Owner> {
         match self.state {

@@ -17,10 +17,10 @@ use unordered_map::UnorderedMap;
 
 /// The opens by id, with one field for each secondary index.
 ///
-/// The table is designed for a million opens, where CPU cache misses dominate. So an index is not a tree:
-/// opens with the same key form a linked list (a chain), and a new open is inserted at its head. The order of
-/// a chain differs between a replica that has applied the log and one that has read a snapshot, so the
-/// results of a look-up are sorted.
+/// The table is designed for a million opens. At that size CPU cache misses dominate the run time, so the
+/// indexes are not trees. Instead, the opens with the same key form a linked list, called a chain, and a new
+/// open is inserted at the head. A replica that has applied the log and a replica that has read a snapshot
+/// have their chains in different orders. Look-ups therefore sort their results.
 ///
 /// Invariants: each open is in the chain of each of its keys, and in no other; a chain is never empty.
 #[derive(Clone, Debug, Default)]
@@ -72,7 +72,7 @@ impl Usage {
 pub struct OpenCounts {
     /// Opens whose clients are connected.
     pub connected: usize,
-    /// Disconnected opens that the SMB server keeps.
+    /// The number of disconnected opens that the SMB server still holds.
     pub kept: usize,
 }
 
@@ -497,7 +497,8 @@ mod tests {
             check(&table);
         }
 
-        // The same opens make the same table, in whatever order they are added.
+        // Two tables with the same opens must compare equal, whatever the order in which the opens were
+        // inserted.
         let mut rebuilt = OpenTable::default();
         known.into_values().rev().for_each(|open| drop(rebuilt.insert(open)));
         check(&rebuilt);

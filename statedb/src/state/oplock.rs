@@ -1,4 +1,4 @@
-//! What an open may cache: oplocks and leases.
+//! Oplocks and leases, which determine what the client of an open may cache.
 
 use std::fmt;
 
@@ -126,8 +126,9 @@ impl Oplock {
         }
     }
 
-    /// Whether the holder may keep the handle open after the application has closed it. Without that, a
-    /// durable open does not outlive its connection.
+    /// Whether the oplock or lease has handle caching, which lets the client keep the handle open after the
+    /// application has closed it. A durable open survives the loss of its connection only if it has handle
+    /// caching.
     #[must_use]
     pub fn has_handle_caching(self) -> bool {
         self.caching().has_handle_caching()

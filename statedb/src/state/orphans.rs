@@ -1,15 +1,18 @@
 //! What happens to the opens of a dead SMB server.
 //!
-//! `NodeDown` ends the incarnation at once. Disconnecting an open takes a few microseconds, and all other
-//! requests wait meanwhile. So the `NodeDown` entry disconnects at most
-//! [`opens_per_entry_max`](super::Limits::opens_per_entry_max) opens. If there are more, the leader proposes
-//! further entries until none is left ([`Command::OrphanOpens`](super::Command::OrphanOpens)).
+//! `NodeDown` ends the incarnation at once, but may leave its opens for later. Disconnecting one open takes a
+//! few microseconds, during which all other requests wait. So the `NodeDown` entry disconnects the opens only
+//! if there are at most [`opens_per_entry_max`](super::Limits::opens_per_entry_max) of them. If there are
+//! more, it disconnects none. The leader then proposes [`Command::OrphanOpens`](super::Command::OrphanOpens)
+//! entries until no open is left.
 //!
 //! # What must stay true until all opens are orphaned
 //!
-//! - Before a request about a file is decided, any opens of that file that belong to dead incarnations become
-//!   orphans. So each response is the same as if all `OrphanOpens` entries had been applied already.
-//! - Deadlines count from the `NodeDown` entry, no matter when an open becomes an orphan.
+//! - Before the state machine decides a request about a file, it orphans every open of that file that a dead
+//!   incarnation still holds. So each response is the same as if all `OrphanOpens` entries had been applied
+//!   already.
+//! - An open's timeout runs from the start of the failover, no matter when the open becomes an orphan. The
+//!   failover starts at the `NodeDown` entry or, if it has to wait for a storage fence, when that wait ends.
 //! - A share gets a new serving node only after all its opens are orphaned or closed.
 
 use std::collections::BTreeSet;
@@ -29,8 +32,8 @@ impl State {
     }
 
     /// Selects up to `max` opens of dead incarnations for the next
-    /// [`OrphanOpens`](super::Command::OrphanOpens). Opens that block a deletion come first. The order
-    /// differs between replicas.
+    /// [`OrphanOpens`](super::Command::OrphanOpens). Delete-on-close opens in a Samba cluster come first,
+    /// because they hold up the deletion of their files. The order differs between replicas.
     #[must_use]
     pub fn opens_to_orphan(&self, max: usize) -> Vec<DurableFileId> {
         if self.dead_incarnations().next().is_none() {
@@ -45,7 +48,8 @@ impl State {
         urgent.iter().copied().chain(others).take(max).collect()
     }
 
-    /// Disconnects all opens of dead incarnations that are on the same files as `opens`.
+    /// Finds the file of each open in `opens`, and disconnects every open of that file that a dead
+    /// incarnation holds.
     pub(super) fn orphan_opens(&mut self, opens: &[DurableFileId]) -> Outcome {
         let mut disconnected = Vec::new();
         let mut closed = Vec::new();
@@ -59,7 +63,8 @@ impl State {
         Outcome::NodeDown { disconnected, closed }
     }
 
-    /// Disconnects the opens of dead incarnations that could affect `request`.
+    /// Finds the files that `request` concerns, and disconnects every open of those files that a dead
+    /// incarnation holds.
     pub(super) fn orphan_affected_opens(&mut self, request: &Request) {
         if self.dead_incarnations().next().is_none() {
             return;
@@ -69,9 +74,10 @@ impl State {
         }
     }
 
-    /// Disconnects the opens that dead incarnations still hold on the files in `touched_files`. Release 0.1.0
-    /// does this at the end of each command, so we must too. Otherwise replicas that run different releases
-    /// would diverge.
+    /// Disconnects the opens that dead incarnations still hold on the files in `touched_files`. These are the
+    /// files on which the current command has closed or disconnected an open. Release 0.1.0 does this at the
+    /// end of each command, so this release must too. Otherwise replicas that run different releases would
+    /// diverge.
     pub(super) fn orphan_opens_of_touched_files(&mut self) {
         while let Some(file) = self.touched_files.pop_first() {
             self.orphan_opens_of_file(file);
@@ -121,7 +127,8 @@ impl State {
         self.opens.get(id).map(|open| open.description.file)
     }
 
-    /// When the holder of an open was declared down; `None` if the holder is up, or the open is an orphan.
+    /// Returns the time at which the failover of the open's dead holder began: its `NodeDown`, or the end of
+    /// its storage fence. `None` if the holder is up or still awaits its fence, or if the open is an orphan.
     pub(super) fn declared_down_at(&self, open: &Open) -> Option<Timestamp> {
         let holder = open.holder()?;
         self.nodes.get(&holder.node)?.dead_incarnations.get(&holder.incarnation).copied()

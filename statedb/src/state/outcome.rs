@@ -18,9 +18,9 @@ pub enum Outcome {
         /// of the sidecar can still have in flight, so the requests of two runs cannot be confused.
         first_sequence: u64,
     },
-    /// The incarnation has been declared down. If it was down already, the command had no effect. Any of its
-    /// opens that this command did not handle appear in the outcomes of later commands, such as
-    /// `OrphanOpens`.
+    /// The incarnation has been declared down. If it was down already, the command had no effect. The command
+    /// may leave some of the incarnation's opens for later. Those opens are listed in the outcomes of later
+    /// commands, such as `OrphanOpens`.
     #[display("node-down disconnected={} closed={}", list(disconnected), list(closed))]
     NodeDown {
         /// The opens that are orphans now.
@@ -41,16 +41,16 @@ pub enum Outcome {
     /// The open is disconnected.
     #[display("disconnected until={until}")]
     Disconnected {
-        /// Until when it can be reclaimed (`Open.DurableOpenScavengerTimeout`).
+        /// The deadline for reclaiming the open (`Open.DurableOpenScavengerTimeout`).
         until: Timestamp,
     },
     /// The proposer has claimed the open, and owns it.
     Reclaimed,
     /// The open is closed.
     Closed,
-    /// The proposer is the serving node of the share. Before it admits a client, it has to write the share's
-    /// orphans into its SMB server's databases. In response to `ReleaseShare`, this outcome means that the
-    /// release failed because a client still has an open in the share.
+    /// The proposer is the serving node of the share. Before the proposer admits a client, it has to write
+    /// the share's orphans into its SMB server's databases. If the request was `ReleaseShare`, this outcome
+    /// means that the share was not released, because a client still has a connected open in it.
     ShareServed,
     /// The proposer does not serve the share, or no longer serves it.
     ShareReleased,

@@ -1,4 +1,4 @@
-//! Which SMB service has which public address.
+//! Tracks which SMB service owns each public address.
 //!
 //! Clients connect to public addresses, which move between the nodes. An address belongs to one incarnation
 //! at a time. It becomes free when its owner releases it or is declared down. The nodes acquire free
@@ -43,8 +43,10 @@ impl State {
         self.public_addresses.iter().map(|(address, owner)| (address, *owner))
     }
 
-    /// Moves an address from `from` to `to`; `None` means free. No effect if the address does not belong to
-    /// `from` any more, or if `to` is drained or cannot serve.
+    /// Moves `address` from the owner `from` to the owner `to`. In both, `None` stands for a free address.
+    /// Nothing changes if the address no longer belongs to `from`, or if `to` may not take it. `to` must be
+    /// up and not drained, and in protect mode it must also be able to serve. A free address can be taken
+    /// only while fewer than `PublicAddress::COUNT_MAX` addresses have owners.
     pub(super) fn move_address(
         &mut self,
         address: &PublicAddress,

@@ -12,8 +12,9 @@ mod ntstatus {
     pub(super) const INTERNAL_ERROR: u32 = 0xC000_00E5;
     pub(super) const FILE_CLOSED: u32 = 0xC000_0128;
     pub(super) const DUPLICATE_OBJECTID: u32 = 0xC000_022A;
-    /// The client should retry, here or at another node, and must not consider its handle lost. Either this
-    /// node is declared down or drained, or the open or its share is at another node.
+    /// This status tells the client to retry, at this node or another, and not to consider its handle lost.
+    /// It is returned if this node has been declared down or is drained, or if another node has the open or
+    /// its share.
     pub(super) const FILE_NOT_AVAILABLE: u32 = 0xC000_0467;
 }
 
@@ -115,7 +116,7 @@ with_ntstatus! {
             /// The limit.
             limit: u64,
         } => INSUFFICIENT_RESOURCES,
-        /// The FileId belongs to no connected open of this SMB server.
+        /// This SMB server has no connected open with that FileId.
         #[error("open {0} is closed, or connected through another node")]
         FileClosed(DurableFileId) => FILE_CLOSED,
         /// An update may not change the CreateGuid, the owner's SID, the share or the file: these identify
@@ -147,7 +148,8 @@ with_ntstatus! {
             limit: u64,
         } => INSUFFICIENT_RESOURCES,
         /// There is too little disk space for new opens, either on the proposer's node or on nodes that are
-        /// needed for a quorum. The proposer's node refuses the request locally, without a log entry.
+        /// needed for a quorum. This rejection never goes through the log: the proposer's own node refuses
+        /// the request.
         #[error("the disks of the cluster have no space for new opens")]
         DiskFull => INSUFFICIENT_RESOURCES,
         /// The limit on served shares is reached.

@@ -1,10 +1,10 @@
 //! Records the corrective steps that the cluster takes automatically for a faulty node, and refuses unsafe
 //! steps.
 //!
-//! The leader chooses a step from the nodes' reports, which are not replicated. Its decision may be outdated
-//! when it is committed. This module therefore repeats the checks that need only the replicated state: the
-//! step must be within the administrator's limit, must preserve the quorum, and must not drain the last
-//! serving node.
+//! The leader chooses a step on the basis of the nodes' reports, which are not replicated. Its choice may be
+//! outdated by the time that the step is committed. This module therefore repeats those of the leader's
+//! checks that need only the replicated state. The step must be within the limit that the administrator has
+//! set, must preserve the quorum, and must not drain the last serving node.
 
 use std::sync::Arc;
 
@@ -13,8 +13,9 @@ use crate::state::{
     Remedy, Repeated, State, Step, StorageClient, StorageState, Votes,
 };
 
-/// A remediation step that comes at least this long after the previous step does not count as a repetition,
-/// so the back-off starts afresh. The value is about three times the longest back-off.
+/// The pause after which a series of remediation steps ends. If this much time has passed since the previous
+/// step, the next step does not count as a repetition, and the back-off starts afresh. The value is about
+/// three times the longest back-off.
 const SERIES_ENDS_AFTER: Millis = Millis(30 * 60_000);
 
 impl State {
@@ -25,7 +26,8 @@ impl State {
         self.settings.is_some_and(|settings| settings.version >= ClusterVersion::REMEDIATION)
     }
 
-    /// The configured limit on how disruptive a step remediation may take without an operator.
+    /// Returns the `remediation` setting, which names the most disruptive step that the cluster may take
+    /// without an operator.
     #[must_use]
     pub fn remediation_limit(&self) -> RemediationLimit {
         self.settings.map(|settings| settings.remediation).unwrap_or_default()
@@ -49,15 +51,16 @@ impl State {
         self.nodes().filter_map(|(id, _)| Some(self.remediation(id)?.changed_at)).max().unwrap_or(0)
     }
 
-    /// The node from which remediation last moved clients away, and the record of that move.
+    /// Finds the most recent remedy that moved clients away from a node. Returns that node, and the time and
+    /// repetition count of the move.
     #[must_use]
     pub fn last_move(&self) -> Option<(NodeId, Repeated)> {
         let moves = self.nodes().filter_map(|(id, _)| Some((id, self.remediation(id)?.last_move?)));
         moves.max_by_key(|(_, moved)| moved.index)
     }
 
-    /// Whether the cluster would keep its quorum if it lost `node`, along with every node that is already
-    /// being fenced.
+    /// Whether the cluster would keep its quorum if it lost `node`. Nodes that are being fenced, or have been
+    /// fenced, count as lost too.
     #[must_use]
     pub fn keeps_quorum_without(&self, node: NodeId, votes: &Votes) -> bool {
         let may_be_off = |voter: NodeId| {
@@ -113,9 +116,9 @@ impl State {
         }
     }
 
-    /// Returns the node's remediation record, updated for `remedy`. The repetition counts, which determine
-    /// the back-off between steps, are reset only after enough time has passed. No kind of remedy resets them
-    /// early.
+    /// Returns the node's remediation record as it will be after `remedy`. The record's repetition counts
+    /// determine the back-off between steps. A count is reset only after a pause of `SERIES_ENDS_AFTER`, and
+    /// never earlier, whatever the kind of remedy.
     fn record_after(&self, remedy: &Remedy) -> Remediation {
         let index = self.applied.expect("a remedy is an applied entry").index;
         let before = self.remediation(remedy.owner.node).cloned().unwrap_or_default();

@@ -13,14 +13,15 @@ use crate::state::{Incarnation, NodeId, Owner, Timestamp};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Display)]
 #[display(rename_all = "kebab-case")]
 pub enum Step {
-    /// Takes no action, and only records why remediation is withholding a step. An empty reason clears the
-    /// previous report.
+    /// Takes no action. It only records why remediation is holding back another step. A `Report` with an
+    /// empty reason clears the recorded reason.
     Report,
     /// Lifts the earlier steps, so that the node may accept clients again.
     Restore,
     /// Sends no new clients to the node. Its clients stay.
     Cordon,
-    /// Asks a cluster manager, through `holdfast ready`, to move the service to a standby.
+    /// Asks an external cluster manager to move the SMB service to a standby node. The cluster manager learns
+    /// of this when it runs `holdfast ready`.
     Yield,
     /// Moves the node's clients to other nodes.
     Drain,
@@ -78,9 +79,9 @@ impl RemediationLimit {
 /// been committed to the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Remedy {
-    /// The value of [`State::remediated_at`](super::State::remediated_at) when the leader decided. The remedy
-    /// is refused if the value has changed, because the leader then decided without knowing of the latest
-    /// remedy.
+    /// The value that [`State::remediated_at`](super::State::remediated_at) had when the leader chose this
+    /// remedy. If the value has changed since, another remedy was applied that the leader did not know of,
+    /// and this remedy is refused.
     pub after: u64,
     /// The faulty node, with its newest incarnation. The remedy is refused if the node has since registered a
     /// new incarnation.
@@ -108,7 +109,7 @@ pub struct Votes {
     pub working: BTreeSet<NodeId>,
 }
 
-/// What remediation has done about one node.
+/// The record of the corrective steps that the cluster has taken automatically for one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Remediation {
     /// The log index of the last remedy.
@@ -120,10 +121,11 @@ pub struct Remediation {
     pub held_back: Arc<str>,
     /// The time of this node's most recent remediation step, and how many steps it has needed lately.
     pub last_step: Option<Repeated>,
-    /// When clients were last moved away from this node, and how often the cluster has moved clients lately.
+    /// The time at which clients were last moved away from this node. The repetition count covers the recent
+    /// moves in the whole cluster, and not only those from this node.
     pub last_move: Option<Repeated>,
-    /// The name of the probe whose failure last caused clients to be moved away from this node. It is cleared
-    /// by a later remount or fence.
+    /// The name of the failed probe that caused the most recent move of clients away from this node. A later
+    /// remount or fence clears this field.
     pub moved_for: Arc<str>,
 }
 
@@ -140,8 +142,8 @@ pub struct InForce {
     pub reason: Arc<str>,
 }
 
-/// When a remediation action was last taken, and how often it has been repeated. Together these determine how
-/// long the cluster waits before it acts again.
+/// The time at which a remediation action was last taken, and the number of times that it has been repeated.
+/// Together these determine how long the cluster waits before it acts again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Repeated {
     /// The log index of the latest action.

@@ -1,10 +1,12 @@
-//! Rules for the reports of SMB servers. A server reports its grants, changes and reclaims. The cluster
-//! checks only what the server cannot know: conflicts with opens of other servers ([`conflicts`]), and
-//! whether an open can still be reclaimed through this node.
+//! The rules for handling reports from SMB servers. A server reports each open that it grants, each change to
+//! an open, and each reclaim. The cluster checks only the two things that the server cannot know: whether the
+//! open conflicts with opens of other servers ([`conflicts`]), and whether the open can still be reclaimed
+//! through this node.
 //!
-//! Servers that share their records, as in a Samba cluster ([`Arbiter::SmbCluster`]), need no serving node.
-//! Each of them may update or close the opens of the other servers, and may claim any disconnected open. A
-//! lost connection, however, is reported only by the open's owner.
+//! Some servers share their records of opens, as in a Samba cluster ([`Arbiter::SmbCluster`]). For these
+//! servers, a share needs no single serving node. Each of them may update or close the opens of the others,
+//! and may claim any disconnected open. But only the owner of an open reports that the open has lost its
+//! connection.
 
 mod conflicts;
 mod file_state;
@@ -43,9 +45,10 @@ impl State {
 
     pub(super) fn update(&mut self, owner: Owner, update: &Update) -> Result<Outcome, Rejection> {
         let mut updated = Vec::with_capacity(update.opens.len());
-        // An update can cover opens of several users. For simplicity, check each user's budget against the
-        // running total of bytes added for all users. This may refuse an update that would fit, which is
-        // harmless because the proposer then retries it in smaller parts.
+        // An update can cover opens of several users. For simplicity, `added` is one running total of the
+        // bytes added for all of them, and each user's budget is checked against that total. So an update may
+        // be refused although it would fit. That is harmless, because the proposer then retries the update in
+        // smaller parts.
         let mut added = 0;
         let mut check_growth = |user, bytes| {
             added += bytes;
@@ -121,8 +124,8 @@ impl State {
             return Err(Rejection::OpenNotFound(id));
         }
         self.transitions.push(Transition::of(open, TransitionKind::Claimed));
-        // The open may be moving between a separate server and a Samba cluster, so update the record of who
-        // checks it for conflicts.
+        // The claim may move the open from a stand-alone SMB server to a Samba cluster, or the other way. So
+        // update the open's `arbiter`, which says who checks it for conflicts.
         let arbiter = self.arbiter_of(owner);
         if open.arbiter != arbiter {
             self.put_open(Open { arbiter, ..open.clone() });
@@ -131,8 +134,8 @@ impl State {
         Ok(Outcome::Reclaimed)
     }
 
-    /// Assigns orphans to `owner` before their client asks for them, so that the later reclaims need not wait
-    /// for one commit each.
+    /// Assigns the orphans in `opens` to `owner` before their client asks to reclaim them. When the client
+    /// does ask, `owner` need not wait for a separate Raft commit for each open.
     pub(super) fn claim_ahead(
         &mut self,
         owner: Owner,
@@ -181,9 +184,9 @@ impl State {
         Ok(Outcome::Closed)
     }
 
-    /// Whether `owner` can access Samba's records for an open, whichever server holds that open. This is true
-    /// if both servers are in a Samba cluster, and so share their databases. `owner` can then change the open
-    /// by changing those records.
+    /// Whether `owner` can access Samba's records of `open`, even if another server holds the open. This is
+    /// true if both `owner` and `open` belong to a Samba cluster, whose servers share their databases.
+    /// `owner` can then change the open by changing those records.
     pub(super) fn has_records_of(&self, owner: Owner, open: &Open) -> bool {
         open.arbiter == Arbiter::SmbCluster && self.arbiter_of(owner) == Arbiter::SmbCluster
     }
@@ -198,12 +201,13 @@ impl State {
     }
 }
 
-/// Checks that an open can be reclaimed. First come the checks from MS-SMB2 3.3.5.9.12 that only the cluster
-/// can perform, in the order of the specification, and then the check for expiry.
+/// Checks that an open can be reclaimed. MS-SMB2 3.3.5.9.12 lists the checks for a reclaim. This function
+/// makes those that only the cluster can make, in the order of the specification. It then checks whether the
+/// open has expired.
 fn check_reclaimable(open: &Open, reclaim: &Reclaim, now: Timestamp) -> Result<(), Rejection> {
     let id = reclaim.durable_file_id;
-    // Compare the CreateGuid before the state, so that a client that probes DurableFileIds cannot learn which
-    // opens are connected.
+    // Check the CreateGuid first, and only then whether the open is connected. Otherwise a client could try
+    // out DurableFileIds and learn which opens are connected.
     if open.description.create_guid != reclaim.create_guid {
         return Err(Rejection::CreateGuidMismatch(id));
     }

@@ -1,24 +1,26 @@
 //! Detects log entries that *revoke* a client's right to cache a file. After such an entry, the client's
 //! reclaim either fails or returns fewer caching rights than it would have before.
 //!
-//! After a revocation, other clients may change the file. If a power failure then undid the entry, the
-//! original client could reclaim its open with a stale cache. Such entries must therefore be synced, and this
-//! module tells the node which they are. It has no effect on the replicated state.
+//! After a revocation, other clients may change the file. If the revoking entry were then lost in a power
+//! failure, the original client could reclaim its open with a stale cache. So revoking entries must be synced
+//! to disk. This module only tells the node which entries those are, and has no effect on the replicated
+//! state.
 
 use std::collections::BTreeSet;
 
 use crate::state::{FileKey, LeaseState, OpenDescription, Request, State};
 
 impl OpenDescription {
-    /// The caching that the client would get back if it lost its connection now and reclaimed the open.
+    /// Returns the caching rights that the client would regain if it lost its connection now and then
+    /// reclaimed the open.
     pub(super) fn caching_after_reclaim(&self) -> LeaseState {
         if self.outlives_its_connection() { self.oplock.caching() } else { LeaseState::NONE }
     }
 }
 
 impl State {
-    /// Returns the files on which, since the last call, a client has lost caching rights that a reclaim would
-    /// have restored.
+    /// Returns the files that have had a revocation since the last call. A revocation means that a client has
+    /// lost caching rights that it would otherwise have regained in a reclaim.
     pub fn take_revocations(&mut self) -> BTreeSet<FileKey> {
         std::mem::take(&mut self.revoked)
     }

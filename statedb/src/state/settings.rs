@@ -3,59 +3,64 @@
 //!
 //! # What the timeouts guarantee
 //!
-//! No two SMB services may have the same open. Three timeouts ensure that, together with the rule that
+//! Two SMB services must never have the same open. The three timeouts below ensure this, provided that
 //! `self_fence_after + clock_skew_max < node_down_after` ([`Timing::is_safe`]):
 //!
-//! - A leader grants **service leases**. A service lease lasts `self_fence_after`, counted from when the
-//!   leader sent its newest quorum-accepted heartbeats. The lease response contains the length, so the
-//!   settings of the requesting node do not matter.
-//! - A follower that accepts a heartbeat votes for no other node for **`leader_lease`**. The follower uses
-//!   its own settings, which may be outdated. So a leader relies on the shortest value that the cluster ever
-//!   had ([`Settings::leader_lease_min`]).
-//! - A leader declares a node **down** `node_down_after` after its last response to that node, and no earlier
-//!   than `node_down_after − leader_lease_min` after its own election
-//!   ([`Settings::node_down_after_election`]).
+//! - A leader grants **service leases**, which allow SMB services to serve. A service lease lasts
+//!   `self_fence_after`. That time starts when the leader sent the most recent heartbeats that a quorum
+//!   accepted. The leader states the length in its response, so the settings of the node that asked for the
+//!   lease do not matter.
+//! - After a follower has accepted a heartbeat, it refuses to vote for another node for the duration
+//!   **`leader_lease`**. The follower takes that value from its own settings, which may be outdated. So a
+//!   leader relies only on the shortest `leader_lease` that the cluster has ever had
+//!   ([`Settings::leader_lease_min`]).
+//! - A leader declares a node **down** once `node_down_after` has passed since the leader last responded to
+//!   that node. In addition, at least `node_down_after − leader_lease_min` must have passed since the leader
+//!   was elected ([`Settings::node_down_after_election`]).
 //!
 //! A leader applies the first entry of its own term before it grants a service lease or declares a node down.
 //! So it knows all settings that were committed earlier.
 //!
 //! # How they change
 //!
-//! New timeouts may replace the earlier ones only after every promise made with the earlier ones has expired.
-//! So a change takes two log entries:
+//! The old timeouts may be dropped only after every lease that was granted under them has expired. So a
+//! change of the timeouts takes two log entries:
 //!
 //! ```text
 //!  change-settings   from here on the old and the new times apply together: the safer one of each
 //!  settle-settings   from here on only the new times apply
 //! ```
 //!
-//! *Safer* means the shorter service lease and the longer wait ([`Timing::safer`]). The leader proposes the
-//! second entry in its own term. First it must have applied the first entry, and then have led for the longer
-//! of the two `node_down_after` values.
+//! *Safer* means the shorter service lease and the longer wait ([`Timing::safer`]). A leader proposes
+//! `settle-settings` only in its own term, and only after a wait. It must first have applied
+//! `change-settings`. From then on, it must have been the leader for the old or the new `node_down_after`,
+//! whichever is longer.
 //!
 //! # Why that is safe
 //!
-//! Take a service lease that leader *G* granted under the timeouts *P*. A quorum accepted heartbeats that *G*
-//! had sent at time *f*, so the lease expires at *f* + `self_fence_after`(P). Let *L* be a leader that
-//! declares the node down later. *L* must not do so before the lease expires.
+//! Suppose that leader *G* granted a service lease to a node while the timeouts *P* applied. The lease is
+//! based on heartbeats that *G* sent at time *f* and that a quorum accepted. So it expires at *f* +
+//! `self_fence_after`(P). Later, a leader *L* declares the node down. The two cases below show that *L* does
+//! not do so before the lease expires.
 //!
-//! - **P still applies at L,** alone or with other timeouts. If *L* is *G*, it waits at least
-//!   `node_down_after`(P) after its last response. Otherwise *L* was elected at least `leader_lease_min`
-//!   after *f*, because a member of that quorum voted for it. After its election, *L* waits at least
-//!   `node_down_after`(P) − `leader_lease_min`.
-//! - **P does not apply at L any more.** Then some leader *M* has proposed to settle, after it had led for
-//!   `node_down_after`(P) with the change applied. If *M* is *G*, it has granted no lease of the old length
-//!   since it applied the change. If *M* was elected after *G*, no quorum has accepted a heartbeat of *G*
-//!   since that election. In both cases the lease expired before the proposal. *G* cannot have been elected
-//!   after *M*. If *G*'s log had the change, *G* would have applied it before its first response. If its log
-//!   lacked the change, the committed first entry of *G*'s term would prevent the change from ever being
-//!   committed.
+//! - **P still applies at L,** alone or together with other timeouts. If *L* is *G*, it waits at least
+//!   `node_down_after`(P) after its last response to the node. If *L* is another leader, it needed a vote
+//!   from the quorum that accepted the heartbeats. So it was elected no earlier than *f* +
+//!   `leader_lease_min`. After its election, *L* waits at least another `node_down_after`(P) −
+//!   `leader_lease_min`.
+//! - **P no longer applies at L.** Then some leader *M* has proposed `settle-settings`. Before that, *M* had
+//!   applied the change and then been the leader for `node_down_after`(P). If *M* is *G*, it granted no lease
+//!   of the old length after it applied the change. If *M* was elected after *G*, no quorum accepted a
+//!   heartbeat from *G* after that election. In both cases the lease expired before *M* made its proposal.
+//!   The remaining case, that *G* was elected after *M*, is impossible. If *G*'s log contained the change,
+//!   *G* would have applied it before its first response. If *G*'s log lacked the change, the change could
+//!   never have been committed once the first entry of *G*'s term was committed.
 //!
-//! Nothing here depends on when a node applies an entry, on cluster time, or on how long a commit takes. A
-//! leader that is slow to apply a change continues to grant longer leases, but it begins to wait only after
-//! it has applied the change.
+//! This argument does not depend on when a node applies an entry, on cluster time, or on how long a commit
+//! takes. A leader that is slow to apply a change continues to grant the old, longer leases. That is safe,
+//! because its wait before `settle-settings` also begins only when it has applied the change.
 //!
-//! `tests/settings.rs` tries to break this with changing leaders, and with nodes that lag behind.
+//! `tests/settings.rs` tries to find a counterexample, using changes of leader and nodes that lag behind.
 
 use std::fmt;
 
@@ -96,10 +101,11 @@ impl Timing {
         fenced.is_some_and(|fenced| fenced < self.node_down_after.0)
     }
 
-    /// The longest time that SMB services go without a response when the leader dies. The leader lease must
-    /// expire, a new leader must be elected, and a quorum must sync that leader's first entry. Besides the
-    /// leader lease, this takes five heartbeat intervals: one for the age of the last response, one to notice
-    /// the missing leader, two for the election, and one for the next lease request. It also takes two syncs,
+    /// The longest time for which SMB services get no response after the leader dies. In that time the leader
+    /// lease must expire, a new leader must be elected, and a quorum must sync the new leader's first entry.
+    /// So the result is the sum of `leader_lease`, five heartbeat intervals and two syncs. Of the five
+    /// intervals, one may have passed since the old leader's last response, one is needed to notice that the
+    /// leader is gone, two for the election, and one for the next lease request. Two syncs are counted
     /// because a sync may have to wait for the previous one.
     #[must_use]
     pub fn leaderless_at_most(&self) -> Millis {
@@ -177,8 +183,9 @@ impl Settings {
         Millis(self.in_force().node_down_after.0.saturating_sub(self.leader_lease_min.0))
     }
 
-    /// How long a leader must have been in office with these settings before it may drop the previous
-    /// timeouts by proposing [`SettingsChange::Settle`]. `None` if no previous timeouts apply.
+    /// How long a leader must wait before it may propose [`SettingsChange::Settle`], which drops the previous
+    /// timeouts. Only time during which it is the leader and has these settings counts. `None` if no previous
+    /// timeouts apply.
     #[must_use]
     pub fn settles_after(&self) -> Option<Millis> {
         self.earlier.map(|_| self.in_force().node_down_after)
@@ -188,7 +195,8 @@ impl Settings {
 /// A change of the settings. Refused if they have changed since the proposer read them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChangeSettings {
-    /// [`Settings::changed_at`] as the proposer knows it; `None` if there were no settings.
+    /// The value of [`Settings::changed_at`] when the proposer read the settings. `None` if there were no
+    /// settings then.
     pub after: Option<u64>,
     /// What to change.
     pub change: SettingsChange,

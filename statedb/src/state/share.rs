@@ -1,15 +1,16 @@
 //! Which node serves a share.
 //!
-//! Separate SMB servers do not know each other's share modes and oplocks. So a share has one serving node at
-//! a time. A node serves the share from its first tree connect until its last tree connect has ended, or
-//! until the node is declared down.
+//! SMB servers that do not share their records cannot see each other's share modes and oplocks. So only one
+//! node at a time may serve a share. A node becomes the serving node with its first tree connect to the
+//! share. It remains so until its last tree connect has ended, or until it is declared down.
 //!
 //! Two shares may contain the same files, because they are nested, or through links or mounts. So a node
 //! reports the directories of each share. Shares with a common directory are never served by different nodes.
 //!
-//! Shares with the same name count as one share even if their directories differ, as they can with virtual
-//! servers. One reason is that a `takeover` hook receives only the name, so two serving nodes would mount the
-//! same volume. Another is that different paths may lead to the same files.
+//! Two shares with the same name count as one share, even if their directories differ. That can happen with
+//! virtual servers. There are two reasons for this rule. First, a `takeover` hook receives only the share's
+//! name, so two nodes that served shares of the same name would mount the same volume. Second, different
+//! paths may lead to the same files.
 //!
 //! The servers of a Samba cluster see each other's opens, so they need no serving node and never ask for one.
 //! Their opens are stored in the same tables as those of separate servers.
@@ -59,9 +60,9 @@ impl State {
         Ok(Outcome::ShareServed)
     }
 
-    /// Orphans the disconnected opens that a previous serving node still holds in the share. This happens in
-    /// the same log entry that gives the share to `owner`, so no other node ever holds opens in a served
-    /// share.
+    /// Turns the disconnected opens that a previous serving node still holds in `share` into orphans. This
+    /// happens in the same log entry that makes `owner` the serving node. So while a share is served, only
+    /// its serving node holds opens in it.
     fn take_over_share(&mut self, owner: Owner, share: &ShareName) {
         if self.opens.holders_in_share(share).any(|(holder, _)| holder != owner) {
             let kept_elsewhere =
@@ -141,9 +142,10 @@ impl State {
         self.serves(owner, share) || self.directories_of(share).is_some_and(serves_another)
     }
 
-    /// Returns another incarnation that prevents `owner` from serving a share, if there is one. An
-    /// incarnation does so if it serves the share, if it has connected opens there (whose oplocks `owner`
-    /// would not know), or if it is down and its opens there are not orphans yet.
+    /// Returns another incarnation that prevents `owner` from serving `share`, if there is one. There are
+    /// three cases. The other incarnation may be serving the share. It may have connected opens in the share,
+    /// whose oplocks `owner` would not know about. Or it may be down, and still hold opens in the share that
+    /// have not become orphans yet.
     #[must_use]
     pub fn used_elsewhere(&self, owner: Owner, share: &ShareName) -> Option<Owner> {
         let serving = self.serving_node(share);

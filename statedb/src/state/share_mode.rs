@@ -1,5 +1,5 @@
-//! Share modes: which opens of a file exclude each other (MS-FSA 2.1.5.1.2.2). Also, which kinds of access
-//! break no oplock or lease.
+//! The rules for share modes, which decide whether two opens of a file exclude each other (MS-FSA
+//! 2.1.5.1.2.2). This module also defines the kinds of access that do not break an oplock or lease.
 //!
 //! The share mode of an open applies as long as the open exists, even while it is disconnected.
 
@@ -35,9 +35,9 @@ impl AccessMask {
         self.0 & !Self::STAT == 0
     }
 
-    /// Whether a CREATE with this access can break the oplock or lease of another open (MS-FSA 2.1.4.12, case
-    /// OPEN). Reading the security descriptor breaks oplocks, but not leases. A CREATE that overwrites the
-    /// file breaks both, whatever its access is.
+    /// Whether a CREATE with this access mask can break `held`, the oplock or lease of another open (MS-FSA
+    /// 2.1.4.12, case OPEN). The right to read the security descriptor (`READ_CONTROL`) breaks oplocks, but
+    /// not leases. A CREATE that overwrites the file breaks both, whatever its access mask is.
     pub(super) fn breaks(self, held: Oplock) -> bool {
         match held {
             Oplock::Lease(_) => !Self(self.0 & !Self::READ_CONTROL).is_stat_only(),
@@ -55,7 +55,7 @@ impl ShareAccess {
     pub const DELETE: u32 = 0x4;
 }
 
-/// The access of an open, and the access that it allows others.
+/// An open's own access rights, together with the access that it allows other opens of the file to have.
 pub type ShareMode = (AccessMask, ShareAccess);
 
 /// Whether two opens of a file exclude each other (MS-FSA 2.1.5.1.2.2): one of them has access that the other

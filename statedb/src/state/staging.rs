@@ -1,8 +1,9 @@
 //! Transactions that do not fit into one log entry.
 //!
-//! The rows arrive in parts and are *staged*, that is, stored outside their database. The last part commits
-//! the whole transaction, and from then on the staged rows override the database's older rows. Each later log
-//! entry moves a batch of them into the database, so that no single entry takes long.
+//! The rows of such a transaction arrive in parts, and are *staged*: they are stored outside their database
+//! for the time being. The last part commits the whole transaction. From then on, the staged rows take
+//! precedence over the older rows in the database. Each later log entry moves one batch of staged rows into
+//! the database, so that no single entry takes long to apply.
 
 use std::sync::Arc;
 
@@ -16,7 +17,7 @@ const ROWS_PER_ENTRY: usize = 1024;
 /// which is limited to 1 MiB.
 const PART_LEN: usize = 256 << 10;
 
-/// What the id and the framing add to a row, in bytes.
+/// The number of bytes that a row needs for its id and its framing, in addition to its contents.
 const ROW_OVERHEAD: usize = 32;
 
 /// Returns the leading rows that fit into one log entry. The result is empty only if `rows` is empty.

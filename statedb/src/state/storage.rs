@@ -1,10 +1,11 @@
-//! The storage fence. In a failover, it comes after a node is declared down and before its opens are
-//! orphaned.
+//! The storage fence, which cuts a dead node off from the storage. In a failover, this step comes after the
+//! node is declared down and before its opens become orphans.
 //!
 //! When an SMB service ends, its machine may still have writes to the storage in flight. So a dead
-//! incarnation keeps its opens and shares until its node has released the storage or another node has fenced
-//! it. Unless the storage orders writes by itself, the incarnation also keeps its public addresses and its
-//! membership of the cluster databases.
+//! incarnation keeps its opens and shares until its own node has released the storage, or until another node
+//! has fenced it. Until then it also keeps its public addresses and its membership of the cluster databases.
+//! It does not keep these two if the storage itself prevents a delayed write from overwriting newer data
+//! (`orders_writes`).
 //!
 //! ```text
 //!   Released ──► Attached ── NodeDown ──► Due ──► Fencing ──► Fenced or Unfenced
@@ -12,9 +13,9 @@
 //!      └────────────┴──────────────────────┴───────────────────────────┘
 //! ```
 //!
-//! Every change is a compare-and-swap, so a late or repeated command has no effect. A node in `Fencing` can
-//! release the storage only until the first attempt to fence it begins, because even a failed attempt may
-//! have cut the node off.
+//! Every change of the storage state is a compare-and-swap, so a late or repeated command has no effect. A
+//! node in `Fencing` may still release the storage itself, but only before the first attempt to fence it
+//! begins. After that it may already be cut off from the storage, even if the attempt failed.
 
 use std::sync::Arc;
 
@@ -47,27 +48,29 @@ impl State {
         })
     }
 
-    /// The incarnations that [await a fence](Self::awaiting_fence) and whose delayed writes could overwrite
-    /// newer data.
+    /// Returns the dead incarnations that [await a fence](Self::awaiting_fence), but only those on storage
+    /// where a delayed write could overwrite newer data.
     pub fn late_writers(&self) -> impl Iterator<Item = Owner> {
         self.awaiting_fence().filter(|dead| !self.fence_terms(dead.node).orders_writes)
     }
 
-    /// Returns up to `max` opens of each dead incarnation that awaits its fence, but only where the storage
-    /// itself keeps delayed writes from overwriting newer data (`orders_writes`). On such storage, clients
-    /// wait for the fence only if they use a file that the dead incarnation had open.
+    /// Returns up to `max` opens of each dead incarnation that awaits its fence. An incarnation is included
+    /// only if its storage has `orders_writes`, which means that the storage itself prevents delayed writes
+    /// from overwriting newer data. On such storage, a client has to wait for the fence only if it uses a
+    /// file that the dead incarnation had open.
     pub fn opens_awaiting_fence(&self, max: usize) -> impl Iterator<Item = &Open> {
         let ordered = self.awaiting_fence().filter(|dead| self.fence_terms(dead.node).orders_writes);
         ordered.flat_map(move |dead| self.opens.some_held_by(dead).take(max))
     }
 
-    /// The machine and sessions that fencing the node would cut off. `None` until the node has recorded them.
+    /// Returns the machine and the storage sessions that would be cut off from the storage if `node` were
+    /// fenced. `None` until the node has recorded them.
     #[must_use]
     pub fn fence_target(&self, node: NodeId) -> Option<&FenceTarget> {
         self.node(node)?.fence_target.as_deref()
     }
 
-    /// When and how a node is fenced.
+    /// Returns the rules that say when and how `node` is fenced.
     #[must_use]
     pub fn fence_terms(&self, node: NodeId) -> FenceTerms {
         self.fence_target(node).map(|target| target.terms).unwrap_or_default()
@@ -96,9 +99,9 @@ impl State {
         self.storage(node).is_some_and(|client| client.fencer.is_some())
     }
 
-    /// Whether any clients are being held up by a fence, a sidecar or the storage. The leader then stops
-    /// cluster time so that their opens do not expire, as it does when [no node can
-    /// serve](Self::has_service).
+    /// Whether any clients are waiting for a storage fence, for a sidecar or for the storage. While they
+    /// wait, the leader stops cluster time, so that their opens do not expire. The leader does the same when
+    /// [no node can serve](Self::has_service).
     #[must_use]
     pub fn clients_wait(&self) -> bool {
         self.awaiting_fence().next().is_some() || self.nodes.values().any(|node| node.clients_wait)
@@ -117,8 +120,8 @@ impl State {
         let Some(node) = self.node(id) else { return Outcome::Updated };
         let client = node.storage.as_ref();
         let is_drained = node.drained_at.is_some();
-        // After a failed fence, closing the incarnation's opens may take several log entries. The state must
-        // stay `Unfenced` until all are closed.
+        // If a fence has failed, the opens of the dead incarnation are closed, which may take several log
+        // entries. The storage state must stay `Unfenced` until all of those opens are closed.
         let is_closing = |client: &StorageClient| {
             client.state == Unfenced && node.dead_incarnations.contains_key(&client.incarnation)
         };
@@ -149,8 +152,9 @@ impl State {
             (Fencing, Change::Release) if client.is_some_and(|client| client.is_only_ordered) => {
                 to(Released, None, "")
             }
-            // If the cluster version supports remediation, only a `Remedy` from the leader may start a fence,
-            // so ignore a node's own attempt to start it.
+            // Once the cluster version supports remediation, a fence may be started only by a `Remedy` from
+            // the leader. So ignore this change, with which a node tries to start the fence on its own
+            // initiative.
             (Due, Change::RequestFence | Change::BeginFence { .. }) if self.has_remediation() => {
                 return Outcome::Updated;
             }
@@ -174,9 +178,9 @@ impl State {
         Outcome::NodeDown { disconnected, closed }
     }
 
-    /// Sets a node's storage state to `state`, provided that it is currently `Attached`. Even setting
-    /// `Attached` again has an effect: it advances `changed_at`, so any storage change that is still in
-    /// flight is ignored as outdated.
+    /// Sets the storage state of node `id` to `state`, but only if it is currently `Attached`. The call has
+    /// an effect even if `state` is `Attached` too, because it advances `changed_at`. Any `StorageChange`
+    /// that is still in flight then refers to an old `changed_at`, and is ignored.
     pub(super) fn restate_attached(&mut self, id: NodeId, state: StorageState) {
         if let Some(client) = self.storage(id).filter(|client| client.state == StorageState::Attached) {
             self.set_storage(id, Some(StorageClient { state, ..client.clone() }));

@@ -17,8 +17,8 @@ pub struct StorageClient {
     pub incarnation: Incarnation,
     /// The node that is currently trying to fence this node, if any.
     pub fencer: Option<NodeId>,
-    /// Whether the leader has ordered a fence that no node has started to carry out yet. During that time,
-    /// this node can still avoid the fence by releasing the storage itself.
+    /// Whether the leader has ordered this node to be fenced, but no other node has started an attempt yet.
+    /// While this is true, this node can still avoid the fence by releasing the storage itself.
     pub is_only_ordered: bool,
     /// Opaque data that the node needs to lift its fence. Empty unless the state is [`StorageState::Fenced`].
     pub receipt: Arc<str>,
@@ -34,8 +34,8 @@ pub enum StorageState {
     Released,
     /// The node's SMB service is using the storage.
     Attached,
-    /// The SMB service is down, so a fence is due. The node can still avoid it by reporting that its writes
-    /// have ended.
+    /// The node's SMB service is down, so the node has to be fenced. It can still avoid the fence by
+    /// reporting that its writes have ended.
     Due,
     /// Other nodes are trying to cut the node off from the storage.
     Fencing,
@@ -79,9 +79,9 @@ pub enum StorageChange {
 }
 
 impl StorageClient {
-    /// Whether the node's `FenceTarget`, which says what a fence cuts off, is frozen. It is frozen from the
-    /// start of a fence until the node has replaced the sessions that were cut off. Adding sessions is still
-    /// allowed.
+    /// Whether the node's `FenceTarget` must not be changed at present, except by adding sessions. The
+    /// `FenceTarget` names the machine and the storage sessions that a fence cuts off. The restriction lasts
+    /// from the start of a fence until the node has replaced the sessions that were cut off.
     #[must_use]
     pub fn keeps_target(&self) -> bool {
         matches!(self.state, StorageState::Fencing | StorageState::Fenced | StorageState::Unfenced)

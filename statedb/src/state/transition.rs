@@ -1,9 +1,9 @@
 //! Transitions in the life of an open: it is disconnected, reclaimed or closed.
 //!
-//! Transitions exist only to inform operators: they feed the statistics, and the histories of failovers and
-//! of individual opens. They do not affect the state machine. Unlike events, transitions are not numbered and
-//! are not sent to SMB servers. Most closes produce a transition but no event, because a busy cluster closes
-//! thousands of opens per second.
+//! Transitions exist only to inform operators, and do not affect the state machine. The statistics are built
+//! from them, as are the histories of failovers and of individual opens. Unlike events, transitions are not
+//! numbered and are not sent to SMB servers. Closing an open usually produces a transition but no event,
+//! because a busy cluster closes thousands of opens per second.
 
 use crate::state::{CloseReason, DurableFileId, Millis, Open, OpenState, Owner, State, Subject};
 

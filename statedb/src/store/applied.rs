@@ -1,6 +1,7 @@
-//! The *checkpoint*: a copy of the state as of one log entry, stored in a sled database. It is read only at
-//! startup, after which the later log entries are replayed. Only committed entries are applied, but after a
-//! power loss the checkpoint may be ahead of the synced part of the log.
+//! The *checkpoint* is a copy of the state as it was after one particular log entry. It is stored in a sled
+//! database. The node reads it only at startup, and then replays the later log entries. The checkpoint
+//! reflects only committed entries. Even so, after a power loss it may reflect entries that this node's log
+//! had not synced.
 //!
 //! Each checkpoint is a new database, because sled may be unable to read a database after a failed write. The
 //! new database is synced before it replaces the old one, so after a crash or a full disk one of the two is
@@ -8,9 +9,10 @@
 //!
 //! # Damage
 //!
-//! sled silently rolls back when it finds damaged data. To detect that, the meta record contains the number
-//! of records and a digest of them, so a state is loaded either completely or not at all. Every value has a
-//! frame whose checksum covers its key.
+//! When sled finds damaged data, it silently rolls back to an earlier version of the database. To detect such
+//! a rollback, the checkpoint's meta record stores how many records there are, and a digest of them. So a
+//! state is loaded either completely or not at all. In addition, every value is stored in a frame with a
+//! checksum, and that checksum also covers the value's key.
 
 use std::fmt;
 use std::fs::{self, File, TryLockError};
@@ -26,15 +28,17 @@ use super::error::StoreError;
 use super::format::{self, Kind};
 use super::{free_bytes, open_unlocked};
 
-/// The names of three directories: the current checkpoint, a complete checkpoint that is about to replace it,
-/// and a checkpoint that is being written.
+/// The names of three directories. `applied` holds the current checkpoint. `applied.next` holds a complete
+/// checkpoint that is about to replace the current one. `applied.new` holds a checkpoint that is still being
+/// written.
 const DIRECTORIES: [&str; 3] = ["applied", "applied.next", "applied.new"];
 
-/// The records are in a sled tree whose name ends in a number, and that number is stored under this key. It
-/// is always 0, except in data from release 0.1.0.
+/// The sled key under which the generation number is stored. That number is the last part of the name of the
+/// sled tree that holds the records. It is always 0, except in data from release 0.1.0.
 const GENERATION_KEY: &[u8] = b"generation";
 
-/// The tree that holds the records is named by this prefix and its number.
+/// The name of the sled tree that holds the records consists of this prefix and the number that is stored
+/// under `GENERATION_KEY`.
 const GENERATION_TREE_PREFIX: &str = "applied-";
 
 /// The key of the meta record. It cannot clash with other keys, which begin with a nonzero table number.
@@ -52,12 +56,12 @@ const FREE_MIN: u64 = 8 * 1024 * 1024;
 /// because it rewrites records when it splits a page.
 pub const SPACE_FACTOR: u64 = 3;
 
-/// The table of a record. 0 is reserved for the meta record.
+/// The number of the table to which a record belongs. 0 is reserved for the meta record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Table(u8);
 
 impl Table {
-    /// The table with this number, which is stored on disk.
+    /// Creates a `Table` from its number. The number is stored on disk.
     ///
     /// # Panics
     ///
@@ -199,7 +203,7 @@ impl AppliedStore {
     }
 }
 
-/// About how many bytes the checkpoint in a data directory takes.
+/// Returns the approximate size of the checkpoint in `data_dir`, in bytes.
 #[must_use]
 pub fn len_in(data_dir: &Path) -> u64 {
     data_dir.join(DIRECTORIES[0]).join("db").metadata().map_or(0, |file| file.len())
@@ -258,8 +262,8 @@ fn with_database<T>(
     guarded(dir, operation, || {
         // Disable sled's background flush, which could not report a failure.
         let config = sled::Config::new().path(dir).flush_every_ms(None).cache_capacity(CACHE_CAPACITY);
-        // Leak the database after a failure. Dropping it would make sled flush, which can hang and block all
-        // other databases.
+        // `ManuallyDrop` leaks the database if anything below fails. Dropping it would make sled flush. After
+        // a failure that flush can hang, and would then block all other sled databases.
         let db = ManuallyDrop::new(open_unlocked(|| {
             config.open().map_err(|error| explain_open_error(dir, error))
         })?);

@@ -1,24 +1,28 @@
-//! What a node has to remember for elections, even if its process or its machine crashes.
+//! Stores the data that a node needs for Raft elections, so that the data survives a crash of the process or
+//! of the machine.
 //!
-//! If votes waited for a slow disk, no leader would be elected. So a vote is *written* but not synced before
-//! it is sent: the page cache survives a crash of the process. After a crash of the machine the newest votes
-//! may be lost. Therefore the terms for votes are reserved in advance, in blocks, and a reservation is
-//! *synced* before its terms are used. After such a crash the node may have voted in any term below the end
-//! of its reservation ([`LostState::Votes`]).
+//! If every vote had to wait for a sync on a slow disk, no leader would be elected. So the node *writes* a
+//! vote before sending it, but does not sync it. That is enough for a crash of the process, which the page
+//! cache survives. A crash of the machine, however, may lose the newest votes. The node therefore reserves a
+//! block of Raft terms in advance, and *syncs* that reservation before it votes in any of those terms. After
+//! a crash of the machine, it must assume that it may have voted in any term below the end of its reservation
+//! ([`LostState::Votes`]).
 //!
-//! A node may also acknowledge entries before they are synced, once it has recorded that it does so. If its
-//! log cannot be fully restored after a restart, it may have forgotten entries, too
-//! ([`LostState::NewestEntries`]).
+//! A node may also acknowledge log entries before it has synced them, but it must first record in this store
+//! that it does so. If such a node cannot fully restore its log after a restart, it may have lost
+//! acknowledged entries as well as votes ([`LostState::NewestEntries`]).
 //!
-//! A node also numbers its starts, and remembers the newest start of each peer. If a peer knows a [`Start`]
-//! of this node that the node itself does not know, then the node's data directory is stale
-//! ([`LostState::Everything`]). The start number is incremented only after a peer was told of it. Otherwise
-//! enough restarts would make a stale directory look current.
+//! A node also gives a number to each of its starts, and remembers the newest [`Start`] of each peer. If a
+//! peer remembers a start of this node that is missing from this node's own data directory, then that
+//! directory is stale ([`LostState::Everything`]). A restart increments the number only if a peer was told
+//! the previous number. Otherwise a node with a stale directory could restart until its number overtook the
+//! one that its peers remember, and the directory would look current.
 //!
 //! # What must stay true
 //!
-//! - Every vote that was sent has a term below the end of the synced reservation.
-//! - A start is synced before any peer learns of it.
+//! - Every vote that the node has sent is for a term below `terms_end`, the end of the terms that it has
+//!   reserved and synced.
+//! - The node syncs the record of its `Start` to disk before any peer learns of that start.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -39,9 +43,10 @@ const ELECTION_FILE: &str = "election";
 /// uses one term, so the next reservation is synced long before the reserved terms run out.
 const TERMS_AHEAD: u64 = 1000;
 
-/// How much [`ElectionStore::exclude`] adds to the start count that this node remembers for a peer. The
-/// peer's real count is then lower, so its data directory looks stale and has to be rebuilt. The gap is too
-/// large to close by restarting: that would take half a year at one restart per second.
+/// The amount that [`ElectionStore::exclude`] adds to the start count that this node remembers for a peer.
+/// The peer's own count is then lower than the remembered count. That makes the peer's data directory look
+/// stale, so the peer has to be rebuilt. The peer cannot catch up by restarting: that would take half a year
+/// at one restart per second.
 const STARTS_AWAY: u64 = 1 << 24;
 
 /// The maximum number of peers for which the latest `Start` is stored. A cluster has at most 8 nodes.
@@ -101,8 +106,9 @@ impl Start {
         self.0 as u32
     }
 
-    /// Whether `known`, a start that a peer remembers, differs from `self` and has the same or a higher
-    /// number. If so, the node is running on a stale copy of its data directory.
+    /// Whether `known` shows that the node is running on a stale copy of its data directory. `self` is the
+    /// node's current start, and `known` is the start of that node that a peer remembers. The copy is stale
+    /// if `known` is a different start with the same or a higher number.
     #[must_use]
     pub fn is_superseded_by(self, known: Self) -> bool {
         known != self && known.count() >= self.count()
@@ -145,8 +151,8 @@ struct RecordFile {
 struct Record {
     /// Identifies the node's most recent start with this data directory.
     start: Start,
-    /// True until a peer has been told about `start`. While this is true, a restart reuses the start's
-    /// number.
+    /// True until a peer has been told about `start`. If the node restarts while this is true, the new start
+    /// gets the same number as `start`.
     is_start_untold: bool,
     /// The end of the reserved terms. The node may vote only in lower terms.
     terms_end: u64,
@@ -175,9 +181,10 @@ pub fn newest_start(dir: &Path) -> Result<Start, StoreError> {
 }
 
 impl ElectionStore {
-    /// Opens the files in `dir`, and records a new start with the given random `nonce`. `boot` is the
-    /// machine's boot id. `log` is the state of the node's log, which must be synced. `log_is_restored` says
-    /// whether the log has everything that the last process has written ([`tail`](super::tail)).
+    /// Opens the election files in `dir`, and records that the node has started again. `nonce` is a random
+    /// number that identifies this start. `boot` is the machine's boot id. `log` is the state of the node's
+    /// log, which must already be synced. `log_is_restored` says whether the log contains everything that the
+    /// previous process wrote to it (see [`tail`](super::tail)).
     ///
     /// # Errors
     ///
@@ -194,8 +201,9 @@ impl ElectionStore {
         let (record_slots, stored) = Record::open(dir)?;
         let voted = voted.map(|bytes| decode_vote(&bytes));
         let newest = voted.max(log.vote);
-        // A vote is written to the vote file before it is written to the log. Unless the machine has
-        // rebooted, an older vote in the file therefore means that the file is damaged.
+        // The node writes each vote to the vote file first, and to the log afterwards. Only a reboot can lose
+        // the write to the file. So if the machine has not rebooted and the file's vote is older than the
+        // log's, the file is damaged.
         if stored.as_ref().is_some_and(|before| before.boot == boot) && voted < log.vote {
             return Err(StoreError::damaged(
                 &vote_path,
@@ -206,8 +214,9 @@ impl ElectionStore {
         if let Some(newest) = newest.filter(|_| voted != newest) {
             slots.write(&encode_vote(newest))?;
         }
-        // If no record is stored, the directory is either new or from an earlier build that synced every
-        // vote. Neither can have lost unsynced votes, so treat this like a clean stop.
+        // If no `Record` is stored, the directory is either new or was written by an earlier build that
+        // synced every vote. In both cases no vote can have been lost, so proceed as if the node had stopped
+        // cleanly.
         let before = stored.unwrap_or_else(|| Record { boot, is_stopped: true, ..Record::default() });
         let forgotten = match before.forgotten {
             _ if newest.is_none() && log.last.is_none() => LostState::Everything,
@@ -310,8 +319,8 @@ impl ElectionStore {
         self.change(|record| record.terms_end = record.terms_end.max(term.saturating_add(TERMS_AHEAD)))
     }
 
-    /// Returns a vote for `node` in a higher term than any vote that this node may have cast and then lost in
-    /// a crash.
+    /// Returns a vote for `node` in the first term that is not reserved. This node may have lost some of its
+    /// votes in a crash, but all of those were in lower terms.
     #[must_use]
     pub fn vote_beyond_forgotten(&self, node: u64) -> Vote {
         Vote { term: self.record().terms_end, committed: false, voted_for: node }
@@ -348,8 +357,9 @@ impl ElectionStore {
     }
 
     /// Records that this data directory is stale, because a peer remembers something about this node that the
-    /// directory lacks. `known` is this node's most recent start according to that peer. If it supersedes the
-    /// current start, the current start gets the next number after `known`.
+    /// directory does not contain. `known` is the most recent start of this node that the peer remembers. If
+    /// `known` supersedes the current start (see `Start::is_superseded_by`), the current start is renumbered
+    /// to the number of `known` plus one.
     ///
     /// # Errors
     ///
@@ -379,7 +389,7 @@ impl ElectionStore {
         self.record().acknowledges_early
     }
 
-    /// This node votes only for candidates whose log reaches at least this position. See
+    /// Returns the log position that a candidate's log must reach for this node to vote for it. See
     /// [`Self::elect_from`].
     #[must_use]
     pub fn oldest_log(&self) -> Option<LogId> {
@@ -402,7 +412,8 @@ impl ElectionStore {
         })
     }
 
-    /// Removes the minimum log position that `elect_from` has set for candidates to get this node's vote.
+    /// Lifts the restriction that `elect_from` has set, so that a candidate no longer needs a minimum log
+    /// position to get this node's vote.
     ///
     /// # Errors
     ///

@@ -9,8 +9,8 @@
 //! 12   …  payload
 //! ```
 //!
-//! The *context* is the key under which the value is stored. It is not part of the frame, but the checksum
-//! covers it, so a valid frame under the wrong key is detected as damaged.
+//! The *context* is the key under which the value is stored. The frame does not contain the context, but the
+//! checksum covers it. So if an intact frame turns up under the wrong key, it is reported as damaged.
 
 /// The first bytes of every frame.
 const MAGIC: [u8; 2] = *b"HF";
@@ -41,7 +41,7 @@ pub enum Kind {
     Generation = 4,
     /// The newest vote of a node.
     Vote = 5,
-    /// A node's election state besides its vote.
+    /// The data that a node stores for elections, other than its vote.
     Election = 6,
     /// A change to the Raft log, as stored in the copy of recent changes on tmpfs (see `tail`).
     TailChange = 7,

@@ -1,15 +1,16 @@
 //! The Raft log and the vote, in a write-ahead log.
 //!
-//! The `raft-log` crate writes the chunks, checks a crc32 for each record, and syncs on a thread of its own.
-//! This module adds encodings that distinguish damage from a torn tail. It also adds group commit, and errors
-//! that name the file and the offset.
+//! The `raft-log` crate writes the log to files called chunks, checks a crc32 for each record, and syncs on a
+//! thread of its own. This module adds three things. Its encodings tell damaged bytes apart from a torn tail,
+//! which is an incomplete last record. It groups many writes into one sync. And its errors name the file and
+//! the offset.
 //!
 //! # Group commit
 //!
-//! Appending encodes entries into memory and returns at once; they can be read from then on. At most one sync
-//! is in progress. Everything that is appended meanwhile shares the next sync. If no caller waits for that
-//! sync, it is delayed by [`SYNC_PAUSE`], so that more entries share it. Callbacks run on the sync thread,
-//! after the sync, and must not block.
+//! An append encodes the entries into memory and returns at once. The entries can be read from then on. At
+//! most one sync is in progress at a time, and everything that is appended during that sync goes into the
+//! next one. If no caller is waiting for the next sync, it is delayed by [`SYNC_PAUSE`], so that it covers
+//! more entries. Callbacks run on the sync thread after their sync has ended, and must not block.
 //!
 //! # A full disk
 //!
@@ -18,16 +19,17 @@
 //!
 //! # Torn tails and damaged bytes
 //!
-//! A process that dies during a write leaves an incomplete record at the end of the newest chunk. That record
-//! was never acknowledged, so the next start cuts it off. A damaged byte must not be mistaken for a torn
-//! tail, or all later records would be lost unnoticed. `raft-log` considers any record incomplete whose
-//! decoding runs past the end of the file. So no length or tag is used before it is checked: positions and
-//! votes have a fixed size and their own crc32, and payloads have a checksummed header. A damaged byte then
-//! always fails a checksum, wherever it is, and the log does not open.
+//! If a process dies during a write, it leaves a torn tail: an incomplete record at the end of the newest
+//! chunk. That record was never acknowledged, so the next start cuts it off. A damaged byte must not be
+//! mistaken for a torn tail, because all later records would then be cut off unnoticed. `raft-log` treats a
+//! record as incomplete whenever decoding it runs past the end of the file, and a damaged length or tag could
+//! have that effect. So the decoders check every length and tag before they use it. Log positions and votes
+//! have a fixed size and their own crc32, and payloads have a checksummed header. As a result, a damaged byte
+//! anywhere fails a checksum, and the log refuses to open.
 //!
-//! After a failed sync, Linux keeps the pages that it could not write, and reports the next sync as
-//! successful. So each start compares the cached pages of the newest chunks with the disk, and rewrites a
-//! chunk that differs.
+//! If a sync fails, Linux keeps the unwritten pages in the page cache, but does not retry them, and reports
+//! the next sync as successful. So whenever the store is opened, it compares the cached pages of the newest
+//! chunks with the disk. It rewrites any chunk that differs.
 //!
 //! One kind of damage cannot be detected here: a file system that has lost the end of a file after a sync.
 
@@ -65,7 +67,8 @@ const CHUNK_OVERRUN: u64 = 2 * 1024 * 1024;
 /// An upper bound on the bytes that a record takes in addition to its payload.
 const RECORD_OVERHEAD: u64 = 128;
 
-/// How many unsynced chunks a killed process can leave: the open chunk, and the chunk that it was closing.
+/// The maximum number of chunks that can be unsynced after a process is killed. These are the chunk that the
+/// process was appending to, and the previous chunk, which it may still have been closing.
 const UNSYNCED_CHUNKS_MAX: usize = 2;
 
 /// How many bytes of payloads are cached in memory. The cache holds the open chunk and the previous one, so
@@ -108,20 +111,22 @@ pub struct Entry {
     pub payload: Arc<[u8]>,
 }
 
-/// The vote and the key positions of the log. Neither `purged` nor `committed` is ever greater than `last`.
+/// The node's vote, and three positions in its log. `purged` and `committed` are never greater than `last`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogState {
     /// The newest vote.
     pub vote: Option<Vote>,
     /// The newest entry that is recorded as committed. Later entries may have been committed too.
     pub committed: Option<LogId>,
-    /// The newest entry that was removed, because the applied state contains its effects.
+    /// The newest entry that has been purged from the log. Entries are purged once the applied state contains
+    /// their effects.
     pub purged: Option<LogId>,
     /// The newest entry, or [`purged`](Self::purged) if none is left.
     pub last: Option<LogId>,
 }
 
-/// Called once when a write is synced or has failed, with the duration of the sync or with the error.
+/// A callback that is called once for a write. It receives the duration of the sync when the write is on
+/// disk, or the error if the write has failed.
 pub type OnSynced = Box<dyn FnOnce(Result<Duration, StoreError>) + Send>;
 
 /// The log of one node. Dropping it syncs all pending writes, and unlocks the directory.
@@ -129,9 +134,10 @@ pub struct LogStore {
     shared: Arc<Shared>,
 }
 
-/// The data that the store shares with its sync thread. Dropping the `RaftLog` waits for that thread, so it
-/// would deadlock if the thread held the last reference. The store's `drop` therefore removes the `RaftLog`
-/// from here and drops it itself.
+/// The data that the `LogStore` shares with its sync thread. Dropping the `RaftLog` waits for the sync thread
+/// to end. If the sync thread held the last reference to `Shared`, it would drop the `RaftLog` and wait for
+/// itself forever. So `LogStore::drop` takes the `RaftLog` out of `Shared`, and drops it on the caller's
+/// thread.
 struct Shared {
     dir: PathBuf,
     wal: WalConfig,
@@ -140,7 +146,7 @@ struct Shared {
     hurried: Condvar,
 }
 
-/// When the sync of a write has to begin.
+/// How soon a write needs its sync to begin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Hurry {
     /// As soon as the sync in progress has ended.
@@ -186,8 +192,8 @@ impl LogStore {
         fs::create_dir_all(dir).map_err(|error| StoreError::io("create the log directory", dir, error))?;
         let config = config(dir, chunk_size_max)?;
         // Sync the existing files first, because a killed process may have left its newest chunk unsynced.
-        // When raft-log starts a new chunk, that chunk must not reach the disk before the end of the previous
-        // one.
+        // raft-log may go on to start a new chunk, and the new chunk must not reach the disk before the last
+        // bytes of the previous chunk do.
         sync_files(dir, &config.wal)?;
         let mut raft_log = RaftLog::open(Arc::new(config.clone()))
             .map_err(|error| explain_open_error(dir, &config, error))?;
@@ -222,7 +228,8 @@ impl LogStore {
         })
     }
 
-    /// The entries of `range` that the log has, in order and without gaps.
+    /// Returns the entries whose indexes are in `range`, as far as the log contains them. They are in order
+    /// and have no gaps.
     ///
     /// Stops early when the payloads together exceed `payload_len_max`, but returns at least one entry.
     ///
@@ -276,7 +283,8 @@ impl LogStore {
         self.append_in(Hurry::AfterPause, entries, Some(on_synced))
     }
 
-    /// Like [`Self::append`], but the entries reach the disk only with the sync of a later write.
+    /// Like [`Self::append`], but requests no sync. The entries reach the disk only when a later write is
+    /// synced.
     ///
     /// # Errors
     ///
@@ -357,9 +365,9 @@ impl LogStore {
     /// As for [`Self::append`].
     pub fn purge(&self, upto: LogId, on_synced: OnSynced) -> Result<(), StoreError> {
         self.shared.write("purge the log", Some(on_synced), |raft_log| {
-            // If `upto` has a later term than the last entry, any entries after its index are obsolete,
-            // because terms never decrease along a log. raft-log would keep those entries, so truncate them
-            // here.
+            // `upto` may have a later term than the last entry, but a lower index. The entries after that
+            // index are then obsolete: they would follow `upto` with an earlier term, and terms never
+            // decrease along a log. raft-log would keep those entries, so truncate them here.
             let contradicts_last =
                 raft_log.log_state().last().is_some_and(|last| upto > *last && upto.index < last.index);
             if contradicts_last {
@@ -370,8 +378,8 @@ impl LogStore {
         })
     }
 
-    /// Calls `on_synced` when everything that is in the log now is on disk, including unsynced writes of a
-    /// killed process.
+    /// Calls `on_synced` once the log's current contents are all on disk. That includes any writes that an
+    /// earlier process left unsynced when it was killed.
     ///
     /// # Errors
     ///
@@ -508,8 +516,8 @@ impl Shared {
         flushed.map_err(|source| inner.fail(StoreError::io("sync the log in", &self.dir, source)))
     }
 
-    /// Runs on the sync thread when a sync has ended. If a caller waits for the next sync, that sync starts
-    /// before the callbacks of the finished sync run.
+    /// Runs on the sync thread when a sync has ended. `callbacks` belong to the finished sync. If a caller is
+    /// waiting for the next sync, this function starts the next sync first, and runs `callbacks` afterwards.
     fn sync_ended(self: &Arc<Self>, mut callbacks: Vec<OnSynced>, result: &Result<Duration, StoreError>) {
         let mut inner = self.lock();
         if result.is_ok() && !inner.is_awaited {
@@ -575,8 +583,9 @@ impl Callback for Sync {
 }
 
 impl Drop for Sync {
-    /// Reports an error to any callbacks that have not run. When the sync thread stops, it drops its queued
-    /// syncs without completing them, so their callers would otherwise wait forever.
+    /// Reports an error to any callbacks that have not run. This is needed when the sync thread stops,
+    /// because it then drops its queued `Sync` values without completing them. Without the error, the writers
+    /// that wait for those syncs would wait forever.
     fn drop(&mut self) {
         if self.callbacks.is_empty() {
             return;
@@ -598,9 +607,10 @@ fn config(dir: &Path, chunk_size_max: usize) -> Result<Config, StoreError> {
             truncate_incomplete_record: Some(true),
             // Group commit already batches the writes, so waiting in raft-log would only add latency.
             flush_batch_wait: Some(Duration::ZERO),
-            // Effectively disable the size limit of the flush queue, which never holds more than one sync. A
-            // limit could block a callback that starts the next sync, because the finished sync still counts
-            // against the limit while its callback runs.
+            // Set the size limit of raft-log's flush queue so high that it never applies. No limit is needed,
+            // because the queue never holds more than one sync. A limit could also do harm. A finished sync
+            // still counts against the limit while its callback runs, so the callback could block when it
+            // starts the next sync.
             flush_queue_max_bytes: Some(usize::MAX / 2),
             ..WalConfig::new(dir_name)
         },
@@ -686,7 +696,8 @@ fn sync_files(dir: &Path, config: &WalConfig) -> Result<(), StoreError> {
     let _lock = ChunkedWal::<RaftWalTypes<WalTypes>>::acquire_lock(config).map_err(failed)?;
     let paths = fs::read_dir(dir).map_err(failed)?.map(|file| file.map(|file| file.path()));
     let mut paths = paths.collect::<io::Result<Vec<_>>>().map_err(failed)?;
-    // Sort by age: chunks are named by their zero-padded offsets, and the lock file sorts first.
+    // Sort the files from oldest to newest. Sorting by name does that, because each chunk is named after its
+    // zero-padded offset in the log. The lock file comes before all chunks.
     paths.sort_unstable();
     for (age, path) in paths.iter().rev().enumerate() {
         File::open(path).and_then(|file| file.sync_all()).map_err(failed)?;

@@ -1,8 +1,8 @@
 //! A small value in a file of its own, always replaced as a whole.
 //!
-//! The file has two slots of [`SLOT_LEN`] bytes. A new value goes into the slot of the older one, so the
-//! newest value is never overwritten. A slot is one sector, which disks write as a whole. So a slot is empty
-//! or valid, unless it is damaged.
+//! The file has two slots of [`SLOT_LEN`] bytes, which hold the two most recent values. A new value
+//! overwrites the older of the two, and never the newest. Each slot is one disk sector, and disks write a
+//! sector atomically. So a slot is always either empty or valid, and anything else is damage.
 
 use std::fs::File;
 use std::io;

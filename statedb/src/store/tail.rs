@@ -1,13 +1,13 @@
 //! A copy of the log's newest changes, kept on tmpfs.
 //!
-//! A node may acknowledge entries before its disk has synced them. The entries must survive if the process is
-//! killed before the sync. The log files cannot ensure this, because a write to them may have to wait for a
-//! sync in progress. Files in memory (tmpfs) also survive the process, and writing to them takes
-//! microseconds.
+//! A node may acknowledge entries before it has synced them to disk. Those entries must survive if the
+//! process is killed before the sync. Writing them to the log files first is no solution, because such a
+//! write may have to wait for a sync that is in progress. So they are written to files in memory (tmpfs).
+//! Those files also survive the process, and a write to them takes only microseconds.
 //!
-//! Two files alternate. The tail switches when the current file has 8 MiB and all changes in the other file
-//! are synced. It then empties the other file, and appends there. So the two files always contain every
-//! change that may be unsynced.
+//! The tail consists of two files, and appends to one of them at a time. It switches when the current file
+//! has reached 8 MiB and the log has synced all changes in the other file. It then empties the other file,
+//! and appends there. So the two files together always contain every change that the log may not have synced.
 //!
 //! After a restart, [`LeftTail::restore`] applies the changes that the log lacks. If the machine has crashed,
 //! the files are gone, and the node may have lost unsynced entries ([`election`](super::election)).
@@ -147,8 +147,9 @@ impl LeftTail {
         })
     }
 
-    /// Applies the changes that `log` lacks, and waits until they are on disk. Returns true if the log is now
-    /// as `writer` left it, and false if the tail of `writer` is missing or incomplete.
+    /// Applies to `log` the changes from the tail that it lacks, and waits until they are on disk. `writer`
+    /// is the earlier process whose changes are to be restored. Returns true if the log now contains
+    /// everything that `writer` wrote. Returns false if the tail of `writer` is missing or incomplete.
     ///
     /// # Errors
     ///
@@ -240,8 +241,9 @@ impl LogEnd {
             Change::Purge(upto) => {
                 self.purged = self.purged.max(Some(upto));
                 let Some(last) = self.entries.last().map(|entry| entry.position) else { return };
-                // Drop all entries if the purge covers them, or if its term is later than theirs. As in
-                // `LogStore::purge`, entries of an earlier term cannot follow the purged position.
+                // Drop all entries in two cases: if `upto` is at or beyond the last entry's index, or if
+                // `upto` has a later term than the last entry. In the second case the remaining entries would
+                // follow `upto` with an earlier term, which is impossible. `LogStore::purge` does the same.
                 if upto.index >= last.index || upto > last {
                     self.first = Some(upto.index + 1);
                     self.entries = Vec::new();
@@ -269,8 +271,8 @@ impl LogEnd {
         if first > next(state.last) {
             return Ok(false);
         }
-        // Keep the entries that are already identical in the log. They may have been synced and acknowledged,
-        // and rewriting them would risk losing them in a crash.
+        // Do not rewrite entries that the log already contains unchanged. They may have been synced and
+        // acknowledged, and a crash during the rewrite could lose them.
         let entries: Vec<_> =
             self.entries.into_iter().filter(|entry| entry.position.index >= first).collect();
         let found = log.read(first..u64::MAX, usize::MAX)?;
@@ -325,8 +327,8 @@ impl Tail {
     ///
     /// # Errors
     ///
-    /// If the file system is full. The tail would then lack a change, so it is emptied, and every later call
-    /// fails too.
+    /// If the file system is full. The tail would then be missing a change, so this method empties the tail's
+    /// files. Every later call fails too.
     pub fn write(&self, changes: impl IntoIterator<Item = Change>) -> Result<u64, StoreError> {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(tail) = &mut *open else { return Err(StoreError::stopped(&self.dir, "a write has failed")) };
@@ -339,7 +341,8 @@ impl Tail {
         written
     }
 
-    /// Notes that the log has synced all changes up to this number.
+    /// Records that the log has synced all changes up to and including number `change`. `Tail::write` returns
+    /// these numbers.
     pub fn synced(&self, change: u64) {
         if let Some(tail) = &mut *self.open.lock().unwrap_or_else(PoisonError::into_inner) {
             tail.synced = tail.synced.max(change);

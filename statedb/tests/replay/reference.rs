@@ -1,8 +1,8 @@
 //! An independent check that no open has two owners. It uses only the answers, not the code that produced
 //! them.
 //!
-//! The reference does not know shares, deadlines, oplocks or locks. It only knows the reported owners, the
-//! fenced incarnations and the previous answers.
+//! `Reference` knows nothing about shares, deadlines, oplocks or locks. It tracks only the owner of each open
+//! according to the answers, the incarnations that are fenced, and the previous answers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -50,8 +50,9 @@ impl Reference {
                 let Outcome::Expired { closed } = outcome else { panic!("{command}: {outcome}") };
                 assert!(closed.iter().all(|open| !self.owners.contains_key(open)), "an owned open expired");
             }
-            // We already removed the dead node's opens from `owners` when we saw its `NodeDown`. If this
-            // command affects an open that is still in `owners`, it has taken the open from a live node.
+            // `Reference` removed the dead node's opens from `owners` when it saw the node's `NodeDown`. So
+            // if `OrphanOpens` disconnects or closes an open that is still in `owners`, it has wrongly taken
+            // that open from a live node.
             Command::OrphanOpens { .. } => {
                 let Outcome::NodeDown { disconnected, closed } = outcome else {
                     panic!("{command}: {outcome}")

@@ -42,7 +42,8 @@ pub(crate) enum Action {
         node: NodeId,
         /// Whether the SMB service was restarted, and not only its sidecar.
         is_new_instance: bool,
-        /// Whether the node registers with the next entry of `ARBITERS` instead of its own.
+        /// Whether the node registers with the `Arbiter` that follows its own in `ARBITERS`, instead of with
+        /// its own.
         is_reconfigured: bool,
     },
     Down {
@@ -184,7 +185,8 @@ fn node() -> impl Strategy<Value = NodeId> {
     (1..=ARBITERS.len() as u64).prop_map(NodeId)
 }
 
-/// Generates how many incarnations ago a command was sent. Most commands come from the newest incarnation.
+/// Generates the age of the incarnation that sends a command: 0 for the node's newest incarnation, and 1 for
+/// the previous one. Most commands come from the newest.
 fn incarnations_ago() -> impl Strategy<Value = u64> {
     prop_oneof![20 => Just(0), 1 => Just(1)]
 }

@@ -3,9 +3,9 @@
 //! Goal: while the opens of a dead node become orphans one after the other, every request gets the same
 //! answer as if all of them were orphans already.
 //!
-//! Method: two states apply random logs. The first state handles all opens of a dead node in the `NodeDown`
-//! entry, and the second leaves them all for later. The answers are compared. When the second state has
-//! handled all opens too, the states are compared.
+//! Method: two states apply the same random log. The first state handles all opens of a dead node in the
+//! `NodeDown` entry, and the second state leaves them all for later. The test compares the answers of the two
+//! states. Once the second state has handled all opens too, the test also compares the states themselves.
 
 use proptest::test_runner::TestCaseError;
 use statedb::{Command, DeletePending, DeleteState, Limits, Open, Outcome, Request, State, Timestamp};
@@ -90,8 +90,8 @@ impl Comparison {
     }
 }
 
-/// Applies a log to both states and compares them. Returns how many entries left the stepwise state with
-/// opens that still belonged to a dead node.
+/// Applies a log to both states and compares them. Returns the number of entries after which a dead node
+/// still held opens in the `stepwise` state.
 pub(crate) fn check(steps: Vec<Step>) -> Result<u64, TestCaseError> {
     let mut states = Comparison::new();
     let mut proposers = Proposers::default();
@@ -104,8 +104,8 @@ pub(crate) fn check(steps: Vec<Step>) -> Result<u64, TestCaseError> {
             continue;
         }
         // If two dead nodes have delete-on-close opens of the same file, the recorded deletion depends on
-        // which open is processed first. Let the stepwise state process its pending opens now, so that both
-        // states use the same order.
+        // which of the opens is orphaned first. Make `stepwise` orphan its remaining opens now, so that it
+        // uses the same order as `at_once`.
         if states.is_deleted_by_two_nodes() {
             states.orphan_all()?;
         }
@@ -121,8 +121,9 @@ pub(crate) fn check(steps: Vec<Step>) -> Result<u64, TestCaseError> {
             } => {
                 states.orphan_all()?;
             }
-            // When the last open of an unserved share is closed, the state forgets the share's directories.
-            // If only `at_once` has done so yet, let `stepwise` catch up before a new open is granted.
+            // A state forgets a share's directories when no node serves the share and its last open is
+            // closed. If `at_once` has already forgotten them but `stepwise` has not, make `stepwise` orphan
+            // its remaining opens before the new open is granted.
             Command::FromSmbServer { request: Request::Grant(open), .. }
                 if states.at_once.directories_of(&open.share).is_none()
                     && states.stepwise.directories_of(&open.share).is_some() =>
@@ -133,8 +134,8 @@ pub(crate) fn check(steps: Vec<Step>) -> Result<u64, TestCaseError> {
         }
         let outcome = states.apply(&command)?;
         if restore {
-            // Rebuild the state from a snapshot, to check that a new leader that has installed one can
-            // continue orphaning the opens.
+            // Rebuild `stepwise` from a snapshot. This checks that a new leader can continue to orphan the
+            // opens after it has installed a snapshot.
             states.stepwise = states.stepwise.restored();
         }
         proposers.learn(&command, &outcome);

@@ -1,5 +1,5 @@
-//! Fuzzes the messages that `holdfast join` and its server receive. Each input is tried as a token, as a
-//! request, which anybody on the network can send, and as a response.
+//! Fuzzes the messages that `holdfast join` and its server receive. Each input is decoded in three ways: as a
+//! token, as a request and as a response. Anybody on the network can send such a request.
 
 use prost::Message;
 use proto::join::{Applicant, Refusal, Request, Response, Secret, Token};

@@ -8,7 +8,7 @@
 //! # The properties
 //!
 //! - No input causes a panic, an overflow or an endless loop.
-//! - A decoded value is the same after it was encoded and decoded again.
+//! - If an input decodes to a value, then encoding that value and decoding it again yields the same value.
 //! - The memory use is proportional to the length of the input, even if the input announces huge lengths and
 //!   counts.
 //!

@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// The number of bytes that a check may allocate even for an empty input, for tables and error messages.
 const BYTES_MAX_AT_ALL: usize = 64 * 1024;
 
-/// The memory that a check may take for each byte of its input. The worst case is a list of empty messages.
-/// Each of them has two bytes in the input, and takes about half a KiB when it is decoded. The list may have
-/// twice the needed capacity, and exists four times: as message and as checked type, both before and after
-/// the second conversion.
+/// The number of bytes that a check may allocate for each byte of its input. The worst case is a list of
+/// empty messages. Each message takes two bytes in the input, and about half a KiB once it is decoded. The
+/// list may have twice the capacity that it needs. There are also four copies of the list: the check converts
+/// the decoded message to its validated Rust type twice, and each conversion has the list in both forms.
 const BYTES_MAX_PER_INPUT_BYTE: usize = 4 * 1024;
 
 #[global_allocator]

@@ -1,4 +1,5 @@
-//! Fuzzes Samba's records in every layout, images of opens, and the placing of orphans.
+//! Fuzzes Samba's records in every layout, and the images from which another node rebuilds an open. Also
+//! fuzzes *placing*, which writes the records of an orphaned open into the databases of a surviving Samba.
 //!
 //! The first byte of an input says how to read the remaining bytes. It is `IMAGE`, `STORES`, or the number of
 //! a [`Database`], in which case a value from that database follows.
@@ -24,12 +25,13 @@ use crate::pieces::{Pieces, join};
 /// Marks an input that contains an encoded image.
 const IMAGE: u8 = 0x10;
 
-/// Marks an input that consists of pieces. The first piece is the value of an open's own record. Each further
-/// piece is a *store* (a write to a database), and consists of the database's number and the value.
+/// Marks an input that consists of length-prefixed pieces. The first piece is the value of an open's record
+/// in `Database::OpenGlobal`. Each further piece describes one write to a database (a *store*): it holds the
+/// number of the database, followed by the value to write.
 const STORES: u8 = 0x11;
 
-/// How many times `OpenImage::capture` may ask for more records: once for those of the open's file, and once
-/// for that of its lease.
+/// How many times `OpenImage::capture` may ask for more records. It asks once for the records of the open's
+/// file, and once for the record of the open's lease.
 const NEEDS_MAX: usize = 2;
 
 /// Runs the check that the first byte of the input selects.
@@ -135,7 +137,8 @@ fn capture(layout: Layout, open_global: &[u8], stores: &[(Database, &[u8])]) -> 
     panic!("it requests too many records");
 }
 
-/// Checks that an image survives encoding and decoding unchanged, and that it can be described and placed.
+/// Checks that an image is unchanged after encoding and decoding. Also checks that `describe` works for the
+/// image, and that its open can be placed (written into Samba's records).
 fn check_image(image: &OpenImage) {
     assert_eq!(OpenImage::decode(&image.encode()).as_ref(), Ok(image));
     let description = image.describe(ShareName::new("share"));
@@ -150,7 +153,8 @@ fn check_image(image: &OpenImage) {
     }
 }
 
-/// Checks that placing an open twice has the same result as once, and that the placed entries can be removed.
+/// Checks that placing an open (writing it into Samba's records) a second time changes nothing. Also checks
+/// that the placed entries can be removed again.
 fn check_placing(image: &OpenImage, locking: LockingRecord) {
     let is_alive = |_| false;
     let place_open = |local: Option<&OpenGlobal>| place_open_global(local, image, NtTime(1), is_alive);

@@ -1,4 +1,4 @@
-//! Sample Raft logs from which the initial fuzz inputs are made. They contain most kinds of commands.
+//! Sample Raft logs, from which the initial fuzz inputs are made. The logs contain most kinds of commands.
 
 use std::collections::BTreeMap;
 
@@ -85,8 +85,8 @@ fn changes() -> Log {
     log.entries
 }
 
-/// A log in which an open fails over from a separate server to a node of a Samba cluster. That node then
-/// reports a second open of the file, which is incompatible with the first.
+/// A log in which an open fails over from a standalone SMB server to a node of a Samba cluster. That node
+/// then reports a second open of the same file. The two opens are incompatible.
 fn reports() -> Log {
     let mut log = LogBuilder::default();
     log.register(1, Arbiter::SmbServer);

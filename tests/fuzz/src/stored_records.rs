@@ -1,5 +1,5 @@
-//! Fuzzes the data on a node's disk: frames, records of the applied state, and log entries. The snapshot of a
-//! peer consists of the same records.
+//! Fuzzes the data on a node's disk: frames, log entries, and the records in which the applied state is
+//! stored. A snapshot that a node receives from a peer consists of the same kinds of record.
 //!
 //! The first byte of an input says how to read the remaining bytes: `FOUND`, `SEALED` or `REPLAYED`.
 
@@ -21,8 +21,8 @@ const FOUND: u8 = 0;
 /// the damage (two bytes), the bits to flip there (one byte), and the payload.
 const SEALED: u8 = 1;
 
-/// Marks an input that consists of pieces: records of a state, and later log entries. The first byte of each
-/// piece is [`RECORD`] or [`ENTRY`].
+/// Marks an input that consists of length-prefixed pieces. Each piece is either a record of a stored state,
+/// or a log entry to apply to that state. The first byte of a piece says which: [`RECORD`] or [`ENTRY`].
 const REPLAYED: u8 = 2;
 
 /// Marks a piece as a record of the state.
@@ -85,8 +85,9 @@ fn replay(input: &[u8]) {
             _ => {}
         }
     }
-    // If the input has no records, we start from the initial state. Only then do we know that the starting
-    // point is fully valid, so only then do we check the invariants after each entry.
+    // If the input has no records, we start from the initial state, and check the invariants after each
+    // entry. If it has records, we skip these checks, because a state that is loaded from fuzzed records may
+    // not be fully valid.
     let is_first = records.is_empty();
     let mut state = if is_first {
         State::new(LIMITS)
@@ -131,8 +132,9 @@ fn apply(state: &mut State, entry: pb::LogEntry) -> Option<()> {
     Some(())
 }
 
-/// Returns a frame of every kind, and seeds made from the sample logs. Each log is replayed from an empty
-/// state and from each of its intermediate states.
+/// Returns the initial fuzz inputs: a frame of every kind, a frame to damage, the records in the golden
+/// files, and seeds made from the sample logs. For each log, one seed replays all entries from an empty
+/// state. Each further seed holds the state after one entry, followed by the next entry, if there is one.
 #[must_use]
 pub fn seeds() -> Vec<Seed> {
     let mut seeds = Vec::new();

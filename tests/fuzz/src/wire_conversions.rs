@@ -1,5 +1,6 @@
-//! Fuzzes the messages of the gRPC services and of the log, and their conversions to checked types. Messages
-//! that are neither stored nor converted are left out, because fuzzing them would test only prost.
+//! Fuzzes the protobuf messages of the gRPC services and of the log, and their conversions to validated Rust
+//! types. A message type is included only if it is stored or converted. Fuzzing the other types would test
+//! only prost.
 //!
 //! The first byte of an input is an index into `MESSAGES`, and the remaining bytes are the encoded message.
 
@@ -28,8 +29,8 @@ type Check = fn(&[u8]);
 
 macro_rules! messages {
     ($($message:ty => $then:expr,)+) => {
-        /// The top-level message types, each with its check. The files of the corpus contain positions in
-        /// this list, so new messages must be added at the end.
+        /// The top-level message types, each with its check. Add new types at the end, because each input in
+        /// the fuzz corpus selects its type by an index into this list.
         const MESSAGES: &[(&str, Check)] =
             &[$((stringify!($message), |bytes| message::<$message>(bytes, $then)),)+];
     };

@@ -1,4 +1,5 @@
-//! Runs the checks of the fuzz targets with their seeds, and with the inputs that once failed.
+//! Runs the check of each fuzz target on that target's seeds, and on the inputs that have made it fail in the
+//! past.
 
 use std::fs;
 use std::path::Path;

@@ -24,19 +24,21 @@ pub(crate) struct Cluster {
     /// Whether to check that the cluster can recover from every state. This check dominates the running time.
     pub(crate) checks_healing: bool,
     /// Whether the search samples random histories. If so, the property "all faults are survived" is turned
-    /// off, because stateright cannot print the path to an example in that mode.
+    /// off. The checker satisfies that property by finding an example, and stateright cannot print the path
+    /// to an example when it samples.
     pub(crate) is_sampled: bool,
     pub(crate) recovery: Recovery,
     pub(crate) flaw: Option<Flaw>,
 }
 
-/// How a node recovers from data loss while a quorum of the nodes still has its data.
+/// How a node recovers from data loss, provided that a quorum of the nodes has lost nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Recovery {
     /// The node recovers once a leader has committed an entry without the node's acknowledgement.
     ByCommit,
-    /// The node first waits for the end of every election in which its vote could count. It then collects
-    /// reports from a quorum of the other nodes, which must include the leader of the highest term.
+    /// The node first waits until no election is running in which one of its earlier votes could still count.
+    /// It then collects reports from a quorum of the other nodes. That quorum must include the leader of the
+    /// highest term.
     ByReports,
 }
 
@@ -51,8 +53,8 @@ pub(crate) enum Flaw {
     TrustsAnOldCopy,
     /// A recovering node acknowledges entries.
     AcknowledgesWhileRecovering,
-    /// A recovering node's own acknowledgement counts towards committing the barrier, which is the entry
-    /// whose commit ends that node's recovery.
+    /// A recovering node's own acknowledgement counts towards committing its barrier. (The barrier is an
+    /// entry that the leader appends for the node. The recovery ends when that entry is committed.)
     CountsItself,
     /// With `Recovery::ByReports`, a node trusts a single report from any leader, instead of waiting for a
     /// quorum.
@@ -65,8 +67,8 @@ pub(crate) enum Flaw {
     /// Nodes do not reserve terms on disk before using them, so a node whose machine has crashed can vote
     /// twice in the same term.
     VotesAgain,
-    /// A node acknowledges entries before syncing them even if it is the only voter. Doing so is safe only
-    /// while all nodes vote.
+    /// A node acknowledges entries before syncing them, even if it is the only voter. Such early
+    /// acknowledgements are safe only while all nodes are voters.
     SoleVoterAcknowledgesEarly,
     /// The leader switches to the new set of voters in one step, without the agreement of a quorum of the old
     /// set.
@@ -94,7 +96,8 @@ pub(crate) enum Action {
         node: usize,
         term: Term,
     },
-    /// A leader commits the next step of a voter change, given which nodes stay and which node leaves.
+    /// A leader takes the next step in changing the set of voters. It chooses the new voters on the
+    /// assumption that the nodes in `staying` stay up, and that the node `leaving` is shutting down.
     ChangeVoters {
         leader: usize,
         staying: Nodes,
@@ -126,7 +129,7 @@ pub(crate) enum Action {
     },
 }
 
-/// Each function that performs an action returns `None` if the action is impossible or changes nothing.
+/// The functions that perform an action return `None` if that action is impossible or changes nothing.
 impl Cluster {
     fn majority(&self) -> usize {
         self.nodes / 2 + 1
@@ -139,8 +142,8 @@ impl Cluster {
     fn campaign(&self, state: &mut State, at: usize) -> Option<()> {
         let node = &mut state.nodes[at];
         let is_old = !rule::may_elect(&node.own(), node.log.last());
-        // In the sidecar, a voter stops campaigning once its removal is committed. The model omits this
-        // restriction, and so covers more histories.
+        // In the sidecar, a node stops campaigning once its removal from the voters is committed. The model
+        // lets it continue, and so covers more histories.
         if !node.is_voting() || node.leads() || node.voted_in >= self.term_max || is_old {
             return None;
         }
@@ -218,8 +221,8 @@ impl Cluster {
         leaving: Option<usize>,
     ) -> Option<()> {
         let Node { term, log, .. } = state.nodes[at];
-        // openraft changes the membership only after the leader has committed both an entry of its own term
-        // and the previous membership.
+        // In openraft, a leader may change the membership only after it has committed both an entry of its
+        // own term and the previous membership entry.
         if state.committed[usize::from(term)] < log.membership_len().max(1) {
             return None;
         }
@@ -341,8 +344,8 @@ impl Cluster {
             return None;
         }
         state.faults.crashes = state.faults.crashes.checked_sub(1)?;
-        // While not all nodes vote, a node syncs entries before it acknowledges them. It can therefore trust
-        // its log after a crash.
+        // If some members are not voters, a node syncs entries before it acknowledges them. A crash then
+        // loses no acknowledged entry, so the node can trust its log.
         let trusts_its_log = self.has_fewer_voters(&node.log) || self.has(Flaw::TrustsItsDisk);
         node.log = node.log.first(synced);
         // The surviving entries are on disk, so another crash cannot lose them.
@@ -408,8 +411,9 @@ impl Cluster {
 
     fn report(&self, state: &mut State, from: usize, to: usize) -> Option<()> {
         let Role::Recovering { asked, mut reports } = state.nodes[to].role else { return None };
-        // Reports are needed only if a majority can lose data, because otherwise a node can always recover
-        // through a leader. Skip unneeded reports to keep the state space small.
+        // Reports are needed if the faults can make a majority lose data. Otherwise, apart from the cases
+        // below, a node can always recover through a leader. Skip unneeded reports to keep the state space
+        // small.
         let Faults { crashes, lost_disks, changes, .. } = self.faults;
         let majority_can_forget = usize::from(crashes + lost_disks) > self.nodes - self.majority();
         // Reports are also needed while the voters change, because every quorum may then depend on the
@@ -455,8 +459,8 @@ impl Cluster {
         Some(())
     }
 
-    /// Every view that a leader may have of the cluster: any set of nodes that it expects to stay up, and at
-    /// most one other node that is shutting down.
+    /// Lists every combination of staying and leaving nodes that a leader may assume. Each item holds a set
+    /// of nodes that the leader expects to stay up, and at most one other node that is shutting down.
     fn views(&self) -> impl Iterator<Item = (Nodes, Option<usize>)> + use<> {
         let nodes = self.nodes;
         (0..1_usize << nodes).flat_map(move |bits| {
@@ -558,8 +562,8 @@ fn is_rebuilt(node: &Node, barrier: LogId) -> bool {
     matches!(decision, Decision::Rebuild { .. })
 }
 
-/// Discards the reports that recovering nodes have collected. This is called whenever a node restarts,
-/// because a report is valid only as long as its sender keeps running.
+/// Discards the reports that recovering nodes have collected. This is called whenever any node restarts,
+/// because a report becomes invalid when its sender restarts.
 fn restart_reports(state: &mut State) {
     for node in &mut state.nodes {
         if let Role::Recovering { reports: Reports { has_log, .. }, asked } = node.role {

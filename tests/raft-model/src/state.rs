@@ -151,7 +151,8 @@ impl fmt::Debug for Nodes {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct State {
     pub(crate) nodes: Vec<Node>,
-    /// For each term, the log that its leader has sent to the followers. It can arrive after any delay.
+    /// For each term, the log that the leader of that term has sent to its followers. A follower may receive
+    /// this log after any delay.
     pub(crate) sent: [Log; TERMS],
     /// For each term, how many entries of `sent` are committed and thus acknowledged to clients.
     pub(crate) committed: [usize; TERMS],
@@ -167,7 +168,8 @@ pub(crate) struct Faults {
     pub(crate) crashes: u8,
     /// A disk is replaced by an empty one or by an old copy.
     pub(crate) lost_disks: u8,
-    /// The voters begin to change, because a node is shut down or nodes have returned.
+    /// How many changes of the voter set may begin. Such a change happens because a node is shut down, or
+    /// because nodes have returned.
     pub(crate) changes: u8,
     /// A node is added or removed. If this number is not zero, the last node starts outside the cluster.
     pub(crate) resizes: u8,
@@ -215,9 +217,9 @@ pub(crate) struct Reports {
     pub(crate) from: Nodes,
     /// How many of the reporting nodes have lost no data.
     pub(crate) remembering: usize,
-    /// The newest last entry among the reported logs and the recovering node's own log.
+    /// The id of the newest entry in any of the reported logs or in the recovering node's own log.
     pub(crate) newest_log: Option<LogId>,
-    /// The report with the highest term among the reports from nodes that have lost no data.
+    /// The report with the highest term. Only reports from nodes that have lost no data are considered.
     pub(crate) newest: PeerReport,
 }
 
@@ -243,8 +245,9 @@ impl Node {
         !matches!(self.role, Role::Recovering { .. })
     }
 
-    /// Describes this node to the recovery rule. `id` and `knows_fewer_voters` are placeholders: the rule
-    /// needs them only to exclude a node, which the model never does.
+    /// Returns this node's state in the form that the recovery rule takes as input. `id` and
+    /// `knows_fewer_voters` are placeholders. The rule needs them only to exclude an unreachable peer, which
+    /// never happens in the model.
     pub(crate) fn own(&self) -> Own {
         let forgotten = match self.role {
             Role::Recovering { reports, .. } if reports.has_log => LostState::NewestEntries,

@@ -82,7 +82,7 @@ fn nothing_acknowledged_is_lost_when_a_node_is_added_or_removed_and_a_machine_cr
     check_all(Cluster { faults: RESIZE, entries_max: 4, ..THREE_NODES });
 }
 
-/// Checks two flaws that let node 1 be elected after it has lost an entry that it had acknowledged. The
+/// Checks two flaws. With each of them, node 1 acknowledges an entry, loses it, and is then elected. The
 /// sequences of actions are written out by hand, because the model checker would need minutes to find them.
 #[test]
 fn a_recovery_that_does_not_ask_the_leader_loses_an_entry() {

@@ -1,13 +1,15 @@
 //! Runs `clusterd`'s protocol for one volatile record under a model checker, and with random schedules.
 //!
-//! Members pull, change and vacuum the record. A member can die at any step, and any number of its last
-//! messages can be lost. The news that a member has joined or has been declared down reaches each member
-//! after an arbitrary delay. The record has one bit for each member, which represents that member's opens,
-//! and a further bit, the *mark*, which represents a rename.
+//! Members pull the record (fetch it from the other members), change it, and vacuum it (delete it from all
+//! members once it is empty). A member can die at any step, and any number of its last messages can be lost.
+//! When a member joins or is declared down, each member learns of that after an arbitrary delay. The record
+//! has one bit for each member, which represents that member's opens. One further bit, the *mark*, represents
+//! a rename.
 //!
-//! A member that writes to the file also sends a lease break to the reader's member, and asks that member
-//! whether the reader exists. The writer acknowledges the write once it has the answer, or once the reader's
-//! member has been removed.
+//! The model also covers a write to a file that a client of another member (the *reader*) has cached. The
+//! writing member sends a lease break to the reader's member, and asks that member whether the reader still
+//! exists. The writing member acknowledges the write once it has the answer, or once the reader's member has
+//! been removed from the cluster.
 //!
 //! The model has only one record. It also leaves out fencing: a member is always dead before it is declared
 //! down.
@@ -26,7 +28,8 @@ use stateright::{Checker, HasDiscoveries, Model, Property, UniformChooser};
 type Value = u32;
 const MARK: Value = 1;
 
-/// The messages in flight from one member to another, each with the sender's view number at the time.
+/// The messages in flight from one member to another. Each is paired with the number of the view that the
+/// sender was in when it sent the message.
 type Channel = VecDeque<(u64, Packet)>;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -76,8 +79,8 @@ struct Member {
     record: Option<Record<Value>>,
     wants: bool,
     must_poll: bool,
-    /// The value that a process is storing. The process holds the chain lock until the value has been
-    /// mirrored.
+    /// The new value that a process is in the middle of storing, if any. The process holds the record's tdb
+    /// chain lock until this value has been mirrored to the copies on other members.
     storing: Option<Value>,
 }
 
@@ -88,8 +91,8 @@ struct World {
     living: BTreeMap<MemberId, Member>,
     /// The messages in flight, by sender and receiver.
     channels: BTreeMap<(MemberId, MemberId), Channel>,
-    /// The bits that a correct record must contain: one for each living member that has an entry, and `MARK`
-    /// if there was a rename on which a living member relies.
+    /// The bits that a correct record must contain. There is one bit for each living member that has an
+    /// entry. `MARK` is also set if the file was renamed and a living member relies on that rename.
     truth: Value,
     write: Option<Write>,
     left: Budget,
@@ -288,8 +291,8 @@ impl Model for Cluster {
         actions.extend(world.progress());
         let Budget { pulls, changes, vacuums, deaths, joins } = world.left;
         let mut allow = |is_possible: bool, action| actions.extend(is_possible.then_some(action));
-        // Allow a join or a death only after enough of the budget for pulls has been spent. Otherwise a
-        // random schedule would use up all joins and deaths at its very beginning.
+        // Allow a join or a death only once the remaining budget of `pulls` is low enough. Otherwise a random
+        // schedule would use up all joins and deaths at its very beginning.
         allow(joins > 0 && pulls <= 4 * joins, Action::Join);
         for (&id, member) in &world.living {
             allow(deaths > 0 && pulls <= 4 * deaths && world.living.len() > 1, Action::Die(id));
@@ -298,8 +301,9 @@ impl Model for Cluster {
                 None => {
                     allow(pulls > 0 && !member.wants, Action::Want(id));
                     let is_stale = member.record.as_ref().is_none_or(|record| record.role == Role::Copy);
-                    // Records that are shared for reading are not mirrored, so the search that checks
-                    // mirroring leaves out reads.
+                    // A record is not mirrored while it is shared for reading, so a search with `mirrors`
+                    // leaves out reads. The exception is a search that also checks lease breaks
+                    // (`waits_for_break` is set).
                     allow(
                         pulls > 0
                             && !member.wants

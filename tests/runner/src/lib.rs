@@ -1,7 +1,8 @@
 //! Runs tests that declare what they need. A test that cannot run is reported as ignored, with the reason.
 //!
-//! A test program sets `harness = false`, imports this crate with `#[macro_use] extern crate runner`, and
-//! calls [`main`]. That replaces `#[test]` in all its modules:
+//! To use this crate, a test program sets `harness = false`, imports the crate with `#[macro_use] extern
+//! crate runner`, and calls [`main`]. The import replaces the built-in `#[test]` attribute in all modules of
+//! the program:
 //!
 //! ```text
 //! #[test(Samba, Ext4, Long)]
@@ -112,7 +113,8 @@ pub fn main() -> ExitCode {
     cases.sort_by_key(|case| (case.needs.contains(&Need::Alone), case.name.clone()));
     let capture = !arguments.nocapture;
     let trial = |case: Case| {
-        // cargo-nextest recognises a test as ignored only while it lists the tests, so decide that now.
+        // cargo-nextest learns which tests are ignored only from the output of `--list`, so we have to make
+        // that decision while listing.
         let is_ignored = arguments.list && matches!(case.decide(selection), Decision::Ignore(_));
         let label = need::label(&case.needs);
         Trial::ignorable_test(case.name.clone(), move || case.try_run(selection, capture))
@@ -144,8 +146,8 @@ impl Case {
                 None => return Ok(Completion::Completed),
             },
         };
-        // cargo-nextest cannot ignore a test that it has already started, and would report it as passed. Fail
-        // the test instead.
+        // Once cargo-nextest has started a test, it cannot report the test as ignored, and would report it as
+        // passed. Fail the test instead.
         if is_under_nextest() {
             return Err(format!("the test cannot run: {}", left_out.reason).into());
         }
@@ -158,7 +160,8 @@ impl Case {
     fn run_child(&self, capture: bool) -> Result<Option<String>, Failed> {
         let is_alone = self.needs.contains(&Need::Alone);
         let _locks = (is_alone.then(|| MACHINE.write()), (!is_alone).then(|| MACHINE.read()));
-        // The output goes to a file, because a process that the test leaves behind would keep a pipe open.
+        // Capture the output in a file rather than a pipe. If the test left a process behind, that process
+        // would keep the pipe open, and reading from the pipe would never end.
         let log = tempfile::NamedTempFile::new()?;
         let mut command = Command::new(env::current_exe()?);
         command.env(TEST_VARIABLE, &self.name).stdin(Stdio::null());
@@ -185,7 +188,8 @@ pub fn ignore(reason: &str) -> ! {
 /// The version of Samba with which the running test is to run. `None` means the installed one.
 ///
 /// # Panics
-/// If the test does not declare that it needs Samba: it would fail on a machine without Samba.
+/// If the test has not declared that it needs Samba. Without that declaration, the test would fail on a
+/// machine that has no Samba.
 pub fn samba_version() -> Option<&'static str> {
     let needs = DECLARED.get().expect("a test is running");
     let version = needs.iter().find_map(|need| match need {

@@ -9,32 +9,34 @@ use std::{
 
 use crate::report::LeftOut;
 
-/// The additional Samba versions that tests can use, each installed in a separate root directory. These are
-/// all known versions except the oldest, which CI installs on the machine itself.
+/// The additional Samba versions that tests can use. Each is installed in a separate root directory. The list
+/// has every known version except the oldest, because CI installs the oldest directly on the machine.
 pub fn root_versions() -> impl Iterator<Item = &'static str> {
     static VERSIONS: LazyLock<Vec<String>> =
         LazyLock::new(|| shim_protocol::Release::ALL.iter().skip(1).map(ToString::to_string).collect());
     VERSIONS.iter().map(String::as_str)
 }
 
-/// If this variable is 1, a test fails instead of being ignored when it lacks a privilege, or software that
-/// `.ci/run` installs.
+/// The name of an environment variable. Normally a test is ignored if it lacks a privilege, or lacks software
+/// that `.ci/run` installs. If this variable is 1, such a test fails instead.
 const REQUIRE_SAMBA: &str = "HOLDFAST_REQUIRE_SAMBA";
 
 /// If this variable is 1, a test fails instead of being ignored when it lacks one of the [`root_versions`].
 const REQUIRE_SAMBA_ROOTS: &str = "HOLDFAST_REQUIRE_SAMBA_ROOTS";
 
 /// An argument of `#[test(…)]`. A plain `cargo test` skips tests that are marked `Ci`, `Long`, `Manual` or
-/// `Alone`, or that need privileges. CI runs the same tests, plus those marked `Ci`.
+/// `Alone`, or that need privileges. CI runs everything that a plain `cargo test` runs, plus the tests marked
+/// `Ci`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Need {
     /// CI runs the test. Use this if no other CI test covers the same guarantee in the same topology.
     Ci,
-    /// The test takes more than about ten seconds, or starts a cluster just to cover a special case. It runs
-    /// in `make test-long`. Tests that need privileges or `Alone` count as `Long` unless they are marked `Ci`
-    /// or `Manual`.
+    /// The test runs in `make test-long`. Use this if the test takes more than about ten seconds, or starts a
+    /// cluster just to cover a special case. A test that needs privileges or is marked `Alone` is treated as
+    /// `Long` automatically, unless it is marked `Ci` or `Manual`.
     Long,
-    /// The test is too long for `make test-long`. It runs only if a filter names it, with `--ignored`.
+    /// The test is too long for `make test-long`. It runs only if the command line has both `--ignored` and a
+    /// filter that names the test.
     Manual,
     /// No other test may run at the same time. Use this for a test that loads all processors or relies on
     /// very short timeouts.
@@ -83,7 +85,8 @@ pub enum Need {
     Gluster,
     /// debhelper, and the ability to boot copies of this machine with systemd.
     Systemd,
-    /// The named kernel from `tests/linux/make`, and the programs needed to run it as a guest with a network.
+    /// The kernel with this name, as provided by `tests/linux/make`, and the programs that are needed to boot
+    /// it in a networked guest.
     Linux(&'static str),
 }
 
@@ -111,7 +114,7 @@ pub(crate) fn label(needs: &[Need]) -> String {
 }
 
 impl Need {
-    /// Whether the root directory of a [`Need::SambaVersion`] already contains this software.
+    /// Whether this need is for software that comes with the root directory of every [`Need::SambaVersion`].
     fn is_part_of_samba(self) -> bool {
         matches!(self, Self::Ctdb | Self::Smbtorture | Self::VfsModules)
     }
@@ -299,8 +302,8 @@ pub(crate) fn decide(needs: &[Need], selection: Selection, machine: &impl Machin
 mod tests {
     use super::{Need::*, *};
 
-    /// A fake machine on which every probe that contains `lacks` fails. A probe that mounts something causes
-    /// a panic unless `may_mount` is set.
+    /// A fake machine. A probe fails on it if the probe's shell command contains the string that is given in
+    /// `lacks`. A probe that mounts something causes a panic, unless `may_mount` is set.
     struct Fake {
         lacks: &'static str,
         set: &'static str,

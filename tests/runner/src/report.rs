@@ -20,9 +20,9 @@ pub(crate) struct LeftOut {
 /// Prints a summary of the tests that have been skipped so far in this run of `cargo test`.
 pub(crate) fn print(left_out: &[LeftOut]) {
     let file = env::current_exe().expect("this program exists").with_file_name("left-out");
-    // The file begins with the parent's process id, which tells us whether its contents come from the same
-    // run of `cargo test`. Outside cargo we ignore the contents, because one shell can start many separate
-    // runs.
+    // The first line of the file is the process id of our parent. If it matches, the remaining lines come
+    // from the current run of `cargo test`. If cargo did not start us, we ignore the file, because the parent
+    // may then be a shell that starts many separate runs.
     let run = format!("{}\n", parent_id());
     let earlier = fs::read_to_string(&file).ok().filter(|_| env::var_os("CARGO").is_some());
     let mut lines = earlier.as_ref().and_then(|text| text.strip_prefix(&run)).unwrap_or_default().to_owned();

@@ -1,6 +1,6 @@
-//! Runs deterministic simulations. A *case* is a seed or a script. Each case gets its own process, because
-//! tokio numbers the runtimes within a process, so earlier cases could affect later ones. The process runs
-//! the ignored test `simulation::one_case` of the same test program.
+//! Runs deterministic simulations. A *case* is a seed or a script. Each case gets its own process. Otherwise
+//! earlier cases could affect later ones, because tokio numbers its runtimes with a process-wide counter. The
+//! child process is the same test program, and runs only the ignored test `simulation::one_case`.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -37,7 +37,7 @@ thread_local! {
 pub struct Clock {
     /// The monotonic time, in milliseconds since the beginning of the simulation.
     pub now_ms: u64,
-    /// The error of the wall clock, in seconds.
+    /// How far the wall clock deviates from the correct time, in seconds.
     pub wrong_s: i64,
 }
 
@@ -98,7 +98,8 @@ pub fn case() -> Option<String> {
     env::var(CASE_VARIABLE).ok()
 }
 
-/// Runs `world` with simulated clocks and random numbers, and prints its summary. `quiet` is a log filter.
+/// Runs `world` with simulated clocks and random numbers, and prints the summary that `world` returns. If
+/// `RUST_LOG` is set, its log filter is appended to the base filter `quiet`.
 pub fn simulate(seed: u64, quiet: &str, world: impl FnOnce() -> String + Send) {
     if let Ok(filter) = env::var(LOG_VARIABLE) {
         let log = tracing_subscriber::fmt().with_env_filter(format!("{quiet},{filter}"));
@@ -132,8 +133,9 @@ mod calls {
 
     use super::{CLOCK, RANDOM};
 
-    /// The value of the monotonic clocks at the beginning of each simulation. It is chosen to lie in the past
-    /// on any real machine, so that the kernel returns at once when a thread waits until a simulated instant.
+    /// The value of the monotonic clocks at the beginning of each simulation, in seconds. It is so small that
+    /// it lies in the past on any real machine. If a thread asks the kernel to wait until a simulated
+    /// instant, the wait therefore ends at once.
     const BEGIN_S: i64 = 10;
 
     /// The time of day at the beginning of each simulation: in the year 2033.
@@ -176,7 +178,8 @@ mod calls {
             let mut mixed = RANDOM.get();
             mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
             mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-            // SAFETY: the caller passes a buffer of this length.
+            // SAFETY: the caller guarantees that `buffer` has `len` writable bytes, and `at` is less than
+            // `len`.
             unsafe { buffer.cast::<u8>().add(at).write((mixed >> 56).to_le_bytes()[0]) };
         }
         len.cast_signed()

@@ -1,5 +1,5 @@
-//! Measures what everyday work costs with each `holdfast:durability`, compared with plain `smbd` with and
-//! without syncs.
+//! Measures the cost of everyday work with each value of `holdfast:durability`. The baselines are plain
+//! `smbd` with and without `sync always`.
 
 use std::{
     fs, io,
@@ -84,8 +84,8 @@ impl EverydayBenchmark {
         let [plain, sync_always, strict, relaxed] = Self::SHARES;
         let alone = smbd([plain, sync_always], format!("[{sync_always}]\n\tsync always = yes\n"));
         let modes = DurabilityMode::Strict.section(strict) + &DurabilityMode::Relaxed.section(relaxed);
-        // The copy workloads keep all processors busy, so the timeouts in `profile` must be long enough that
-        // no node is declared down under that load.
+        // The copy workloads keep all processors busy. The timeouts in `profile` must be long enough for that
+        // load, or a node could be declared down.
         let topology =
             if storage.is_some() { ClusterOptions::all_active } else { ClusterOptions::with_samba };
         let cluster = ClusterOptions {
@@ -109,7 +109,7 @@ impl EverydayBenchmark {
         Ok(Self { round_trip, servers, syncs, _network: network, _slow_syncs: slow_syncs })
     }
 
-    /// Kills a node that neither leads nor serves the clients.
+    /// Kills a node that is neither the leader nor the node that serves the clients.
     pub async fn lose_node(&mut self) -> Result<()> {
         let Server { cluster, node } = &mut self.servers[1].0;
         let victim = (*node + 1) % cluster.len();
@@ -142,8 +142,9 @@ impl EverydayBenchmark {
                 .measure(share, units * clients, try_join_all(workers.iter_mut().map(Worker::run)))
                 .await?;
             try_join_all(workers.into_iter().map(Worker::finish)).await?;
-            // Truncate the large files to free their space. Do not delete any files: new files would reuse
-            // the inode numbers and be treated as recently changed, which would distort the next measurement.
+            // Truncate the large files to free their space. Do not delete any files, because new files would
+            // then reuse their inode numbers. Those new files would be treated as recently changed, which
+            // would distort the next measurement.
             if workload == Workload::LargeCopy {
                 homes.iter().try_for_each(|home| fs::write(root.join(home).join("file"), []))?;
             }
@@ -159,8 +160,8 @@ impl EverydayBenchmark {
             let (server, address) = self.server_of(share);
             let mut options = format!("{MOUNT_OPTIONS},port={}", forward_from_bridge(*address).await?);
             if !server.cluster.has_holdfast() {
-                // Drop the `persistenthandles` option. Plain Samba does not offer them, so the mount would
-                // fail.
+                // Drop the `persistenthandles` option. Plain Samba does not offer persistent handles, so the
+                // mount would fail.
                 options = options.replace("persistenthandles,", "");
             }
             let credentials = server.cluster.credentials();
@@ -253,8 +254,8 @@ impl EverydayBenchmark {
 pub struct Cost {
     /// The elapsed time, as the client sees it.
     pub time: Duration,
-    /// The number of consecutive file and log syncs that the client waited for. Concurrent syncs count as
-    /// one, provided that the disk is slow enough for them to overlap.
+    /// The number of file syncs and log syncs that the client waited for, one after the other. Syncs that
+    /// overlap in time count as one. (Concurrent syncs overlap only if the disk is slow enough.)
     pub syncs: f64,
     /// The number of commits that `smbd` waited for, including commits that overlapped with a sync.
     pub commits: f64,

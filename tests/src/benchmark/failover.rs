@@ -39,7 +39,7 @@ const CTDB_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often CTDB's recovery is polled.
 const WATCH_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The fault of the node that serves the client.
+/// The fault that is injected into the node that serves the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, derive_more::Display)]
 pub enum Fault {
     /// SIGKILL of a node that does not lead.
@@ -195,8 +195,8 @@ impl FailoverBenchmark {
         TrialResult { reclaimed: None, lost: missing.len(), refusals, ctdb_recovered: None }
     }
 
-    /// Waits until the `ctdbd` of a survivor has completed a recovery after `before`. Returns the time since
-    /// the fault.
+    /// Waits until the `ctdbd` on node `survivor` has completed a newer recovery than `before`. Returns the
+    /// time from the fault until then.
     async fn ctdb_recovery(
         &self,
         survivor: usize,
@@ -217,11 +217,12 @@ impl FailoverBenchmark {
     }
 }
 
-/// The number of a completed recovery of CTDB.
+/// The generation number that identifies a completed CTDB recovery.
 type CtdbRecovery = u32;
 
-/// Returns the latest recovery of this `ctdbd`, or `None` while a recovery is in progress. It asks the socket
-/// directly, because `ctdb status` looks for the leader first and can take a second longer.
+/// Returns the number of the latest recovery of the `ctdbd` at `socket`, or `None` while a recovery is in
+/// progress. We query the socket directly instead of running `ctdb status`, which looks for the leader first
+/// and can take a second longer.
 fn newest_recovery(socket: &Path) -> Option<CtdbRecovery> {
     let mut ctdbd = Connection::open(socket, CTDB_TIMEOUT).ok()?;
     let own = ctdbd.pnn();

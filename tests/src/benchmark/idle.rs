@@ -22,9 +22,10 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// The resources that the leader of an idle cluster uses in one day. Followers use less.
 #[derive(Clone, Copy, Debug)]
 pub struct IdleDay {
-    /// The bytes that the leader's sidecar writes to the disk, without the journal of the file system.
+    /// The number of bytes that the leader's sidecar writes to the disk, not counting the file system's
+    /// journal.
     pub written: f64,
-    /// The bytes that the leader's sidecar sends by TCP, with TLS.
+    /// The number of bytes that the leader's sidecar sends over TCP, including the overhead of TLS.
     pub sent: f64,
     /// The bytes of IP and TCP headers that come on top of `sent`.
     pub headers: f64,
@@ -83,8 +84,9 @@ impl IdleDay {
     }
 }
 
-/// The bytes that a sidecar has written. Its main thread and its liveness thread do not count: they write
-/// only to the run directory, which is in memory on a real node, but on a disk here.
+/// Returns the number of bytes that a sidecar has written to disk. Writes by its main thread and its liveness
+/// thread are subtracted, because these threads write only to the run directory. That directory is on a disk
+/// in this benchmark, but in memory on a real node.
 fn written_by(sidecar: i32) -> Result<f64> {
     let written = |dir: &Path| -> Result<f64> {
         let io = fs::read_to_string(dir.join("io"))?;

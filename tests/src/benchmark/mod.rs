@@ -38,7 +38,7 @@ pub use workload::Workload;
 /// The version of Samba that has its own persistent handles.
 const PERSISTENT_SINCE: &str = "4.25";
 
-/// A feature that is compared with the same Samba without it.
+/// A pair of servers to compare: Samba with a certain feature, and the same Samba without that feature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, derive_more::Display)]
 pub enum Comparison {
     /// Holdfast with separate `smbd`s.
@@ -50,7 +50,7 @@ pub enum Comparison {
     /// Holdfast with `clusterd` and TLS, compared with Samba on CTDB.
     #[display("clusterd, beside CTDB alone")]
     AllActive,
-    /// Like `AllActive`, but both servers use the persistent handles of Samba 4.25.
+    /// Like all-active, but both servers use the persistent handles of Samba 4.25.
     #[display("persistent handles on clusterd, beside CTDB")]
     PersistentAllActive,
 }
@@ -135,8 +135,8 @@ impl Pair {
         })
     }
 
-    /// Returns the processor time in µs and the number of wake-ups so far, indexed by server and then by
-    /// [`WORKERS`].
+    /// Returns the resources used so far, as `result[server][group]`, where `group` is an index into
+    /// [`WORKERS`]. Each element holds the processor time in µs and the number of wake-ups.
     pub fn work(&self) -> [[[f64; 2]; WORKERS.len()]; 2] {
         let of_all = |pids: Vec<i32>| {
             let time: Duration = pids.iter().copied().map(processor_time).sum();
@@ -152,8 +152,8 @@ impl Pair {
 }
 
 impl Server {
-    /// Starts a cluster. With Holdfast, clients connect to the leader, because the leadership would soon move
-    /// to their node anyway.
+    /// Starts a cluster, and chooses the node to which clients connect. With Holdfast, this is the leader. If
+    /// the clients used another node, the leadership would soon move to that node anyway.
     async fn start(options: ClusterOptions) -> Result<Self> {
         let mut cluster = Cluster::start(options).await?;
         let node = if cluster.has_holdfast() { cluster.leader().await? } else { 1 % cluster.len() };

@@ -41,11 +41,11 @@ const NODES: usize = 3;
 /// The length of a value for etcd: about the size of an open in Holdfast.
 const VALUE_LEN: usize = 300;
 
-/// How long clients work before the measurement starts. Holdfast begins to acknowledge entries before their
-/// sync only after all nodes have participated for two seconds.
+/// How long the clients work before the measurement starts. Holdfast begins to acknowledge unsynced entries
+/// only after all nodes have participated for two seconds.
 const WARM_UP: Duration = Duration::from_secs(4);
 
-/// `etcdserverpb.PutRequest`, with the fields that matter.
+/// The fields of `etcdserverpb.PutRequest` that this benchmark uses.
 #[derive(Clone, PartialEq, prost::Message)]
 struct PutRequest {
     #[prost(bytes = "vec", tag = "1")]
@@ -189,7 +189,8 @@ impl Peers {
         Ok(())
     }
 
-    /// The processor time that the servers of a system have used, and what they have written to the disk.
+    /// Returns the processor time that the servers of `system` have used, and the number of bytes that they
+    /// have written to disk.
     fn used(&self, system: usize) -> (Duration, u64) {
         let pids: Vec<i32> = match system {
             0 => self.etcd.iter().map(ProcessGroup::pid).collect(),

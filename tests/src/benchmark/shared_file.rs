@@ -1,5 +1,5 @@
-//! Measures access to a file in which clients on three nodes hold locks, as in a shared database. The handles
-//! are not durable.
+//! Measures access to a file on which clients of three different nodes hold byte-range locks, as with a
+//! shared database. The handles are not durable.
 
 use std::time::{Duration, Instant};
 
@@ -31,8 +31,8 @@ async fn operate(opens: &[Opened], node: usize, writes: bool) -> Result<(), SmbE
     open.lock(&[LockElement::unlock(at, 1)]).await
 }
 
-/// Repeats the operation with index `work` in [`SHARED_FILE_WORK`] for the time `TURN`. Returns how many
-/// operations a client has completed, on average.
+/// Repeats one operation until the time `TURN` has passed. `work` is the index of that operation in
+/// [`SHARED_FILE_WORK`]. Returns the mean number of operations that each measured client has completed.
 async fn turn(opens: &[Opened], work: usize) -> Result<f64, SmbError> {
     let began = Instant::now();
     let is_in_turn = work < 2;
@@ -60,8 +60,9 @@ async fn misses_a_lock(opens: &[Opened]) -> Result<bool, SmbError> {
 
 impl Pair {
     /// Measures each operation in [`SHARED_FILE_WORK`] on both clusters. Each result holds the mean time in
-    /// ms, and how often a client was able to read a locked byte. Such a read shows that `smbd` used a stale
-    /// copy of the locks, which makes it look faster because it does not compete for the lock record.
+    /// ms, and the number of turns after which a client was able to read a byte that another client had
+    /// locked. Such a read shows that `smbd` used a stale copy of the locks. That `smbd` then looks faster
+    /// than it should, because it does not compete with the other nodes for the lock record.
     pub async fn shared_file(&self, turns: u32) -> Result<Vec<[(f64, u32); 2]>, SmbError> {
         let mut files = Vec::new();
         for Server { cluster, .. } in &self.servers {

@@ -18,7 +18,7 @@ use crate::{
 /// The node whose sidecar's memory usage is measured. This node is never killed.
 const WATCHED: usize = 0;
 
-/// How long the client works at a node before it has to move.
+/// How long the client works on one node before it is forced to fail over to another.
 const STAY: Duration = Duration::from_secs(90);
 
 /// The number of handles that the client keeps open across all failovers.
@@ -30,11 +30,11 @@ const UNITS: u32 = 10;
 /// The pause between two workloads. It keeps the load as light as that of one person.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// The heap of a sidecar during a soak.
+/// The measured heap sizes of one sidecar during a soak test.
 ///
-/// The heap fills up during the first quarter of the run. It then rises and falls by about 10 MiB with the
-/// log cache, so the highest peak falls into either half of the run by chance. [`Self::has_grown`] therefore
-/// compares means instead of maxima.
+/// The heap fills up during the first quarter of the run. After that, its size rises and falls by about 10
+/// MiB as the log cache grows and shrinks. Whether the highest peak comes early or late in the run is thus a
+/// matter of chance. [`Self::has_grown`] therefore compares means instead of maxima.
 #[derive(Debug)]
 pub struct Heap {
     /// The peak heap size in each interval between two failovers, in KiB.
@@ -78,9 +78,9 @@ fn mean(values: &[f64]) -> f64 {
     values.iter().sum::<f64>() / values.len().max(1) as f64
 }
 
-/// Runs a client that alternates between the watched node and one of the other nodes. To make the client
-/// move, the watched node is drained, whereas the other nodes are killed. Returns the heap measurements of
-/// the watched sidecar.
+/// Runs a client that alternates between the node `WATCHED` and one of the other nodes. To make the client
+/// leave `WATCHED`, we drain that node. To make it leave another node, we kill that node. Returns the heap
+/// measurements of the sidecar on `WATCHED`.
 ///
 /// # Errors
 /// If a request fails, or a handle is lost.

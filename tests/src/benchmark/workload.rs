@@ -1,4 +1,4 @@
-//! The requests with which a Windows PC does everyday work.
+//! Workloads that imitate the SMB requests of a Windows PC during everyday work.
 
 use std::{fs, io, os::unix::fs::PermissionsExt, path::Path};
 
@@ -21,16 +21,18 @@ const IN_FLIGHT: usize = 8;
 /// The number of files in each directory that `make_tree` creates.
 const PER_DIRECTORY: u32 = 100;
 
-/// The write time that is set on each copied file, as if taken from the original, in seconds since 1970.
+/// The write time that the client sets on each copied file, in seconds since 1970. It stands for the write
+/// time of the original file.
 const SOURCE_TIME: u32 = 1_000_000_000;
 
 /// A kind of everyday work. Each client works in its own directory, and uses only durable opens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Display, ValueEnum)]
 #[display(rename_all = "kebab-case")]
 pub enum Workload {
-    /// Copies a file of 4 KiB as Explorer does: CREATE, end of file, WRITE, times, CLOSE.
+    /// Copies a file of 4 KiB as Explorer does: creates the file, sets its size (end of file), writes the
+    /// data, sets the timestamps, and closes it.
     ExplorerCopy,
-    /// Like `ExplorerCopy`, but without setting the end of file.
+    /// Like explorer-copy, but does not set the size of the file before writing.
     Unzip,
     /// Saves as an office program does: writes and flushes a new file of 256 KiB, renames both versions, and
     /// deletes the old one.
@@ -44,8 +46,8 @@ pub enum Workload {
 }
 
 impl Workload {
-    /// Converts the size of a run, given as a number of small files, into the number of files, saves or MiB
-    /// that this workload should process.
+    /// Returns how many units of work (files, saves or MiB) this workload should process. `files` is the size
+    /// of the run, expressed as a number of small files.
     pub(super) fn units(self, files: u32) -> u32 {
         if self == Self::Save { files / 2 } else { files }
     }
@@ -57,13 +59,14 @@ pub(super) struct Worker<'a> {
     units: u32,
     share: &'a Tree,
     home: String,
-    /// The file that stays open before and after the measurement. `Save` replaces it, and `LargeCopy` writes
-    /// to it.
+    /// A file that is opened before the measurement, and is still open after it. `Save` replaces this file,
+    /// and `LargeCopy` writes to it.
     held: Option<Opened>,
 }
 
 impl<'a> Worker<'a> {
-    /// Makes the directory `home` in the share, whose root is `root`, with the files that the work needs.
+    /// Prepares a worker by creating its directory `home`, with the files that the workload needs. `root` is
+    /// the local path of the share.
     pub(super) async fn prepare(
         workload: Workload,
         units: u32,
@@ -75,7 +78,7 @@ impl<'a> Worker<'a> {
         make_tree(&root.join(&home), units, has_files)?;
         let mut worker = Self { workload, units, share, home, held: None };
         // Open a file before the measurement begins. The first open on a connection is untypical, because the
-        // shim never defers its replication.
+        // shim never defers the replication of that open.
         let held = worker.open("file").await?;
         if workload == Workload::LargeCopy {
             held.set_end_of_file(u64::from(units) * MEBIBYTE as u64).await?;
@@ -198,7 +201,7 @@ async fn fill(open: &Opened) -> Result<()> {
     Ok(open.set_last_write_time(SOURCE_TIME).await?)
 }
 
-/// Writes one block of a file whose blocks have the size of `data`.
+/// Writes `data` as block number `block` of the file. Each block is `data.len()` bytes long.
 async fn write(open: &Opened, block: u32, data: &[u8]) -> Result<()> {
     let written = open.write(u64::from(block) * data.len() as u64, data).await? as usize;
     ensure!(written == data.len(), "{written} of {} bytes were written", data.len());

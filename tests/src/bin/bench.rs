@@ -1,20 +1,24 @@
-//! Measures what Holdfast costs and how soon it helps, on one machine in one run, and compares it with the
-//! alternatives.
+//! Measures the overhead of Holdfast and the duration of a failover, and compares both with the alternatives.
+//! All measurements are made on one machine in one run.
 //!
 //! - *Latency*: the same CREATE and CLOSE on a server without Holdfast and one with it. The two take turns,
 //!   so that other load on the machine affects both.
-//! - *Throughput*: how many files are opened and closed each second on many connections with one request in
-//!   flight each, on the same two servers in turn.
-//! - *Shared file*: READ and LOCK on a file with locks from three nodes, with `--comparisons all-active`.
-//! - *Everyday*: each [`Workload`] with each `holdfast:durability`, and on plain `smbd` with and without
-//!   `sync always`; on fast and slow disks, with all nodes and with one down. `--programs` adds SQLite and
-//!   git.
-//! - *Reclaims*: one client gets many handles back, compared with reclaiming them after a lost connection to
-//!   plain `smbd`.
-//! - *Idle* and *soak*: what a cluster writes and sends without work, and its memory after hours of work.
-//! - *Failover*: the node that serves the client and leads the cluster gets SIGKILL, again and again. The
-//!   time is from the signal until the client has reclaimed and checked all its files on another node.
-//! - *Deaths*: the failover time when other nodes are killed or stopped, and the time of CTDB's own recovery.
+//! - *Throughput*: how many files are opened and closed each second. There are many connections, each with
+//!   one request in flight. The same two servers take turns.
+//! - *Shared file*: READ and LOCK on a file that clients of three nodes have locks on. This runs only with
+//!   `--comparisons all-active` or `--comparisons holdfast-ctdb`.
+//! - *Everyday*: each [`Workload`] runs with each value of `holdfast:durability`, and on plain `smbd` with
+//!   and without `sync always`. This is repeated on fast and slow disks, and both with all nodes up and with
+//!   one node down. `--programs` adds SQLite and git as workloads.
+//! - *Reclaims*: how long one client takes to reclaim many handles after its node has died. The baseline is
+//!   the same reclaims on plain `smbd` after a lost connection.
+//! - *Idle* and *soak*: how many bytes an idle cluster writes and sends, and how much memory a sidecar uses
+//!   after hours of work.
+//! - *Failover*: the client connects to the leader, which is then killed with SIGKILL. This is repeated many
+//!   times. We measure the time from the signal until the client has reclaimed and checked all its files on
+//!   another node.
+//! - *Deaths*: the failover time after several kinds of fault, such as killing or stopping a node that is not
+//!   the leader. This part also measures how long CTDB's own recovery takes.
 //!
 //! `--comparisons` runs these measurements for each given [`Comparison`], and reports the comparisons that
 //! this machine cannot run. `--peers` instead compares Holdfast's commits with etcd's, which needs no Samba.
@@ -48,18 +52,19 @@ use harness::{
 use node::cluster::config::Profile;
 use serde_json::{Value, json};
 
-/// Measures what Holdfast adds to the time of an open, and the time from a node's death until its client has
-/// its files back.
+/// Measures how much longer it takes to open a file with Holdfast, and how soon a client has its files back
+/// after its node has died.
 #[derive(Debug, Parser)]
 #[command(name = "bench")]
 struct Arguments {
     /// Number of opens of each kind to time on each server; 0 skips this part.
     #[arg(long, value_name = "N", default_value_t = 2000)]
     creates: usize,
-    /// How often to kill the leader's node under a client; 0 skips this part.
+    /// How many times to kill the leader's node while it serves a client; 0 skips this part.
     #[arg(long, value_name = "N", default_value_t = 50)]
     kills: usize,
-    /// How long to count opens of each kind on each server, in seconds; 0 skips this part.
+    /// Duration of the throughput measurement for each kind of open on each server, in seconds; 0 skips this
+    /// part.
     #[arg(long, value_name = "N", default_value_t = 10)]
     seconds: u64,
     /// Number of connections for the throughput measurement.
@@ -74,13 +79,14 @@ struct Arguments {
     /// Number of small files in everyday work; 0 skips this part. The other workloads scale with this number.
     #[arg(long, value_name = "N", default_value_t = 200)]
     files: u32,
-    /// Number of other durable opens in the cluster during everyday work.
+    /// Number of additional durable opens that the cluster holds in the background during everyday work.
     #[arg(long, value_name = "N", default_value_t = 0)]
     beside: u32,
     /// The kinds of everyday work.
     #[arg(long, value_name = "WORK", value_enum, value_delimiter = ',', default_values_t = Workload::value_variants().to_vec())]
     workloads: Vec<Workload>,
-    /// Also run real programs on Linux's client as everyday work. Needs root, and `tests/linux/make`.
+    /// Also run real programs as everyday work, through the Linux SMB client. Needs root, and a kernel from
+    /// `tests/linux/make`.
     #[arg(long, value_enum, value_delimiter = ',', num_args = 0.., default_missing_values = ["sqlite", "git"])]
     programs: Vec<Program>,
     /// Number of handles that one client reclaims; 0 skips this part.
@@ -89,19 +95,21 @@ struct Arguments {
     /// The length of the soak.
     #[arg(long, value_name = "N", default_value_t = 120, value_parser = clap::value_parser!(u64).range(4..100_000))]
     minutes: u64,
-    /// The numbers of clients that share the everyday work.
+    /// Number of clients among which the everyday work is divided. The work runs once with each value.
     #[arg(long, value_name = "N", value_delimiter = ',', default_value = "1")]
     clients: Vec<NonZeroU32>,
-    /// The round trips between all machines during everyday work, in µs; 0 is plain loopback.
+    /// Round-trip time between any two machines during everyday work, in µs. The work runs once with each
+    /// value; 0 means loopback without added delay.
     #[arg(long, value_name = "US", value_delimiter = ',', default_value = "0")]
     round_trips: Vec<u64>,
     /// Run only these parts.
     #[arg(long, value_name = "PART", value_enum, value_delimiter = ',')]
     only: Vec<Part>,
-    /// The features to compare with the same Samba without them.
+    /// The features to measure. For each, Samba with the feature is compared with the same Samba without it.
     #[arg(long, value_name = "COMPARISON", value_enum, value_delimiter = ',', default_values_t = [Comparison::Holdfast])]
     comparisons: Vec<Comparison>,
-    /// Compare the commits with those of etcd (Debian: etcd-server) instead.
+    /// Instead of the usual measurements, compare Holdfast's commits with those of etcd (Debian package:
+    /// etcd-server).
     #[arg(long, conflicts_with_all = ["comparisons", "only"])]
     peers: bool,
     /// How many requests are in progress at the same time with --peers.
@@ -124,10 +132,11 @@ struct Arguments {
     /// absolute path of any root directory with Samba.
     #[arg(long, value_name = "ROOT")]
     samba: Option<String>,
-    /// Instead, compare everyday work and deaths with CTDB on this storage. Needs root, and its packages.
+    /// Instead of the usual measurements, compare Holdfast with CTDB on this cluster file system, for
+    /// everyday work and for node deaths. Needs root, and the packages of that file system.
     #[arg(long, value_enum, conflicts_with_all = ["comparisons", "peers"])]
     storage: Option<FsKind>,
-    /// The timeout of the cluster, as for `holdfast init`.
+    /// The profile that sets the cluster's timeout, as for `holdfast init`.
     #[arg(long, value_enum, default_value_t)]
     profile: Profile,
     /// Also write the results to this file as JSON.
@@ -138,23 +147,26 @@ struct Arguments {
 /// A part of the benchmark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Part {
-    /// One client with one request after the other.
+    /// The time of each request, with one client that sends one request at a time.
     Latency,
     /// Many connections.
     Throughput,
-    /// A file with locks from three nodes. Only for the comparisons all-active and holdfast-ctdb.
+    /// Access to a file that clients of three nodes have locks on. Only for the comparisons all-active and
+    /// holdfast-ctdb.
     SharedFile,
     /// Everyday work with each holdfast:durability.
     Everyday,
     /// The phases of a failover after the death of the leader.
     Failover,
-    /// The time from several faults to the reclaim. Runs only if it is selected.
+    /// The time until a client has reclaimed its handles, for each of several kinds of fault. Runs only if it
+    /// is selected.
     Deaths,
     /// One client reclaims many handles. Runs only if it is selected.
     Reclaims,
     /// What an idle node writes and sends. Runs only if it is selected.
     Idle,
-    /// The memory of a sidecar during hours of work with deaths. Runs only if it is selected.
+    /// The memory usage of one sidecar during hours of work, while other nodes are killed repeatedly. Runs
+    /// only if it is selected.
     Soak,
 }
 
@@ -295,8 +307,9 @@ async fn measure_comparison(
         let time = Duration::from_secs(arguments.seconds);
         figures["per_second"] = throughput(&pair, arguments.connections, time).await?;
     }
-    // This part needs nodes that share their locks. `HoldfastCtdb` is included because the shim does extra
-    // work under `ctdbd` to keep each reader's cached locks valid, and we want to know what that costs.
+    // The shared-file benchmark needs nodes that share their byte-range locks. It includes `HoldfastCtdb`
+    // because, under `ctdbd`, the shim does extra work to keep each reader's cached copy of the locks valid.
+    // We want to know the cost of that work.
     let shares_locks = matches!(comparison, Comparison::AllActive | Comparison::HoldfastCtdb);
     if arguments.wants(Part::SharedFile) && arguments.seconds > 0 && shares_locks {
         let times = start().await?.shared_file(arguments.seconds.try_into()?).await?;
@@ -348,8 +361,8 @@ async fn measure_comparison(
 const OPERATIONS: [&str; 6] =
     ["durable create", "lock", "unlock", "durable close", "plain create + close", "plain create, unused"];
 
-/// Times each operation once. All use the same file, except the last operation, which uses a file that is new
-/// to the server.
+/// Times each of the `OPERATIONS` once. The last operation uses the file `unused`, which the server has not
+/// opened before. All others use the file that `durable` names.
 async fn time_operations(
     share: &Tree,
     durable: CreateRequest,
@@ -425,7 +438,8 @@ async fn latency(pair: &Pair, samples: usize) -> Result<Value, Box<dyn Error>> {
 /// How long one server is used before the other one gets its turn.
 const TURN: Duration = Duration::from_secs(1);
 
-/// The operations to count, and whether they start with a durable CREATE.
+/// The operations whose throughput is measured. Each has a name, and a flag that says whether its CREATE asks
+/// for a durable handle.
 const KINDS: [(&str, bool); 2] = [("durable create + close", true), ("plain create + close", false)];
 
 async fn throughput(pair: &Pair, connections: usize, time: Duration) -> Result<Value, Box<dyn Error>> {
@@ -523,8 +537,8 @@ async fn everyday(arguments: &Arguments, tools: &SambaTools) -> Result<Value, Bo
                 None => Vec::new(),
             };
             let round_trip_ms = benchmark.round_trip.as_secs_f64() * 1000.0;
-            // On a cluster file system, skip the run with a node down. The plain Samba is then a cluster too,
-            // and would also have to lose a node for a fair comparison.
+            // On a cluster file system, skip the run with one node down. The baseline without Holdfast is a
+            // cluster too in that case, so a fair comparison would require killing one of its nodes as well.
             for nodes_down in 0..=u8::from(storage.is_none()) {
                 if nodes_down > 0 {
                     benchmark.lose_node().await?;

@@ -1,5 +1,5 @@
-//! Kills nodes under working clients, or under a very large number of clients or opens, and checks that no
-//! promise to a client is broken.
+//! Kills nodes that are serving busy clients, or that have a very large number of clients or opens. Checks
+//! that no promise to a client is broken.
 
 #![expect(clippy::print_stdout, reason = "the result is to be read on a terminal")]
 
@@ -28,18 +28,21 @@ use serde_json::{Value, json};
 #[derive(Debug, Parser)]
 #[command(name = "chaos", mut_arg("storage", |argument| argument.conflicts_with_all(LOCAL_STORAGE_ONLY)))]
 struct Arguments {
-    /// Instead of random faults: this many clients, each with its own connection and smbd process. Their node
-    /// dies, and all of them reconnect to the next one at once. This runs on a plain smbd, which only loses
-    /// their connections, and then with each --durability.
+    /// Instead of injecting random faults, connect this many clients to one node, each with its own
+    /// connection and smbd process. The node is killed, and all clients reconnect to the next node at the
+    /// same time. The test first runs against a plain smbd, where the clients only lose their connections. It
+    /// then runs once with each value of --durability.
     #[arg(long, value_name = "N", conflicts_with_all = RANDOM_ONLY)]
     clients: Option<usize>,
-    /// Instead of random faults: this many opens, created over gRPC without Samba. They are listed, loaded by
-    /// a restarted sidecar, and half of them are reclaimed after the death of their node.
+    /// Instead of injecting random faults, create this many opens over gRPC, without Samba. The test lists
+    /// the opens, and restarts a sidecar so that it has to load them. It also kills their node, and then
+    /// reclaims half of them.
     #[arg(long, value_name = "N", conflicts_with_all = RANDOM_ONLY, conflicts_with_all = SAMBA_ONLY)]
     opens_by_grpc: Option<usize>,
-    /// Instead of the harness's clients: real programs on Linux's client, through deaths, power cuts and
-    /// drains. Without a list, all programs but shared-sqlite run. The share has the first --durability. The
-    /// control is --ctdb --unprotected. Needs root, and `.ci/run install-programs`.
+    /// Instead of the built-in test clients, run real programs on the Linux SMB client, while nodes are
+    /// killed, lose power and are drained. If no programs are listed, all except shared-sqlite run. The share
+    /// uses the first value of --durability. For a control run without Holdfast, add --ctdb --unprotected.
+    /// Needs root, and `.ci/run install-programs`.
     #[arg(long, value_name = "PROGRAM", num_args = 0..=1, value_delimiter = ',', conflicts_with_all = OWN_CLIENTS_ONLY)]
     programs: Option<Vec<Program>>,
     /// The client's kernel for --programs.
@@ -60,16 +63,17 @@ struct Arguments {
     /// Use only faults in which an operator drains a node. Some nodes also die meanwhile.
     #[arg(long, conflicts_with_all = ["only", "unprotected"])]
     drain: bool,
-    /// Use only faults that heartbeats do not show, and kill another node whenever `holdfast status` still
-    /// says that one may fail. Needs root.
+    /// Inject only faults that heartbeats do not reveal. If `holdfast status` still says during such a fault
+    /// that the cluster can survive a node failure, kill another node to test that claim. Needs root.
     #[arg(long, conflicts_with_all = ["only", "drain", "unprotected"])]
     gray: bool,
-    /// Add or retire a node before each death. In ten rounds, three nodes become five, five nodes are
-    /// retired, and three remain.
+    /// Add or retire a node before each death. Over ten rounds, five nodes are added and five are retired.
+    /// The cluster grows from three nodes to five, and ends with three.
     #[arg(long, conflicts_with_all = ["only", "drain", "gray", "unprotected", "ctdb", "upgrade", "upgrade_from"])]
     resize: bool,
-    /// Upgrade the nodes one after the other, between the other faults. They begin with this build of
-    /// `holdfast` and the library beside it, and end with the one under test.
+    /// Upgrade the nodes one after the other, between the other faults. The nodes start with the given
+    /// `holdfast` executable and the preloaded library from the same directory. They are upgraded to the
+    /// build under test.
     #[arg(long, value_name = "PROGRAM", conflicts_with = "unprotected")]
     upgrade_from: Option<PathBuf>,
     /// Like --upgrade-from, but upgrade the build under test to a variant that also supports the next cluster
@@ -79,7 +83,8 @@ struct Arguments {
     /// Client machines with an ordinary workload.
     #[arg(long, value_name = "N", default_value_t = 20)]
     users: usize,
-    /// Opens that the clients hold together when a node dies [default: 5000; with --clients 4 for each].
+    /// Total number of opens that the clients hold when a node dies [default: 5000; with --clients, 4 per
+    /// client].
     #[arg(long, value_name = "N")]
     opens: Option<usize>,
     /// Shares, each with its own directory and clients.
@@ -90,13 +95,14 @@ struct Arguments {
     durability: Vec<DurabilityMode>,
     #[command(flatten)]
     cluster: ClusterArguments,
-    /// Run without Holdfast: the control, which has to fail.
+    /// Run without Holdfast. This is a control run, which is expected to fail.
     #[arg(long)]
     unprotected: bool,
     /// The seed of the schedule; by default a random one.
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
-    /// Directory for logs and histories if a promise is broken; by default a new one for each run.
+    /// Directory in which the logs and the history of each affected open are saved if a promise is broken; by
+    /// default a new directory for each run.
     #[arg(long, value_name = "FOLDER")]
     evidence: Option<PathBuf>,
     /// The log filter of the sidecars.
@@ -138,7 +144,8 @@ const SAMBA_ONLY: [&str; 9] =
 /// Default number of files that each client holds with --clients.
 const OPENS_EACH: usize = 4;
 
-/// With --clients, how long the clients connect to the share again and again before their node dies.
+/// With --clients, the length of the phase before the node is killed. During this phase, the clients
+/// repeatedly connect to the share.
 const ENTERING: Duration = Duration::from_secs(5);
 
 /// With --opens-by-grpc, the number of operators that list all opens at the same time.

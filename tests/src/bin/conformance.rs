@@ -14,7 +14,8 @@ use harness::{
 };
 use wildmatch::WildMatch;
 
-/// Runs smbtorture's durable handle tests against nodes that are switched, cut off and killed.
+/// Runs smbtorture's durable handle tests while the client is moved from one node to another, and while nodes
+/// are cut off or killed.
 ///
 /// The exit code is 0 if every checked promise was kept, and 1 otherwise.
 #[derive(Debug, Parser)]
@@ -22,7 +23,8 @@ use wildmatch::WildMatch;
 struct Arguments {
     #[command(flatten)]
     cluster: ClusterArguments,
-    /// Run smbd as if it were linked with -Bsymbolic-functions, like Ubuntu's, on copies of its libraries.
+    /// Run smbd as if it were linked with -Bsymbolic-functions, as Ubuntu's build is. This uses patched
+    /// copies of Samba's libraries.
     #[arg(long)]
     symbolic: bool,
     /// What happens to the nodes.

@@ -1,5 +1,5 @@
-//! Shows a failover in a few seconds: three nodes on loopback with real `smbd`s, a client with open files,
-//! and a SIGKILL for the node that serves the client and leads the cluster.
+//! Demonstrates a failover in a few seconds. It starts three nodes with real `smbd`s on loopback, and a
+//! client opens files on the leader. The leader is then killed with SIGKILL.
 
 use std::{error::Error, fs, path::PathBuf, process::ExitCode};
 
@@ -24,10 +24,10 @@ struct Arguments {
     /// Use simulated SMB servers even if Samba is installed.
     #[arg(long)]
     without_samba: bool,
-    /// Put the shares on a real cluster file system. Needs root, and its packages.
+    /// Put the shares on a real cluster file system. Needs root, and the packages of that file system.
     #[arg(long, value_enum, conflicts_with_all = ["without_samba", "keep"])]
     storage: Option<FsKind>,
-    /// The timeout of the cluster, as for `holdfast init`.
+    /// The profile that sets the cluster's timeout, as for `holdfast init`.
     #[arg(long, value_enum, default_value_t)]
     profile: Profile,
     /// Also write the events and their times to this file as JSON.

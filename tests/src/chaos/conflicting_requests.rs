@@ -1,5 +1,5 @@
-//! Tracks the requests for files that several clients open. When a reclaim is refused, this shows whether
-//! another client may have opened the file in the meantime.
+//! Counts the conflicting requests for files that several clients use. If a reclaim is refused, the counts
+//! show whether another client may have opened the file in the meantime, which would justify the refusal.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
@@ -14,7 +14,8 @@ use super::{
 };
 use crate::smb_client::Opened;
 
-/// Counts the *visits* to a file: requests that conflict with another client's open of that file.
+/// Counts the *visits* to a file. A visit is a request that conflicts with an open that another client holds
+/// on that file.
 #[derive(Debug, Default)]
 pub(super) struct Visits {
     begun: AtomicU64,
@@ -34,7 +35,8 @@ impl Visits {
         self.ended.load(Ordering::SeqCst)
     }
 
-    /// Whether no request has been in flight since [`Self::ended`] returned `ended`.
+    /// Whether no request has been in flight at any time since an earlier call to [`Self::ended`]. The
+    /// argument `ended` is the result of that call.
     pub(super) fn none_since(&self, ended: u64) -> bool {
         self.begun.load(Ordering::SeqCst) == ended
     }
@@ -55,8 +57,9 @@ pub(super) struct ContestedOpen {
     pub(super) open: Opened,
     pub(super) id: u64,
     pub(super) history: History,
-    /// How many conflicting requests ([`Visits`]) are known to have ended before this open was granted. Any
-    /// request beyond that count may have caused the server to purge the open.
+    /// The number of conflicting requests ([`Visits`]) that are known to have ended before this open was
+    /// granted. If more requests than this have begun, one of them may have made the server discard this
+    /// open.
     pub(super) visits_before: u64,
     pub(super) changes: Changes,
     pub(super) node: usize,
@@ -65,8 +68,8 @@ pub(super) struct ContestedOpen {
 
 impl ContestedOpen {
     /// Reclaims the open on a new connection, records the result, and returns whether the reclaim succeeded.
-    /// A refusal is legitimate if another client may have opened the file meanwhile, or if unsynced changes
-    /// explain it.
+    /// The server may legitimately refuse if another client may have opened the file in the meantime, or if
+    /// unsynced changes to the file may have been lost.
     pub(super) async fn claim(
         &mut self,
         shared: &SharedState,

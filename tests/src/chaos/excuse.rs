@@ -1,4 +1,5 @@
-//! Valid reasons for the loss of an open, and the injected fault to which a loss is attributed.
+//! Defines the valid reasons for which a client may lose an open (`Excuse`). Also defines `InjectedFault`,
+//! which says which fault such a loss is attributed to.
 
 use std::time::Instant;
 
@@ -16,17 +17,18 @@ pub enum Excuse {
     /// The durable timeout of the open had expired.
     #[display("expired")]
     Expired,
-    /// The file was to be deleted at the close. Samba closes such an open when the connection is lost.
+    /// The file was marked for deletion on close. Samba closes such an open when the connection is lost.
     #[display("deleted on close")]
     DeletedOnClose,
-    /// Other clients had the file open too, and this version of Samba never reclaims such an open.
+    /// Other clients had the file open too, and this version of Samba never lets a client reclaim an open in
+    /// that case.
     #[display("others had it open")]
     OthersHadItOpen,
     /// Another client may have been granted a conflicting open while this client was disconnected.
     #[display("conflicting open")]
     Intruder,
-    /// The open was in a relaxed share, and had changed its file without a FLUSH shortly before its `smbd`
-    /// died.
+    /// The share has relaxed durability, and the client changed the file through this open shortly before its
+    /// `smbd` died. No FLUSH followed that change.
     #[display("dirty")]
     Dirty,
     /// The file had an unsynced change from an earlier open, and a power cut may have undone that change.

@@ -87,9 +87,9 @@ fn contents_of(path: &Path) -> io::Result<Vec<u8>> {
     Ok(contents)
 }
 
-/// Compares the share directories with the files that the clients expect, and records every difference. If a
-/// file is still waiting to be deleted and `last_look` is false, records nothing and returns true, which
-/// tells the caller to try again.
+/// Compares the share directories with the files that the clients expect, and records every difference as a
+/// violation. There is one exception: if `last_look` is false and a file that should have been deleted still
+/// exists, this function records nothing and returns true. The caller should then try again.
 pub(super) fn check(
     folders: &[PathBuf],
     known: &[KnownFile],

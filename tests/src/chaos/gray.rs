@@ -1,9 +1,9 @@
 //! Injects *gray faults*, which do not show up in heartbeats, and checks for *false greens*: status reports
 //! that promise a failover that would not work.
 //!
-//! One node is given a gray fault. If after [`NOTICED_WITHIN`] any node still reports that the cluster can
-//! survive a node failure, a second node is killed while the fault lasts. The failover must then succeed
-//! without losing a handle.
+//! The test injects a gray fault into one node, and waits up to [`NOTICED_WITHIN`]. If any node then still
+//! reports that the cluster can survive a node failure, the test kills a second node while the gray fault
+//! lasts. The failover must succeed without losing a handle.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,5 @@
-//! One open: what its client was promised, and how the client reclaims and verifies it.
+//! Tracks a single open. Records what the server has promised the client about this open, and reclaims and
+//! verifies the open after a lost connection.
 
 use std::{fmt, mem, time::Instant};
 
@@ -33,7 +34,7 @@ pub(super) struct Kind {
     pub(super) cache: Cache,
     /// FILE_DELETE_ON_CLOSE.
     pub(super) delete_on_close: bool,
-    /// The file is open for several clients, and none of them changes it.
+    /// Whether several clients have the file open at the same time. None of them changes such a file.
     pub(super) shared: bool,
 }
 
@@ -141,8 +142,8 @@ pub(super) struct Handle {
     contents: Vec<u8>,
     /// The write time that the client has set explicitly. Later writes through this open must not change it.
     write_time: Option<u32>,
-    /// Whether the contents may have changed since `write_time` was set. In that case, Samba 4.22 restores
-    /// the write time only at the CLOSE.
+    /// Whether the file's contents may have changed since the client set `write_time`. After such a change,
+    /// Samba 4.22 sets the file's write time back to `write_time` only at the CLOSE.
     written_since: bool,
     former_paths: Vec<String>,
     changes: Changes,
@@ -150,12 +151,13 @@ pub(super) struct Handle {
     /// The file is deleted at the close.
     deletes: bool,
     doubt: Option<Doubt>,
-    /// The node that most recently granted or reclaimed this open. `confirmed` is the time of its response.
+    /// The node that most recently granted this open or accepted its reclaim. `confirmed` is the time of that
+    /// node's response.
     node: usize,
     confirmed: Instant,
 }
 
-/// The result of claiming an open.
+/// The result of an attempt to reclaim an open.
 #[derive(Debug)]
 pub(super) enum Claim {
     /// The open was reclaimed unchanged.
@@ -167,8 +169,8 @@ pub(super) enum Claim {
 }
 
 impl Handle {
-    /// Starts tracking an open of `file` that was just granted. If the CREATE made a new file, `creation`
-    /// tracks whether a power cut may have undone that.
+    /// Starts tracking an open of `file` that the server has just granted. If the CREATE made a new file,
+    /// `creation` tells us later whether a power cut may have undone the file's creation.
     pub(super) fn granted(
         shared: &SharedState,
         connected: &Connected,
@@ -293,9 +295,9 @@ impl Handle {
         } else if self.kind.shared && !shared.shared_opens_come_back {
             Some(Excuse::OthersHadItOpen)
         } else if opened.is_some_and(|opened| opened >= lost_at) {
-            // Another client opened the file while we were disconnected, which makes Samba drop the file's
-            // disconnected opens. Plain Samba does the same: it fails smbtorture's
-            // durable-v2-open.keep-disconnected-rh-with-rh-open.
+            // Another client opened the file while we were disconnected, which makes Samba discard all
+            // disconnected opens of that file. Samba does this without Holdfast too, which is why it fails
+            // the smbtorture test durable-v2-open.keep-disconnected-rh-with-rh-open.
             Some(Excuse::Intruder)
         } else {
             shared.oracle.excuse_for(&self.changes, (self.node, self.confirmed), lost_at)
@@ -361,8 +363,9 @@ impl Handle {
         Ok(Ok(()))
     }
 
-    /// Compares the contents of the file, and its write time at the reclaim, with all acknowledged changes.
-    /// If a change was in flight, its actual result becomes the expected state.
+    /// Checks that the file reflects all acknowledged changes. This covers its contents (`found`), and the
+    /// write time in the response to the reclaim. If a change was in flight when the connection was lost, its
+    /// actual result becomes the expected state.
     fn compare(&mut self, found: Vec<u8>) -> Result<(), String> {
         let in_flight = match &self.doubt {
             Some(Doubt::Contents(contents)) => contents,
@@ -381,8 +384,8 @@ impl Handle {
             return Err(format!("write time {time} instead of {expected}"));
         }
         if matches!(self.doubt, Some(Doubt::WriteTime(_))) {
-            // The request to set the write time went unanswered, so stop checking that time. Even if the file
-            // has the new time, the open may not preserve it across later writes.
+            // The request to set the write time went unanswered, so stop checking the write time. Even if the
+            // file shows the new time now, a later write through this open may overwrite it.
             self.write_time = None;
         }
         Ok(())
@@ -518,8 +521,9 @@ impl Handle {
         let deleted = self.deletes || matches!(self.doubt, Some(Doubt::Delete));
         let presence = match deleted {
             false => Presence::Must,
-            // The request to mark the file for deletion went unanswered. In a relaxed share, the loss of the
-            // open does not prove that the request took effect: the open may just have been dirty.
+            // The request to mark the file for deletion went unanswered, and the open was then lost. In a
+            // relaxed share, that loss does not prove that the request took effect. The server may instead
+            // have refused the reclaim because the open had unsynced changes.
             true if !closed && !self.deletes && self.changes.is_relaxed() => Presence::May,
             true if closed || self.open.is_durable() => Presence::MustNot,
             // The cluster does not replicate an open that is not durable, so the pending deletion may have

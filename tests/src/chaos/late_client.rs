@@ -1,10 +1,9 @@
-//! A client that stays away until just before or just after the timeout of its opens.
+//! A client that stays disconnected until just before or just after its opens time out.
 //!
 //! The timeout never starts before the connection is lost, so a client that returns within the timeout must
-//! get its opens back. The opens must be gone one second after the timeout. For that second check, the
-//! timeout is counted from the moment when all other clients have reconnected, because by then the cluster
-//! knows that the node has died. If the death did not affect the other clients, the count starts [`LEAD`]
-//! after the fault.
+//! get its opens back. A client that returns `MARGIN` after the timeout must find them gone. For that second
+//! check, we start counting when all other clients have reconnected, because by then the cluster knows that
+//! the node has died. If no other client had to reconnect, we start counting [`LEAD`] after the fault.
 
 use std::{
     sync::Arc,
@@ -40,11 +39,13 @@ const OPENS: usize = 4;
 /// How often the client checks its connection.
 const PAUSE: Duration = Duration::from_millis(30);
 
-/// How long the death of a node can delay commits, even for a client whose own node is still alive.
+/// The longest time for which the death of a node can delay commits. The delay also affects clients whose own
+/// node is still alive.
 const LEAD: Duration = Duration::from_secs(5);
 
-/// Replaces [`LEAD`] under CTDB. Until CTDB has recovered, an smbd that waits for a record does not read from
-/// its connections, so it notices a disconnect late. Recovery takes longest after a node was paused.
+/// The value that is used instead of [`LEAD`] under CTDB. Until CTDB has recovered, an smbd may be blocked
+/// waiting for a record. It does not read from its connections meanwhile, so it notices a disconnect late.
+/// CTDB's recovery takes longest after a node was paused.
 const LEAD_CLUSTERED: Duration = Duration::from_secs(45);
 
 /// How long the client waits for the other clients to reconnect before it starts counting the timeout.
@@ -114,9 +115,9 @@ impl LateClient {
         }
     }
 
-    /// Waits until just before the opens expire or, if `too_late` is set, until just after. Returns false if
-    /// a fault has made it uncertain whether they have expired. `left` means that the client disconnected
-    /// voluntarily.
+    /// Waits until just before the opens expire. If `too_late` is set, waits until just after they expire
+    /// instead. Returns false if a fault has made it uncertain whether the opens have expired. `left` says
+    /// whether the client disconnected voluntarily.
     async fn stay_away(&self, shared: &SharedState, too_late: bool, left: bool) -> bool {
         let Some((lost, node)) = self.opens.iter().map(|open| (open.confirmed, open.node)).min() else {
             return true;
@@ -144,9 +145,10 @@ impl LateClient {
             }
         };
         let _ = time::timeout(OTHERS_TIMEOUT, others).await;
-        // The opens start to expire only once the cluster has noticed the node's death. Normally we can tell
-        // because another client has reconnected. But a drain may have moved all other clients away before
-        // the death, and then we have to wait for the fixed time `LEAD` instead.
+        // The timeout of the opens starts only once the cluster has noticed the node's death. Normally
+        // another client's reconnect shows that it has. But a drain may have moved all other clients away
+        // before the death. So if no other client has reconnected, or if the node died during its drain, we
+        // wait until `LEAD` after the fault instead.
         let has_witness = shared.client_states(|states| {
             let others = states.iter().filter(|state| !state.comes_late);
             others.filter_map(|state| state.connected.as_ref()).any(|connected| connected.at > lost)
@@ -157,8 +159,8 @@ impl LateClient {
         {
             time::sleep_until((injected.at + LEAD).into()).await;
         }
-        // The clock by which opens expire stands still for a moment when any node dies. Even if our own node
-        // is alive, a fault within the last `lead` can therefore delay the expiry.
+        // Opens expire according to cluster time, which stands still for a moment when any node dies. So even
+        // if our own node is alive, the expiry can be delayed by a fault that happened up to `lead` ago.
         let lead = match (lives, shared.clustered) {
             (false, _) => Duration::ZERO,
             (true, false) => LEAD,
@@ -230,7 +232,7 @@ impl LateClient {
             let storage = &connected.storage;
             let presence = match there {
                 true => Presence::Must,
-                // The time of the deletion is unknown, so any power cut may have undone it.
+                // We do not know when the file was deleted, so any power cut may have undone the deletion.
                 false if storage.mode == DurabilityMode::Relaxed && storage.loses_power => Presence::May,
                 false => Presence::MustNot,
             };
@@ -244,9 +246,9 @@ impl LateClient {
 
     /// Checks the connection by sending a request that accesses the share.
     ///
-    /// An ECHO is enough only if no file is open. After a tree disconnect, smbd 4.17 changes its working
-    /// directory to `/` until the next request in a share. If it loses its client in that state, it cannot
-    /// find the files that it must delete on close.
+    /// An ECHO does not access the share, so we use it only if no file is open. The reason is a quirk of smbd
+    /// 4.17: after a tree disconnect, its working directory is `/` until the next request that accesses a
+    /// share. If smbd loses its client in that state, it cannot find the files that it must delete on close.
     async fn touch(&self, connected: &Connected) -> Result<(), Interrupted> {
         match self.opens.last() {
             // The file is empty, so END_OF_FILE is the expected answer.
@@ -308,8 +310,9 @@ impl LateClient {
     }
 }
 
-/// Waits until the opens have expired. Time during which any client waits for a cluster file system does not
-/// count, because cluster time stands still then.
+/// Waits until the opens have expired. On a cluster file system, the wait starts over whenever another client
+/// is still reconnecting or reclaiming its opens. That client may be waiting for the file system, and cluster
+/// time stands still during such a wait.
 async fn until_timeout_has_passed(shared: &SharedState) {
     let is_anybody_away =
         || shared.client_states(|states| states.iter().any(|state| !state.comes_late && !state.settled));

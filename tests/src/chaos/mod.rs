@@ -1,16 +1,16 @@
 //! Makes the nodes of a loaded cluster fail at random moments, and keeps an exact record of what the clients
 //! were promised. This record is called the *account*.
 //!
-//! In each round, clients open, write, lock, rename and close files until they hold the requested number of
-//! opens, and then continue. Then a fault is injected ([`Fault`]). Every client that loses its connection
+//! In each round, clients open, write, lock, rename and close files. Once they hold the requested number of
+//! opens, a fault is injected ([`Fault`]) while they keep working. Every client that loses its connection
 //! tries one node after the other until a tree connect succeeds, and reclaims all its opens. When all clients
-//! are back, they stop, and the account is compared with the cluster: each open is claimed a second time, at
-//! its own node and at another one, and the share is compared file by file. Then the failed nodes are started
-//! again, and the next round begins.
+//! are back, they stop, and the test compares the account with the cluster. It tries to reclaim each open a
+//! second time, both at the open's own node and at another node, and these attempts must fail. It also checks
+//! every file in the share. Then the failed nodes are started again, and the next round begins.
 //!
-//! All nodes share one page cache. To simulate a power cut, each share has its own file system, and the test
-//! drops the cache of the file systems that only the dying node uses. No client connects to a share until
-//! these file systems are mounted again.
+//! All nodes run on one machine, and share its page cache. To make power cuts possible, each share has its
+//! own file system. A power cut affects the file systems that only the dying node uses: the test discards
+//! their cached data, unmounts them, and mounts them again. No client connects to a share in the meantime.
 //!
 //! The test checks only that responses are correct, not that they are fast. The report lists the times.
 
@@ -83,13 +83,15 @@ const TIMEOUT: Duration = Duration::from_millis(500);
 /// How long clients work before they are moved to one node.
 const WORK_BEFORE_MOVE: Duration = Duration::from_secs(1);
 
-/// How long a node that resumes after a pause may keep accepting connections before it must have self-fenced.
+/// The time limit for a node to self-fence when it resumes after a pause. After this time, it must no longer
+/// accept connections.
 const SELF_FENCE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a one-way link failure lasts. This is long enough for one of the two nodes to be expelled.
 const ONE_WAY_FOR: Duration = Duration::from_secs(8);
 
-/// How many requests a client has in flight while it tries to reclaim opens that are still connected.
+/// The number of concurrent requests in `claim_again`, which tries to reclaim opens whose owner is still
+/// connected.
 const PIPELINED: usize = 8;
 
 /// The time limit for connecting to a share in `claim_again`. A limit is needed because the node may be dead
@@ -124,8 +126,8 @@ pub struct Options {
     pub seed: u64,
     /// Number of faults.
     pub rounds: usize,
-    /// The kinds of fault to inject. If this is empty, all kinds except the [gray](Fault::GRAY) faults are
-    /// used.
+    /// The kinds of fault to inject. If this is empty, the faults in `Fault::usual` are used. These do not
+    /// include the [gray](Fault::GRAY) faults.
     pub only: Vec<Fault>,
     /// If this is set, every second round upgrades a node to this release, until all nodes run it.
     pub upgrade_to: Option<Release>,
@@ -134,8 +136,8 @@ pub struct Options {
     pub clients: usize,
     /// How many opens the clients hold together when the fault is injected.
     pub opens: usize,
-    /// The number of shares. Each share has its own clients. With separate servers, it also has its own
-    /// serving node.
+    /// The number of shares. Each share has its own clients. If the nodes are separate SMB servers rather
+    /// than one Samba cluster, each share also has its own serving node.
     pub shares: usize,
     /// The durability modes, which are assigned to the shares in rotation. The list is never empty.
     pub durability: Vec<DurabilityMode>,
@@ -339,14 +341,15 @@ impl Chaos {
         self.cluster.wait_for_members().await
     }
 
-    /// Prepares a Samba cluster for a power cut by moving all clients to one node. All test nodes share one
-    /// page cache, so we can drop it only if it holds no unsynced changes from other nodes.
+    /// Prepares a Samba cluster for a power cut by moving all clients to one node. A power cut drops the page
+    /// cache, which all test nodes share. If other nodes still had clients, their unsynced changes would be
+    /// lost too.
     async fn move_to_one_node(&mut self, round: Round) -> Result<()> {
         self.all("all clients connected", are_settled).await;
         // Give every client time to send a request first, to work around a quirk of smbd 4.17. After a tree
-        // connect ends, as some did in `claim_again`, the process stays outside the share's directory until
-        // the next request. If its client disconnected in that state, it would not find the files to delete
-        // on close.
+        // disconnect, the smbd process stays outside the share's directory until its next request.
+        // `claim_again` has just caused some such disconnects. If a client disconnected while its smbd was in
+        // that state, the smbd would not find the files that it must delete on close.
         time::sleep(WORK_BEFORE_MOVE).await;
         let node = self.serving(round.aim);
         self.say(format!("             all clients move to node {node}"));
@@ -360,8 +363,8 @@ impl Chaos {
         Ok(())
     }
 
-    /// Waits until `wanted` holds for the clients, and records a violation if it does not in time. Meanwhile,
-    /// an `smbd` that has self-fenced is started again.
+    /// Waits until the states of the clients satisfy `wanted`. Records a violation if that takes longer than
+    /// `ALL_TIMEOUT`. While waiting, restarts any `smbd` that has self-fenced.
     async fn all(&mut self, what: &str, wanted: impl Fn(&[ClientState]) -> bool) -> bool {
         let deadline = Instant::now() + ALL_TIMEOUT;
         while !self.shared.client_states(|states| wanted(states)) {
@@ -476,9 +479,9 @@ impl Chaos {
         Ok(())
     }
 
-    /// Chooses the node to which the clients of the failing nodes will reconnect first. Depending on the
-    /// round, the clients either all go to one node, as when an IP address moves, or spread over the
-    /// survivors.
+    /// Chooses the node that the clients of `victims` will try first when they reconnect. With separate SMB
+    /// servers, the clients of a share normally all go to one node, as when an IP address moves. In a Samba
+    /// cluster, or if `round.scattered` is set, they spread over the survivors instead.
     fn move_addresses(&self, round: Round, victims: &[usize]) {
         let nodes = self.cluster.len();
         let members = self.cluster.members();
@@ -597,7 +600,7 @@ impl Chaos {
         Ok((at, displaced))
     }
 
-    /// Kills a node, and with it the page cache of the shares that it serves.
+    /// Kills a node, and drops the page cache of the shares that this node serves.
     fn cut_power(&mut self, node: usize) -> Result<()> {
         let served: Vec<usize> =
             (0..self.shares.len()).filter(|&share| self.serving(share) == node).collect();
@@ -638,9 +641,9 @@ impl Chaos {
             KnownFile::empty(path, Presence::Must, history)
         }));
         files.iter_mut().for_each(KnownFile::allow_for_power_cuts);
-        // After CephFS evicts a client, the MDS advances the write times of recently closed files, even
-        // without Holdfast. Write times are therefore not compared here. For open files, they are still
-        // checked at each reclaim.
+        // After CephFS evicts a client, its metadata server (MDS) advances the write times of recently closed
+        // files. This happens without Holdfast too. We therefore do not compare write times here. The write
+        // times of open files are still checked at each reclaim.
         if self.options.cluster.fs.is_some_and(|fs| fs.kind.is_ceph()) {
             files.iter_mut().for_each(|file| file.write_time = None);
         }
@@ -654,8 +657,8 @@ impl Chaos {
     }
 
     /// Stops all clients. A stopped client cannot connect, so this first waits for any disconnected clients
-    /// to reconnect. (A client may just have lost its node because the sidecar was not restarted in time.)
-    /// Returns false if a client does not come back.
+    /// to reconnect. (A client may have been disconnected a moment ago, if its node self-fenced because the
+    /// sidecar was not restarted in time.) Returns false if a client does not come back.
     async fn stop_all_clients(&mut self) -> bool {
         let still = |states: &[ClientState]| states.iter().all(|state| state.still.is_some());
         let away =
@@ -722,8 +725,8 @@ impl Chaos {
         for node in 0..self.cluster.len() {
             let log = self.cluster.sidecar_log(node);
             log.lines().filter(|line| line.contains("support::survey")).for_each(|line| self.say(line));
-            // Of the injected faults, only those of a cluster file system can make a node unhealthy. In a run
-            // on local storage, any report of an unhealthy node is therefore a false alarm.
+            // The only injected faults that can make a node unhealthy are faults of a cluster file system. In
+            // a run on local storage, any report of an unhealthy node is therefore a false alarm.
             for line in log
                 .lines()
                 .filter(|line| line.contains("this node is unhealthy") && self.options.cluster.fs.is_none())
@@ -762,8 +765,8 @@ impl Chaos {
     }
 }
 
-/// Whether all clients have their opens. Late clients are ignored, because they keep disconnecting on
-/// purpose. The run waits for them only in [`Phase::Gather`].
+/// Whether all clients have their opens. Clients with `comes_late` are ignored, because they keep
+/// disconnecting on purpose. The run waits for those clients only in [`Phase::Gather`].
 fn are_settled(states: &[ClientState]) -> bool {
     states.iter().all(|state| state.settled || state.comes_late)
 }
@@ -792,12 +795,13 @@ fn failed(path: &Path) -> impl FnOnce(io::Error) -> anyhow::Error {
     move |source| anyhow::Error::new(source).context(format!("cannot use {}", path.display()))
 }
 
-/// Tries to reclaim opens that their client still holds, once through a new connection to the same node and
-/// once at the next node. The server must refuse every attempt.
+/// Tries to reclaim the opens in `held`, although their owner is still connected. Each open is tried twice:
+/// through a new connection to the owner's node, and at the next node. The server must refuse every attempt.
 ///
 /// If the same client appears at a second node, a Samba cluster assumes that the client has moved, and ends
-/// its old connection. The attempt at the second node therefore uses a different client. That client could
-/// never reclaim a lease, but a faulty server might give it an open with a batch oplock.
+/// its old connection. In a Samba cluster, the attempt at the second node therefore uses a different client.
+/// A different client can never reclaim an open that has a lease. The attempt is still useful, because a
+/// faulty server might let it reclaim an open that has a batch oplock.
 async fn claim_again(shared: &SharedState, connected: &Connected, held: &[(u64, CreateRequest)]) {
     let somebody_else = Client::new(shared.credentials.clone());
     for node in [connected.node, (connected.node + 1) % shared.nodes.len()] {

@@ -1,9 +1,9 @@
 //! The *account*: a record of what clients were promised, and of whether each promise was kept.
 //!
-//! An open is *acknowledged* once its client has received the response. From then on, every loss of the
-//! connection has exactly one result: the open is reclaimed, it is refused for a valid reason ([`Excuse`]),
-//! or it is lost. Requests that were in flight when the connection was lost are not in the account, because
-//! the server may or may not have carried them out.
+//! An open is *acknowledged* once its client has received the response to the CREATE. From then on, each loss
+//! of the connection has exactly one of three results: the client reclaims the open, the server refuses the
+//! reclaim for a valid reason ([`Excuse`]), or the open counts as lost. The account leaves out requests that
+//! were in flight when the connection was lost, because the server may or may not have carried them out.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -36,7 +36,7 @@ const JOURNAL_MAX: usize = 20_000;
 /// The maximum number of violations whose details are kept. Further violations are only counted.
 const VIOLATIONS_MAX: usize = 200;
 
-/// What happened to one open, in order.
+/// The events in the life of one open, oldest first.
 #[derive(Clone, Debug)]
 pub(super) struct History {
     started: Instant,
@@ -69,14 +69,16 @@ impl fmt::Display for History {
     }
 }
 
-/// The kind of promise that was broken. The report and its JSON have these names, in this order.
+/// The kind of promise that was broken. The text report and the JSON report list the kinds under these names,
+/// and in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum ViolationKind {
     /// An acknowledged open is gone or has changed.
     Lost,
     /// An acknowledged change is not in its file, and the client got no error.
     SilentLoss,
-    /// An open has two owners at a time, or was reclaimed after another client had been granted the file.
+    /// An open had two owners at the same time, or a client reclaimed an open after the server had granted
+    /// the file to another client.
     OwnedTwice,
     /// A file or its contents are gone.
     WronglyDeleted,
@@ -86,9 +88,10 @@ pub enum ViolationKind {
     StaleCache,
     /// An open was reclaimed after its timeout.
     OutlivedItsTime,
-    /// A request was refused or not answered without a valid reason.
+    /// The server refused a request or failed to answer it, and had no valid reason for doing so.
     Unavailable,
-    /// `holdfast status` said that one more node may fail, and the failover did not work.
+    /// `holdfast status` said that the cluster could survive one more node failure, but the failover did not
+    /// work when a node was killed.
     FalseGreen,
     /// A node reported itself as unhealthy although nothing was wrong with it.
     FalseAlarm,
@@ -115,7 +118,7 @@ pub struct Violation {
     pub history: String,
 }
 
-/// What became of the opens that one kind of fault disconnected.
+/// The results for all opens that were disconnected by one kind of fault.
 #[derive(Clone, Debug, Default)]
 pub struct Tally {
     /// Rounds with this fault.
@@ -124,9 +127,9 @@ pub struct Tally {
     pub reclaimed: u64,
     /// Opens that were lost or changed without a valid reason.
     pub lost: u64,
-    /// Opens that were refused for a valid reason, by reason.
+    /// For each valid reason, the number of reclaims that the server refused for that reason.
     pub excused: BTreeMap<Excuse, u64>,
-    /// Time from the fault to the answer, for each reclaimed open.
+    /// For each reclaimed open, the time from the fault until the response to the reclaim.
     pub times: Vec<Duration>,
     /// For each client, the time from the loss of its connection until it had reclaimed all its opens.
     pub waits: Vec<Duration>,
@@ -156,8 +159,9 @@ pub(super) struct Account {
     pub(super) lease_checks: u64,
     pub(super) exclusive_grants: u64,
     pub(super) expiries: u64,
-    /// How many nodes were killed during a gray fault (one that heartbeats do not reveal), to test the status
-    /// report's claim that the cluster could still survive a node failure.
+    /// The number of times that a node was killed to test a status report. Each time, the report claimed that
+    /// the cluster could survive a node failure in spite of a gray fault (a fault that heartbeats do not
+    /// reveal).
     pub(super) verdicts_tested: u64,
     /// The results for each kind of fault. The key `None` counts connections that were lost without a fault.
     pub(super) tallies: BTreeMap<Option<Fault>, Tally>,
@@ -224,8 +228,8 @@ impl Oracle {
         });
     }
 
-    /// Counts a successful reclaim. The open was last known to be held on `node` at the time `held_until`,
-    /// which determines the fault to which the reclaim is attributed.
+    /// Counts a successful reclaim. `node` is the node that last confirmed the open, and `held_until` is the
+    /// time of that confirmation. Together they determine the fault under which the reclaim is counted.
     pub(super) fn reclaimed(&self, node: usize, held_until: Instant) {
         let now = Instant::now();
         self.count(|account| {
@@ -253,8 +257,9 @@ impl Oracle {
         });
     }
 
-    /// Returns a valid reason for refusing the reclaim of an open with these changes, if there is one. `held`
-    /// says which node last confirmed the open, and when. `lost_at` is when the client lost its connection.
+    /// Returns a valid reason why the server may refuse to let a client reclaim an open, if there is one.
+    /// `changes` holds the unsynced changes of that open. `held` says which node last confirmed the open, and
+    /// when. `lost_at` is the time at which the client lost its connection.
     pub(super) fn excuse_for(
         &self,
         changes: &Changes,
@@ -262,8 +267,9 @@ impl Oracle {
         lost_at: Instant,
     ) -> Option<Excuse> {
         let fault = self.count(|account| {
-            // A fault that destroys the quorum also affects opens on the surviving node. That node keeps
-            // serving until it self-fences, but cannot report its syncs, so its opens stay dirty.
+            // A fault that destroys the quorum also affects the opens on the surviving node. That node keeps
+            // serving until it self-fences. Without a quorum, it cannot tell the cluster that it has synced a
+            // file, so the cluster still regards its opens as dirty.
             let costs_quorum =
                 |injected: &&InjectedFault| injected.victims.len() > 1 && injected.at <= lost_at;
             account.fault_at(held.0, held.1).or(account.injected.as_ref().filter(costs_quorum)).cloned()
@@ -281,18 +287,19 @@ impl Oracle {
     }
 }
 
-/// Whether a refusal says that there is no such open.
+/// Whether the server refused a reclaim because the open does not exist.
 pub(super) fn is_gone(refusal: &SmbError) -> bool {
     refusal.status() == Some(NtStatus::OBJECT_NAME_NOT_FOUND)
 }
 
 impl Account {
-    /// Returns the current round's fault if it can have disconnected an open that was last known to be held
-    /// on `node` at the time `held_until`.
+    /// Returns the current round's fault, provided that this fault can have disconnected a given open. `node`
+    /// is the node that last confirmed the open, and `held_until` is the time of that confirmation.
     pub(super) fn fault_at(&self, node: usize, held_until: Instant) -> Option<&InjectedFault> {
         self.injected.as_ref().filter(|injected| {
-            // Normally, an open that was still held after the fault was not affected by it. These faults are
-            // exceptions, because the node keeps answering requests for a while.
+            // Normally, if the node confirmed an open after the fault, then the fault did not disconnect that
+            // open. Drains, gray faults and `Fault::Move` are exceptions, because the node keeps answering
+            // requests for a while after they begin.
             let lives =
                 injected.fault.is_a_drain() || injected.fault.is_gray() || injected.fault == Fault::Move;
             injected.victims.contains(&node) && (lives || held_until <= injected.at)

@@ -34,8 +34,9 @@ impl Report {
         self.account.breaches.is_empty()
     }
 
-    /// How many nodes were killed during a gray fault (one that heartbeats do not reveal), to test the claim
-    /// of `holdfast status` that the cluster could still survive a node failure.
+    /// The number of times that a node was killed to test `holdfast status`. Each time, the status claimed
+    /// that the cluster could survive a node failure in spite of a gray fault (a fault that heartbeats do not
+    /// reveal).
     pub fn verdicts_tested(&self) -> u64 {
         self.account.verdicts_tested
     }

@@ -1,8 +1,10 @@
-//! Clients that compete for files which only one of them may have open at a time.
+//! Clients that compete for exclusive opens of a few files. Only one client at a time may have such a file
+//! open.
 //!
-//! A `Register` counts how often each file has been granted. It is no error if a disconnected client still
-//! believes that it owns a file. But once the file has been granted to another client, the former owner must
-//! be unable to use or reclaim its open. Otherwise the file would have two owners.
+//! Each file has a `Register`, which counts how many opens of the file the server has granted. A disconnected
+//! client may still believe that it owns a file, and that alone is not an error. But once the server has
+//! granted the file to another client, the former owner must be unable to use or reclaim its open. Otherwise
+//! the file would have two owners.
 
 use std::{
     sync::{
@@ -32,7 +34,8 @@ const FILES: usize = 3;
 /// Pause between two actions of a rival.
 const PAUSE_MS: std::ops::Range<u64> = 5..40;
 
-/// Tracks the exclusive opens that have been granted on one of the files for which clients compete.
+/// Tracks the exclusive opens that the server has granted on one file. The `Rival` clients compete for that
+/// file.
 #[derive(Debug)]
 pub(super) struct Register {
     path: String,
@@ -139,7 +142,8 @@ impl Rival {
                 },
             }
             let pause = Duration::from_millis(self.machine.rng.random_range(PAUSE_MS));
-            // Breaks are answered in every phase, because another client may wait for the answer.
+            // Answer lease and oplock breaks in every phase of the test, because another client's request may
+            // be waiting for our answer.
             if let Some(notification) = breaks.next(pause).await {
                 self.obey(shared, connected, notification).await?;
             }
@@ -159,8 +163,10 @@ impl Rival {
             _ => request.with_lease(Lease::request(LeaseState::READ_WRITE_HANDLE)),
         };
         let visit = register.visits.begin();
-        // Note how many requests for the file have ended before we send ours, because the server may grant
-        // our open long before the response arrives. Add one for our own request, which is not a conflict.
+        // Count the completed requests for the file now, before we send ours. A count taken after the
+        // response could include requests that came after our open, because the server may grant the open
+        // long before the response arrives. Add one for our own request, which does not conflict with our
+        // open.
         let visits_before = register.visits.ended() + 1;
         let granted = answer(connected.tree.create(request.durable_v2()).await)?;
         drop(visit);
@@ -228,7 +234,7 @@ impl Rival {
         Ok(())
     }
 
-    /// Answers a break: acknowledges it, or closes the open.
+    /// Responds to a lease or oplock break, either by acknowledging it or by closing the open.
     async fn obey(
         &mut self,
         shared: &SharedState,

@@ -1,4 +1,4 @@
-//! The schedule of faults that follows from a seed: what fails in each round, and when.
+//! Derives the schedule of faults from a seed. The schedule says what fails in each round, and when.
 //!
 //! The same seed gives the same schedule, and the same random choices of each client. The interleaving of the
 //! clients depends on the machine, so it may take several runs of a seed to reproduce a failure.
@@ -16,19 +16,20 @@ pub enum Fault {
     /// SIGKILL of all processes of a node that serves clients.
     #[display("node")]
     Node,
-    /// Like `Node`, but the node's shares also lose all unsynced changes. Under CTDB all clients move to this
-    /// node first, because the nodes of a test share one page cache.
+    /// SIGKILL of all processes of a node that serves clients. The node's shares also lose all unsynced
+    /// changes. In a Samba cluster, all clients first move to this node, because all nodes of a test share
+    /// one page cache.
     #[display("node, with its page cache")]
     PowerCut,
     /// SIGKILL of all processes of the node that leads the cluster.
     #[display("leader")]
     Leader,
-    /// SIGKILL of a serving node. Then, as soon as it is back, SIGKILL of the node to which its clients went,
-    /// which may be in the middle of their reclaims.
+    /// SIGKILL of a node that serves clients. As soon as that node is back, the node to which its clients
+    /// moved gets SIGKILL too. The clients may still be reclaiming their opens at that moment.
     #[display("node, then its successor")]
     Aftershock,
-    /// SIGKILL of two nodes, one right after the other. Without a quorum, clients wait until one of them is
-    /// back.
+    /// SIGKILL of two nodes, one right after the other. If that destroys the quorum, clients wait until one
+    /// of the two nodes is back.
     #[display("two nodes")]
     TwoNodes,
     /// SIGKILL of `smbd` with all its children. The sidecar continues.
@@ -37,10 +38,10 @@ pub enum Fault {
     /// SIGKILL of the `smbd` child that serves one client.
     #[display("one smbd child")]
     Child,
-    /// SIGTERM of `smbd`, which is then started again, as an administrator restarts it.
+    /// SIGTERM of `smbd`, which is then started again. This imitates a restart by an administrator.
     #[display("smbd restarted (SIGTERM)")]
     Restart,
-    /// SIGKILL of the sidecar. It stays down for longer than `smbd` may serve without it.
+    /// SIGKILL of the sidecar. The sidecar stays down for so long that `smbd` has to stop serving.
     #[display("sidecar alone")]
     Sidecar,
     /// SIGKILL of the sidecar, which is started again at once.
@@ -63,7 +64,7 @@ pub enum Fault {
     /// An operator drains a node. During the drain, all processes of that node get SIGKILL.
     #[display("node drained, and dies")]
     DrainThenNode,
-    /// For eight seconds, the packets of a node do not reach the next node. Needs all nodes active.
+    /// For eight seconds, the packets from one node to the next node are dropped. Needs --all-active.
     #[display("link down in one direction")]
     OneWay,
     /// The links of a node drop large packets. Heartbeats still arrive.
@@ -72,7 +73,7 @@ pub enum Fault {
     /// Every sync of one sidecar hangs.
     #[display("hung disk")]
     HungDisk,
-    /// Nobody reads the log of a sidecar.
+    /// The pipe to which a sidecar writes its log messages is no longer read.
     #[display("blocked log")]
     BlockedLog,
     /// The file system with the run directory of a node is full. Needs root.
@@ -85,13 +86,13 @@ pub enum Fault {
     /// Only the link between a node and the storage fails.
     #[display("storage link down")]
     StorageLink,
-    /// The storage answers no write for some seconds, and a node's `smbd` is restarted meanwhile.
+    /// All writes to the storage hang for some seconds, and a node's `smbd` is restarted meanwhile.
     #[display("storage slow, and smbd restarted")]
     SlowStorage,
-    /// SIGSTOP of the process behind a node's mount.
+    /// SIGSTOP of the client process that serves a node's mount of the cluster file system.
     #[display("mount frozen")]
     FrozenMount,
-    /// SIGKILL of the process behind a node's mount.
+    /// SIGKILL of the client process that serves a node's mount of the cluster file system.
     #[display("mount crashed")]
     CrashedMount,
     /// A node dies and reboots. From then on, its clock is five minutes ahead or behind.
@@ -136,9 +137,9 @@ impl Fault {
     /// The faults in which an operator drains a node.
     pub const DRAINS: [Self; 4] = [Self::Drain, Self::DrainTwice, Self::DrainThenLeader, Self::DrainThenNode];
 
-    /// The gray faults, which kill no process. During such a fault, another node is killed if `holdfast
-    /// status` says that the cluster can survive it. These faults are injected only on request, because they
-    /// need relays and pipes that change the timing.
+    /// The gray faults, which kill no process themselves. If `holdfast status` says during such a fault that
+    /// the cluster can survive a node failure, the test kills another node. These faults are injected only on
+    /// request, because they need network relays and log pipes, which change the timing of the run.
     pub const GRAY: [Self; 4] = [Self::LargePackets, Self::HungDisk, Self::BlockedLog, Self::FullRun];
 
     /// The faults that a run uses by default.
@@ -182,7 +183,8 @@ impl Fault {
         Self::DRAINS.contains(&self) || self == Self::Upgrade
     }
 
-    /// Whether a process of `smbd` may be killed, by the fault or by the self-fence.
+    /// Whether this fault may lead to the death of an `smbd` process, either directly or because the node
+    /// self-fences.
     pub(super) fn may_kill_smbd(self) -> bool {
         !matches!(self, Self::Drain | Self::DrainTwice | Self::Move | Self::Upgrade)
     }
@@ -198,16 +200,17 @@ impl Fault {
 pub struct Round {
     /// The fault.
     pub fault: Fault,
-    /// A random number that selects the share, node or client that the fault hits, modulo the number of
-    /// candidates.
+    /// A random number that selects the share, node or client that the fault hits. The index of the target is
+    /// this number modulo the number of candidates.
     pub aim: usize,
-    /// Whether the clients of the failed node spread over the others. Otherwise they all go to the same node,
-    /// as when an address moves.
+    /// Whether the clients of the failed node spread over the surviving nodes. If not, they all go to the
+    /// same node, as when an IP address moves. In a Samba cluster, they always spread.
     pub scattered: bool,
     /// The delay before the fault, counted from the moment when the clients hold the requested number of
     /// opens.
     pub after: Duration,
-    /// How long after the first fault the node is started again, or the second fault is injected.
+    /// The delay between the first fault and the next step of the round. That step either restarts the node
+    /// or injects a second fault.
     pub meanwhile: Duration,
 }
 
@@ -218,8 +221,8 @@ const AFTER: Range<u64> = 100..1500;
 /// fault, and the longest ends after the last reclaim.
 const MEANWHILE: Range<u64> = 0..4000;
 
-/// The range of [`Round::aim`]. It is divisible by every number of shares, nodes and clients in use, so that
-/// all targets are equally likely.
+/// The exclusive upper bound of [`Round::aim`]. It is divisible by every number of shares, nodes and clients
+/// in use, so that all targets are equally likely.
 const AIMS: usize = 27_720;
 
 /// Derives the rounds from a seed, using the faults in `only`, or the default faults if `only` is empty. The
@@ -251,8 +254,8 @@ pub(super) fn schedule(seed: u64, rounds: usize, only: &[Fault]) -> Vec<Round> {
         if round.fault == Fault::PowerCut {
             // Target the shares in turn, so that every durability mode is tested with power cuts.
             round.aim = schedule.iter().filter(|round| round.fault == Fault::PowerCut).count();
-            // Let the clients work longer before the power cut, so that the survival of some changes depends
-            // on the background sync.
+            // Let the clients work longer before the power cut. Some changes are then old enough that the
+            // background sync must have saved them, so the round tests that sync too.
             round.after += round.meanwhile;
         }
         schedule.push(round);

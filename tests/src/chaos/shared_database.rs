@@ -1,6 +1,6 @@
 //! Runs one client on each node of a Samba cluster, with handles that are not durable. All clients increment
-//! a common counter under a byte-range lock. Each client also caches a file that the previous node's client
-//! writes.
+//! a common counter under a byte-range lock. Each client also caches one file under a lease, and the client
+//! on the previous node writes to that file.
 
 use std::{
     collections::BTreeSet,
@@ -22,12 +22,13 @@ pub(super) const SHARE: &str = "database";
 
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// How many iterations of its loop a reader waits for a lease break before the break counts as lost. A short
-/// wait is enough, because the break reaches the reader's node before the write is acknowledged.
+/// The number of loop iterations for which a reader waits for a lease break. After that, the break counts as
+/// lost. A short wait is enough, because the break reaches the reader's node before the write is
+/// acknowledged.
 const TURNS_FOR_BREAK: u32 = 20;
 
-/// Tracks the successive leases that one client gets on the file that it caches. The first lease has number
-/// 1.
+/// Tracks the leases that one client gets on its cached file. The leases are numbered consecutively, starting
+/// at 1.
 #[derive(Clone, Copy, Debug, Default)]
 struct Leases {
     /// The number of the newest lease.
@@ -54,7 +55,8 @@ impl Database {
         Self { values: Mutex::default(), leases: (0..nodes).map(|_| Mutex::default()).collect() }
     }
 
-    /// Runs the client of one node whenever the node serves, until the end of the test.
+    /// Runs the client of `node` until the end of the test. The client works whenever that node is serving,
+    /// and keeps trying to reconnect when it is not.
     pub(super) async fn run(self: Arc<Self>, node: usize, shared: Arc<SharedState>) {
         let client = Client::new(shared.credentials.clone());
         let address = shared.nodes[node];
@@ -94,13 +96,14 @@ impl Database {
                     return Ok(());
                 }
                 self.increment(&counter, shared).await?;
-                // Write to the next client's file only once for each lease that it gets. A second write would
-                // trigger the lease break again, and so hide the loss of the first break.
+                // Write to the next client's file only once for each lease that the next client gets. If the
+                // lease break for the first write were lost, a second write would trigger another break, and
+                // we would not notice the loss.
                 let Leases { granted, written } = *lock(&self.leases[next]);
                 if written < granted {
                     let file = tree.create(CreateRequest::new(next.to_string())).await?;
-                    // Pause, so that a fault has a chance to occur while the file's records are at the
-                    // writer's node.
+                    // Pause, so that a fault has a chance to occur while the writer's node owns Samba's
+                    // records for this file.
                     time::sleep(4 * PAUSE).await;
                     file.write(0, b"new").await?;
                     lock(&self.leases[next]).written = granted;

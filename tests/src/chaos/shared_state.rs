@@ -1,5 +1,5 @@
-//! The state that all clients share: the addresses of the nodes, the phase of the test, and the account of
-//! promises.
+//! The state that all clients share: the addresses of the nodes, the phase of the test, and the record of
+//! what the servers have promised to the clients.
 
 use std::{
     collections::HashMap,
@@ -61,18 +61,19 @@ pub(super) struct SharedState {
     pub(super) credentials: Credentials,
     /// Where the `smbd` of each node listens.
     pub(super) nodes: Vec<SocketAddr>,
-    /// Whether this version of Samba reclaims an open of a file that other clients have open too.
+    /// Whether this version of Samba lets a client reclaim an open while other clients have the same file
+    /// open.
     pub(super) shared_opens_come_back: bool,
-    /// For each file that several clients open, when a CREATE was last sent or answered.
+    /// The time at which a CREATE was last sent or answered, for each file that several clients have open.
     pub(super) shared_files_opened: Mutex<HashMap<String, Instant>>,
-    /// Whether the nodes form one Samba cluster (CTDB).
+    /// Whether the nodes form one Samba cluster, with either `ctdbd` or `clusterd`.
     pub(super) clustered: bool,
     /// Whether the shares are on a cluster file system.
     pub(super) has_cluster_fs: bool,
     /// The storage of each share.
     pub(super) storage: Vec<Arc<Storage>>,
-    /// Keeps clients out of the shares while these are unmounted. Clients take the read lock to connect, and
-    /// a power cut takes the write lock.
+    /// Prevents clients from connecting while a power cut has unmounted the shares. Clients take the read
+    /// lock to connect, and a power cut takes the write lock.
     pub(super) mounted: RwLock<()>,
     phase: watch::Sender<Phase>,
     /// For each share, the node that its clients try first, as if an address had moved there.
@@ -104,8 +105,8 @@ pub(super) struct ClientState {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Known {
     pub(super) files: Vec<KnownFile>,
-    /// The opens that the client holds, each with its number from the oracle and the request that would
-    /// reclaim it.
+    /// The opens that the client holds. Each entry has the id that `Oracle::register` gave the open, and the
+    /// request that would reclaim the open.
     pub(super) held: Vec<(u64, CreateRequest)>,
 }
 
@@ -163,8 +164,8 @@ impl SharedState {
     }
 
     pub(super) fn set_phase(&self, phase: Phase) {
-        // Change the phase and clear the clients' `still` reports under one lock. Otherwise a slow client
-        // could store an outdated report after we have cleared them.
+        // Change the phase and clear each client's `still` field under one lock. Otherwise a slow client
+        // could store its outdated list of files and opens there after we have cleared the field.
         self.client_states(|states| {
             self.phase.send_replace(phase);
             if matches!(phase, Phase::Work | Phase::Gather) {
@@ -220,7 +221,8 @@ impl SharedState {
         connected: &Connected,
         stay: impl Future<Output = Result<(), Interrupted>>,
     ) -> bool {
-        // `stay` may be dropped at any await, so clients have to record their requests before they send them.
+        // The future `stay` may be dropped at any await, so a client has to record each request before
+        // sending it.
         let done = tokio::select! {
             done = stay => done.is_ok(),
             () = self.suspected(connected.node) => false,
@@ -238,7 +240,7 @@ impl SharedState {
         });
     }
 
-    /// Notes that a client has claimed all its opens.
+    /// Notes that a client has finished reclaiming its opens.
     pub(super) fn is_back(&self, client: usize) {
         let lost_at = self.client_state(client, |state| state.lost_at.take());
         lost_at.into_iter().for_each(|lost_at| self.oracle.is_back(lost_at));
@@ -277,8 +279,8 @@ impl ReconnectingClient {
         }
     }
 
-    /// Tries one node after the other until a tree connect succeeds. Returns `None` at the end of the test,
-    /// or after [`COME_BACK_TIMEOUT`], which is recorded as a violation.
+    /// Tries one node after the other until a tree connect succeeds. Returns `None` if the test has ended.
+    /// Also returns `None`, and records a violation, if no attempt succeeds within [`COME_BACK_TIMEOUT`].
     pub(super) async fn connect(&mut self, shared: &SharedState) -> Option<Connected> {
         // Do not connect during `Phase::Still`, because nothing may change while the test checks the opens
         // and files.

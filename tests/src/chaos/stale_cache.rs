@@ -1,9 +1,10 @@
 //! Checks that reclaimed leases are valid. One client caches what it has read from a file. Another client
 //! writes to the file, sometimes while the reader is disconnected.
 //!
-//! The reader relies on its cache as long as its READ lease is not broken, across node deaths and reclaims.
-//! If another client's write was acknowledged meanwhile and the reader gets its lease back without a break,
-//! its cache is stale, and it cannot notice that.
+//! The reader relies on its cache for as long as its READ lease is not broken, even across node deaths and
+//! reclaims. Suppose that the server acknowledges another client's write while the reader is disconnected,
+//! and then lets the reader reclaim its lease without a break. The reader's cache is then stale, and the
+//! reader has no way to notice.
 
 use std::{
     sync::{
@@ -43,7 +44,7 @@ pub(super) struct Page {
     visits: Visits,
     /// Number of writes that were started.
     begun: AtomicU64,
-    /// Number of the last acknowledged write. The file contains this number.
+    /// The sequence number of the last acknowledged write. Each write stores its own number in the file.
     written: AtomicU64,
     /// The last write, which a power cut may undo. Nothing syncs it, because the writer's opens are not
     /// durable.
@@ -119,8 +120,9 @@ impl Reader {
 
     async fn claim(&mut self, shared: &SharedState, connected: &Connected) -> Result<(), Interrupted> {
         let Some(own) = &mut self.own else { return Ok(()) };
-        // Note the last acknowledged write before sending the reclaim. Only writes up to that one prove a
-        // stale cache, because a later write may break the reclaimed lease in the normal way.
+        // Note the number of the last acknowledged write before sending the reclaim. Only writes up to that
+        // number can prove that the cache is stale. A later write may arrive after the reclaim, and then
+        // breaks the lease in the normal way.
         let written = self.page.written();
         if !own.held.claim(shared, connected, &self.page.visits).await? {
             self.own = None;
@@ -157,7 +159,8 @@ impl Reader {
                 Phase::Work | Phase::Gather if self.own.is_none() => self.open(shared, connected).await?,
                 Phase::Work | Phase::Gather => {}
             }
-            // Breaks are answered in every phase, because the writer may wait for the answer.
+            // Answer lease breaks in every phase of the test, because the writer's request may be waiting for
+            // our answer.
             if let Some(Break::Lease { key, new, ack_required, .. }) = breaks.next(PAUSE).await {
                 let Some(own) = &mut self.own else { continue };
                 own.held.history.note(format!("break to {new}"));
@@ -178,8 +181,9 @@ impl Reader {
 
     async fn open(&mut self, shared: &SharedState, connected: &Connected) -> Result<(), Interrupted> {
         let request = CreateRequest::durable_v2_with_lease(&self.page.path);
-        // Count the writer's completed accesses before sending the CREATE, because the server may grant the
-        // open long before the response arrives.
+        // Count the writer's completed accesses now, before sending the CREATE. A count taken after the
+        // response could include accesses that came after our open, because the server may grant the open
+        // long before the response arrives.
         let visits_before = self.page.visits.ended();
         let open = match answer(connected.tree.create(request).await)? {
             Ok(open) => open,

@@ -1,4 +1,5 @@
-//! Which changes a power cut may undo, and which opens may be refused because of unsynced changes.
+//! Tracks unsynced changes to files. The test uses this to tell which changes a power cut may undo, and which
+//! reclaims the server may refuse.
 //!
 //! The harness syncs all shares after each round, while the clients are stopped, so a power cut can undo only
 //! changes from the current round. Of these, it may undo only the changes that the server has not promised to
@@ -17,8 +18,9 @@ use std::{
 use super::excuse::{Excuse, InjectedFault};
 use crate::samba::DurabilityMode;
 
-/// How long an open in a relaxed share may stay dirty after its last change. The background sync starts after
-/// about a second. The remaining time allows a busy machine to finish the sync and commit the result.
+/// The longest time for which an open in a relaxed share may have unsynced changes, counted from its last
+/// change. The background sync starts after about a second. The remaining time allows a busy machine to
+/// finish the sync and commit the result.
 const DIRTY_FOR: Duration = Duration::from_secs(3);
 
 /// The storage of one share.
@@ -27,10 +29,12 @@ pub(super) struct Storage {
     pub(super) mode: DurabilityMode,
     /// Whether the run has power cuts.
     pub(super) loses_power: bool,
-    /// Whether a node still has release 0.2.0, which does not sync at a CLOSE.
+    /// Whether some node has not been upgraded yet. The old release is assumed to behave like 0.2.0, which
+    /// does not sync a file at a CLOSE.
     pub(super) has_old_release: AtomicBool,
-    /// A flag shared by all changes since the last sync or power cut. It is set if a power cut comes before
-    /// the next sync.
+    /// A flag that says whether the current batch of changes may have been undone. The batch consists of all
+    /// changes since the last sync or power cut, and each of them holds a reference to the flag. The flag is
+    /// set if a power cut comes before the next sync, or if a CephFS client may die before then.
     cached: Mutex<Arc<AtomicBool>>,
 }
 
@@ -70,7 +74,8 @@ impl Storage {
 pub(super) struct Unsynced(Vec<Arc<AtomicBool>>);
 
 impl Unsynced {
-    /// Whether a power cut occurred before one of these changes was synced.
+    /// Whether one of these changes may have been lost before it was synced, through a power cut or the death
+    /// of a CephFS client.
     pub(super) fn may_be_undone(&self) -> bool {
         self.0.iter().any(|undone| undone.load(Ordering::SeqCst))
     }
@@ -102,7 +107,8 @@ pub(super) struct Changes {
     own: Unsynced,
     /// The change made by the request in flight.
     in_flight: Unsynced,
-    /// When this open was granted or last changed the file. `None` if it has flushed the file since.
+    /// The time of the last change through this open, or the time of the grant if there has been no change.
+    /// `None` if the client has flushed the file since then.
     last: Option<Instant>,
 }
 
@@ -144,18 +150,18 @@ impl Changes {
         self.last = Some(Instant::now());
     }
 
-    /// Notes an acknowledged FLUSH. If the open is not durable, a FLUSH does not promise that the file's name
-    /// is synced.
+    /// Notes that the server has acknowledged a FLUSH. This has an effect only for a durable open. For other
+    /// opens, a FLUSH does not promise that the file's name has been synced.
     pub(super) fn flushed(&mut self) {
         if self.durable {
             (self.own, self.last) = Default::default();
         }
     }
 
-    /// Notes an acknowledged CLOSE, and treats the open's changes as safe in two cases. The first is a strict
-    /// share, where a CLOSE always syncs. The second is a run without power cuts. There, only a fence or a
-    /// killed VFS module can discard changes, and on storage with that risk a CLOSE syncs even in a relaxed
-    /// share.
+    /// Notes that the server has acknowledged a CLOSE. Once all nodes have been upgraded, the open's changes
+    /// then count as safe in two cases. The first case is a strict share, where a CLOSE always syncs. The
+    /// second case is a run without power cuts. In such a run, changes can be lost only if a node is fenced
+    /// or a VFS module is killed. On storage where that is a risk, a CLOSE syncs even in a relaxed share.
     pub(super) fn closed(&mut self) {
         let is_promised = !self.storage.has_old_release.load(Ordering::SeqCst);
         if is_promised && (!self.storage.loses_power || !self.is_relaxed()) {
@@ -170,8 +176,9 @@ impl Changes {
         }
     }
 
-    /// Returns a valid reason for refusing the open, if there is one. The client lost its connection at
-    /// `lost_at`, because of `fault`. If no fault is known, the node may have self-fenced on a busy machine.
+    /// Returns a valid reason why the server may refuse the reclaim of this open, if there is one. The client
+    /// lost its connection at `lost_at`, because of `fault`. If `fault` is `None`, we assume that `smbd` may
+    /// still have been killed, because a node can self-fence on a busy machine.
     pub(super) fn excuse(&self, lost_at: Instant, fault: Option<InjectedFault>) -> Option<Excuse> {
         let died_at = fault.as_ref().map_or(lost_at, |injected| injected.at.min(lost_at));
         let is_dirty = self.storage.mode == DurabilityMode::Relaxed

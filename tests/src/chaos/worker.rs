@@ -1,9 +1,9 @@
 //! A client machine with an ordinary workload: it opens files with all kinds of durability, changes, flushes,
 //! locks, renames, closes and deletes them. After a lost connection it reconnects and reclaims everything.
 //!
-//! Several applications share the machine's session. Each application has one request in flight while it
-//! works, and a few while it reclaims. After a fault, the test therefore knows exactly which few requests
-//! have an unknown result.
+//! Several applications share the machine's session. Each application has one request in flight during normal
+//! work, and a few while it reclaims its opens. After a fault, only these few requests have an unknown
+//! result, and the test knows exactly which they are.
 
 use std::{
     collections::VecDeque,
@@ -115,7 +115,8 @@ impl Worker {
             if shared.phase() == Phase::End {
                 return;
             }
-            // After a request has timed out, the connection may still be open, so do not wait for it to end.
+            // Check whether the session has ended, but do not wait for that. If a request has timed out, the
+            // connection may still be open.
             let why = connected.session.ended().now_or_never();
             let why = why.unwrap_or_else(|| "a request timed out".to_owned());
             shared.oracle.note(format!("client {number} leaves node {}: {why}", connected.node));
@@ -140,8 +141,8 @@ struct Application {
     handles: Vec<Handle>,
     /// The files that the application no longer has open.
     closed: VecDeque<KnownFile>,
-    /// The files whose CREATE went unanswered. The server may hold an open of each that the client does not
-    /// know of.
+    /// The files whose CREATE went unanswered. The server may have opened such a file without the client
+    /// knowing.
     unanswered: Vec<Unanswered>,
 }
 
@@ -265,8 +266,9 @@ impl Application {
         let created = connected.tree.create(kind.request(&path)).await;
         note_create();
         match answer(created) {
-            // If other clients have this file open too, do not record the CREATE as unanswered. The cleanup
-            // in `settle` would purge their opens as well, and a leftover open of such a file does no harm.
+            // If other clients have this file open too, do not record the CREATE as unanswered. Recording it
+            // would make `settle` purge any open that the CREATE left behind, and that would purge the other
+            // clients' opens as well. A leftover open of such a file does no harm.
             Err(interrupted) if kind.shared => Err(interrupted),
             Err(interrupted) => {
                 file.presence = if kind.delete_on_close { Presence::May } else { file.presence };
@@ -344,8 +346,8 @@ impl Application {
     async fn delete(&mut self, shared: &SharedState, connected: &Connected) -> Result<(), Interrupted> {
         let Some(file) = self.closed.front() else { return Ok(()) };
         if self.closed.len() <= CLOSED_MAX || file.presence != Presence::Must || file.paths.len() > 1 {
-            // Skip this file. A file whose state is uncertain is never deleted, but is still compared with
-            // the disk.
+            // Skip this file, either because there are not too many closed files, or because its state is
+            // uncertain. An uncertain file is never deleted, but the test still compares it with the disk.
             self.closed.rotate_left(1);
             return Ok(());
         }
@@ -399,7 +401,8 @@ async fn settle(
     unanswered: &Unanswered,
 ) -> Result<KnownFile, Interrupted> {
     let mut file = unanswered.file.clone();
-    // This request conflicts with any open that the unanswered CREATE may have made, and so purges that open.
+    // The unanswered CREATE may have left a disconnected open on the server. This request conflicts with any
+    // such open, and so makes the server discard it.
     let request = CreateRequest { share_access: ShareAccess::NONE, ..CreateRequest::new(&file.paths[0]) };
     file.unsynced.add(&connected.storage.change());
     let opened = async { connected.tree.create(request).await?.close().await };

@@ -50,7 +50,7 @@ impl Clusterd {
         Ok(Self { socket: run_dir.join("ctdbd.socket"), key, process: None, release: None })
     }
 
-    /// The section of the node's configuration for this `clusterd`.
+    /// Returns the `[samba.clusterd]` section of the node's configuration file.
     pub(super) fn section(&self) -> String {
         format!(
             "[samba.clusterd]\nkey = {:?}\ndata_dir = {:?}\n",
@@ -123,9 +123,8 @@ impl Cluster {
         }
         let has_joined = |status: StatusResponse| {
             let own = status.nodes.into_iter().find(|member| member.node_id == node_id(node))?;
-            // A `clusterd` that cannot join because of a drain shows up as a finding in the status. That
-            // finding lingers for a moment after the drain has ended, so also check that the node is still
-            // drained.
+            // If a drain keeps `clusterd` from joining, the node's status says so in `findings`. That message
+            // lingers for a moment after the drain has ended, so also check that the node is still drained.
             let is_drained = own.drain.is_some()
                 && own.report?.findings.iter().any(|finding| finding.text.contains("while it is drained"));
             (is_drained || own.shares_databases).then_some(own.shares_databases)

@@ -17,9 +17,10 @@ impl Cluster {
         (0..self.len()).filter(|node| self.nodes[*node].is_member).collect()
     }
 
-    /// Adds the next [spare](super::ClusterOptions::spares) node without starting it. The node is named
-    /// `files` followed by its id. No join token is needed, because the harness has already issued any
-    /// certificate that the node requires.
+    /// Adds `node` to the cluster without starting it. `node` must be the next
+    /// [spare](super::ClusterOptions::spares) node. Its name is the word "files" followed by its id, as in
+    /// `files4`. No join token is needed, because the harness has already issued any certificate that the
+    /// node requires.
     ///
     /// # Panics
     /// If no other node runs.
@@ -63,8 +64,8 @@ impl Cluster {
         self.kill(node)
     }
 
-    /// Waits until every member reports the expected membership: all members vote, no other node is listed,
-    /// and the cluster can tolerate the failure of a minority.
+    /// Waits until the status of every member shows the expected membership: all members are voters, no other
+    /// node is listed, and the cluster can tolerate the failure of a minority of its nodes.
     pub async fn wait_for_members(&mut self) -> Result<()> {
         let members = self.members();
         let is_true = |status: &StatusResponse| {

@@ -25,10 +25,11 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 /// own limit, so this overall limit only catches bugs in the harness.
 const CELL_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// How long to keep watching an isolated node after its deadline for self-fencing.
+/// How long the harness keeps watching an isolated node after the time by which that node must have
+/// self-fenced.
 const OBSERVED_LONGER: Duration = Duration::from_secs(2);
 
-/// The reason that is reported for a failure without an explanation from `smbtorture`.
+/// The reason that is reported if a test fails and `smbtorture` gives no explanation.
 const NO_RESULT: &str = "smbtorture gave no result";
 
 /// A column of the conformance matrix: a combination of servers and proxy mode in which every test is run.
@@ -78,7 +79,7 @@ pub struct Cell {
     pub outcome: TestOutcome,
     /// Why the test did not pass, according to `smbtorture` or the harness. Empty if it passed.
     pub reason: String,
-    /// Duration of the test, without the start and end of its servers.
+    /// The duration of the test, not counting the time needed to start and stop its servers.
     pub took: Duration,
     /// What happened to the test's connections.
     pub path: Path,
@@ -97,7 +98,8 @@ pub struct SelfFence {
 }
 
 impl Cell {
-    /// Whether the test passed and really went through the failover that its mode is meant to cause.
+    /// Whether the test passed and really went through the failover that the cell's proxy mode is meant to
+    /// cause.
     pub fn proves(&self) -> bool {
         self.outcome == TestOutcome::Pass && self.path.shows(self.column.mode)
     }
@@ -139,8 +141,8 @@ async fn try_run(cell: &mut Cell, options: &Options) -> Result<(), Box<dyn std::
         true => Some(ContinuousWriter::start(site.credentials(), addresses[0], share).await?),
         false => None,
     };
-    // Inject only one partition. It lasts until the end of the test, so a second partition would leave no
-    // quorum.
+    // Inject only one partition. A partition lasts until the end of the test, so cutting off a second node
+    // would leave the cluster without a quorum.
     let faults_max = if is_partition { 1 } else { options.kills };
     let proxy = Proxy::start(cell.column.mode, faults_max, addresses, nodes.fault_injector()).await?;
 
@@ -150,8 +152,9 @@ async fn try_run(cell: &mut Cell, options: &Options) -> Result<(), Box<dyn std::
     cell.path = Path(proxy.log());
     if let Some((writer, cut_off_at)) = writer.zip(nodes.cut_off_at()) {
         let allowed = Duration::from_millis(options.cluster.timing.self_fence_after_ms);
-        // Wait past the isolated node's deadline for self-fencing, to see when it stops serving. Do this
-        // before dropping the proxy, so that the client's connection to that node stays open meanwhile.
+        // Wait until after the time by which the isolated node must have self-fenced, to see when it really
+        // stops serving. Do this before dropping the proxy, so that the client's connection to that node
+        // stays open during the wait.
         time::sleep_until((cut_off_at + allowed + OBSERVED_LONGER).into()).await;
         let served_for = writer.newest_served().saturating_duration_since(cut_off_at);
         cell.self_fence = Some(SelfFence { served_for, allowed });

@@ -1,5 +1,5 @@
-//! A client that writes continuously to the node that will be cut off, to measure how long that node keeps
-//! serving.
+//! A client that measures how long a node keeps serving after it has been cut off. It does so by writing
+//! continuously to a file on that node.
 
 use std::{
     net::SocketAddr,
@@ -25,7 +25,7 @@ const FILE: &str = "witness";
 
 /// A client that writes continuously until it is dropped.
 pub(super) struct ContinuousWriter {
-    /// When the client sent the most recent request that the node served.
+    /// The time at which the client sent its last successful request.
     newest: watch::Receiver<Instant>,
     _task: JoinSet<()>,
 }
@@ -61,7 +61,7 @@ impl ContinuousWriter {
         Ok(Self { newest, _task: task })
     }
 
-    /// When the client sent the most recent request that the node served.
+    /// Returns the time at which the client sent its last successful request.
     pub(super) fn newest_served(&self) -> Instant {
         *self.newest.borrow()
     }

@@ -1,12 +1,14 @@
-//! Conformance: the unmodified durable handle tests of `smbtorture`, run through a proxy that moves
-//! connections and cuts off or kills nodes. The results are compared with the promises of Holdfast.
+//! The conformance tests. They run the unmodified durable handle tests of `smbtorture` through a proxy. The
+//! proxy routes connections to different nodes, and cuts off or kills nodes. The results are then compared
+//! with the guarantees that Holdfast gives.
 //!
-//! Every test runs in every mode on fresh servers. Each run includes two controls. A single `smbd` shows
-//! whether the test passes at all on this version of Samba. The same cluster without Holdfast shows that it
-//! is Holdfast that makes the test survive a failover.
+//! Every test runs in every proxy mode, each time on freshly started servers. For comparison, each test also
+//! runs on two control setups. The first is a single `smbd`, which shows whether the test passes at all on
+//! this version of Samba. The second is the same cluster without Holdfast, which shows that the test survives
+//! a failover only because of Holdfast.
 //!
 //! What must stay true:
-//! - A pass counts only if the failover that the mode is meant to cause really took place.
+//! - A passed test counts only if the proxy really caused the failover that its mode is meant to cause.
 //! - Every test ends. A test that hangs is reported as a failure, and none of its processes remain.
 
 mod cell;
@@ -34,8 +36,8 @@ use crate::{cluster::ClusterOptions, proxy::Mode, samba::SambaTools};
 /// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The options of the cluster that runs Holdfast. The servers for the control runs, which have no
-    /// Holdfast, are derived from these options.
+    /// The options of the cluster that runs Holdfast. The control runs use servers without Holdfast, whose
+    /// options are derived from these.
     pub cluster: ClusterOptions,
     /// The maximum number of faults to inject during one test. If it is greater than one, killed nodes are
     /// restarted.
@@ -61,7 +63,8 @@ pub struct Matrix {
     pub promises: Vec<Promise>,
 }
 
-/// Runs all tests. `progress` gets each finished cell, and the total number of cells.
+/// Runs all tests. Each time a test has finished in one mode, calls `progress` with the resulting `Cell` and
+/// the total number of cells.
 pub async fn run(options: &Options, mut progress: impl FnMut(&Cell, usize)) -> Matrix {
     let plan: Vec<(String, Column)> = columns(&options.modes)
         .into_iter()

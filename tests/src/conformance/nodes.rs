@@ -42,7 +42,7 @@ pub(super) struct Nodes {
     come_back: bool,
     /// The background tasks that restart killed nodes.
     restarts: Arc<SyncMutex<JoinSet<Result<()>>>>,
-    /// When a node was cut off.
+    /// The time at which a node was cut off from the others. `None` if no node has been cut off.
     cut_off_at: Arc<SyncMutex<Option<Instant>>>,
 }
 
@@ -69,7 +69,7 @@ impl Nodes {
         })
     }
 
-    /// When a node was cut off, if one was.
+    /// Returns the time at which a node was cut off from the others, or `None` if no node has been cut off.
     pub(super) fn cut_off_at(&self) -> Option<Instant> {
         *self.cut_off_at.lock().expect(NEVER_POISONED)
     }
@@ -87,8 +87,8 @@ impl Nodes {
     }
 
     async fn inject(self, node: usize, fault: Fault) -> Result<(), FaultError> {
-        // A restart holds this lock, so the next fault waits until the restart has finished. Otherwise two
-        // nodes could be down at once, which would leave no quorum.
+        // The task that restarts a killed node holds the lock on `cluster`, so this fault waits until any
+        // restart has finished. Otherwise two nodes could be down at once, which would leave no quorum.
         let mut cluster = Arc::clone(&self.cluster).lock_owned().await;
         while let Some(restart) = self.restarts.lock().expect(NEVER_POISONED).try_join_next() {
             restart??;

@@ -11,7 +11,8 @@ use crate::{
 #[derive(Clone, Debug, Default)]
 pub struct Path(pub Vec<Event>);
 
-/// A tree connect that reached one node while another node was serving the share.
+/// A connection that was routed to one node while another node was serving the share, together with the
+/// result of its tree connect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TreeConnectBeside {
     /// The number of the connection that carried the request.
@@ -31,8 +32,8 @@ struct OpenConnection {
 }
 
 impl Path {
-    /// Whether the log shows the failover that `mode` is meant to cause. A test that passes without this
-    /// failover proves nothing.
+    /// Whether the log shows the failover that `mode` is meant to cause. If the failover did not take place,
+    /// a passed test proves nothing.
     pub fn shows(&self, mode: Mode) -> bool {
         let first = self.routes().next().map(|(_, backend)| backend);
         match mode {
@@ -41,8 +42,9 @@ impl Path {
             Mode::RoundRobin | Mode::Switch | Mode::KillSplit => {
                 self.routes().any(|(_, backend)| Some(backend) != first)
             }
-            // The client must have reconnected after the fault: to another node, or to the same node if only
-            // an `smbd` child was killed.
+            // The client must have reconnected after the fault. If the node was killed or cut off, the client
+            // must have reached another node. If only an `smbd` child was killed, it must have reached the
+            // same node again.
             Mode::Kill | Mode::Partition => self.after_faults().any(|(failed, next)| failed != next),
             Mode::KillChild => self.after_faults().any(|(failed, next)| failed == next),
         }
@@ -53,7 +55,7 @@ impl Path {
         self.after_faults().count()
     }
 
-    /// The error of a fault that could not be injected, if any.
+    /// Returns the error message if the proxy failed to inject a fault.
     pub fn failed_fault(&self) -> Option<&str> {
         self.0.iter().find_map(|event| match event {
             Event::HarmFailed { problem, .. } => Some(problem.as_str()),
@@ -61,8 +63,8 @@ impl Path {
         })
     }
 
-    /// Finds every tree connect that reached one node while another node was still serving the share to a
-    /// client.
+    /// Finds every connection that was routed to one node while another node was still serving the share to a
+    /// client. Each entry also holds the status of that connection's tree connect.
     pub fn tree_connects_beside(&self) -> Vec<TreeConnectBeside> {
         let mut found: Vec<TreeConnectBeside> = Vec::new();
         let mut open: Vec<OpenConnection> = Vec::new();
@@ -90,7 +92,8 @@ impl Path {
         found
     }
 
-    /// The number of each connection and the node to which it was routed, in order.
+    /// Returns one pair for each routed connection, in order. The pair holds the connection's number and the
+    /// node to which it was routed.
     fn routes(&self) -> impl Iterator<Item = (usize, usize)> {
         self.0.iter().filter_map(|event| match *event {
             Event::Routed { connection, backend } => Some((connection, backend)),
@@ -98,8 +101,8 @@ impl Path {
         })
     }
 
-    /// For each fault after which the client reconnected, returns the node that failed and the node to which
-    /// the client reconnected.
+    /// Returns one pair for each fault that was followed by a reconnect. The pair holds the node that failed
+    /// and the node to which the client reconnected.
     fn after_faults(&self) -> impl Iterator<Item = (usize, usize)> {
         let mut failed = None;
         self.0.iter().filter_map(move |event| match *event {
@@ -113,8 +116,8 @@ impl Path {
     }
 }
 
-/// Summarises the log as the node to which each connection was routed, in order. `†` marks a fault, and `-`
-/// marks a refused connection.
+/// Summarises the log by listing, in order, the node to which each connection was routed. `†` marks a fault,
+/// and `-` marks a refused connection.
 impl fmt::Display for Path {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut words: Vec<(String, usize)> = Vec::new();

@@ -41,7 +41,7 @@ impl Promise {
     }
 }
 
-/// Checks the test results in `cells` against each promise to which they are relevant.
+/// Checks each of Holdfast's promises against the relevant test results in `cells`.
 pub(super) fn check(cells: &[Cell], clustering: Clustering) -> Vec<Promise> {
     let seen = Results { cells, clustering };
     let mut promises = vec![
@@ -88,7 +88,8 @@ impl<'a> Results<'a> {
         Promise::of_each("every test ends with a result", &all, ends, seen)
     }
 
-    /// Checks the control: without Holdfast, every reclaim test must fail after a node is killed.
+    /// Checks the control run, which uses a cluster without Holdfast. There, every reclaim test must fail
+    /// after a node is killed.
     fn reclaims_fail_without_holdfast(&self) -> Option<Promise> {
         let column = Column { servers: Servers::Unprotected, mode: Mode::Kill };
         let cells = self.cells_of(column, |test| RECLAIM_TESTS.contains(&test));
@@ -121,9 +122,10 @@ impl<'a> Results<'a> {
         let mut cells = self.cells_of(Column { servers: Servers::Protected, mode }, passes_alone);
         let mut text = format!("{mode}: what passes on one smbd alone passes");
         if self.clustering == Clustering::Separate {
-            // With separate servers, a share cannot move while a client is still connected to it. Tests that
-            // use the share on two nodes at once therefore cannot pass, so exclude them here.
-            // `one_serving_node` checks that the second node refuses their tree connects.
+            // With `Clustering::Separate`, only one node serves a share, and the share cannot move to another
+            // node while a client is still connected to it. A test therefore cannot pass if it uses the share
+            // on two nodes at once, so exclude such tests here. For these tests, `one_serving_node` checks
+            // that the second node refuses the tree connect.
             let all = cells.len();
             cells.retain(|cell| cell.path.tree_connects_beside().is_empty());
             if cells.len() < all {
@@ -154,8 +156,9 @@ impl<'a> Results<'a> {
         longest.map(|longest| Promise { text, seen: format!("for {longest:?} at most"), broken })
     }
 
-    /// The promise that, with separate servers, only one node serves a share and the others refuse tree
-    /// connects.
+    /// Checks the promise that only one node at a time serves a share, and that the other nodes refuse tree
+    /// connects to it. This promise applies to `Clustering::Separate`, where the `smbd`s do not form a Samba
+    /// cluster.
     fn one_serving_node(&self, mode: Mode) -> Option<Promise> {
         let cells = self.cells_of(Column { servers: Servers::Protected, mode }, |_| true);
         let mut refused = 0;

@@ -3,8 +3,8 @@
 /// The common prefix of the durable handle suites.
 pub const SUITES: &str = "smb2.durable-";
 
-/// Tests in which a client reconnects and must get its open back. Killing the node before the reconnect turns
-/// them into tests of Holdfast's main guarantee.
+/// Tests in which a client reconnects and must get its open back. If the proxy kills the node before the
+/// reconnect, these tests check Holdfast's main guarantee.
 pub const RECLAIM_TESTS: [&str; 16] = [
     "smb2.durable-open.reopen2",
     "smb2.durable-open.reopen2-lease",
@@ -24,8 +24,9 @@ pub const RECLAIM_TESTS: [&str; 16] = [
     "smb2.durable-v2-delay.durable_v2_reconnect_delay",
 ];
 
-/// Tests in which a client's new session takes over the opens of its old session, which is still connected.
-/// If several nodes serve the share, the two sessions are on different nodes.
+/// Tests in which a client sets up a new session while its old session is still connected. The new session
+/// takes over the opens of the old one. If several nodes serve the share, the two sessions are on different
+/// nodes.
 pub const TAKEOVER_TESTS: [&str; 4] = [
     "smb2.durable-open.reopen1a",
     "smb2.durable-open.reopen1a-lease",

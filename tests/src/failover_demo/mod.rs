@@ -1,4 +1,4 @@
-//! A failover with measured times, for the demo and the benchmark.
+//! Runs a failover and measures how long its steps take. The demo and the benchmark both use this module.
 //!
 //! The first node to be killed serves the client *and* is the Raft leader. The measured time therefore
 //! includes every step: electing a new leader, detecting the failure, taking over the dead node's opens, and
@@ -29,8 +29,8 @@ use crate::{
 /// A cluster, and a client with open files on one node.
 #[derive(Debug)]
 pub struct FailoverDemo {
-    // This field is declared before `cluster` so that it is dropped first. Any simulated SMB servers in it
-    // then stop before their sidecars do.
+    // `client` is declared before `cluster` so that it is dropped first. Without Samba, `client` contains the
+    // simulated SMB servers, and this order makes them stop before their sidecars.
     client: DemoClient,
     cluster: Cluster,
     /// The node that currently serves the client. It will be killed next.
@@ -66,13 +66,14 @@ pub struct ReclaimedFile {
     pub path: String,
     /// The open's persistent id, which a failover must not change.
     pub id: u64,
-    /// How the reclaimed open differs from the original, or why it was lost. `None` if it came back
-    /// unchanged.
+    /// A message that says how the reclaimed open differs from the original, or why the open was lost. `None`
+    /// if the open came back unchanged.
     pub difference: Option<String>,
 }
 
 impl FailoverDemo {
-    /// Starts three nodes, and opens the files on the leader. Without `samba`, the SMB servers are simulated.
+    /// Starts three nodes, and makes the client open its files on the Raft leader. If `samba` is `None`, the
+    /// SMB servers are simulated.
     ///
     /// # Errors
     /// If the cluster does not start, or a file cannot be opened.

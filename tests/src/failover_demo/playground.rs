@@ -1,8 +1,9 @@
 //! Implements `demo --keep`, which leaves the cluster and its client running so that the user can try
 //! commands from another terminal.
 //!
-//! A temporary directory holds two scripts. `holdfast` queries the node that is never killed. `kill-node`
-//! sends SIGUSR1 to the demo, which then kills the serving node and measures the failover.
+//! The demo writes two scripts into a temporary directory. The script `holdfast` runs commands against the
+//! one node that the demo never kills. The script `kill-node` sends SIGUSR1 to the demo, which then kills the
+//! serving node and measures the failover.
 
 #![expect(clippy::print_stdout, reason = "the demo writes to the terminal")]
 
@@ -40,8 +41,8 @@ pub async fn keep_running(mut demo: FailoverDemo) -> Result<()> {
     demo.restart_nodes().await?;
     print_commands(&demo, scripts.path());
 
-    // When to restart the dead node, if there is one. Until then, requests to kill another node are
-    // postponed, so that the cluster keeps its quorum.
+    // The time at which the dead node will be restarted, or `None` if no node is dead. Until the restart,
+    // requests to kill another node are postponed, so that the cluster keeps its quorum.
     let mut restart_at = None;
     loop {
         tokio::select! {
@@ -69,9 +70,9 @@ pub async fn keep_running(mut demo: FailoverDemo) -> Result<()> {
     }
 }
 
-/// Kills the serving node, and prints the result of the failover. On a busy machine, the other nodes can
-/// self-fence at any time, so any stopped node is restarted first. If the new serving node self-fences later,
-/// the client loses its connection and the caller starts another failover.
+/// Kills the serving node, and prints the result of the failover. Before that, restarts any node that has
+/// stopped, because on a busy machine the other nodes can self-fence at any time. The new serving node may
+/// also self-fence later. The client then loses its connection, and `keep_running` starts another failover.
 async fn fail_over(demo: &mut FailoverDemo) -> Result<()> {
     demo.restart_nodes().await?;
     match demo.kill_and_reclaim().await {
@@ -103,7 +104,8 @@ fn write_scripts(demo: &FailoverDemo) -> io::Result<TempDir> {
     let never_killed = (0..demo.cluster.len()).find(|node| ![demo.serving, demo.standby].contains(node));
     let config = quoted(demo.cluster.config_file(never_killed.expect("there are three nodes")));
     let program = quoted(&env::current_exe()?);
-    // Set `HOLDFAST_SHIM`, because `doctor` would otherwise look for the shim where the package installs it.
+    // Set `HOLDFAST_SHIM` to the path of the built shim. Otherwise `holdfast doctor` would look for the shim
+    // at the path where the package installs it.
     let shim = holdfast_tdb::built_library_path().map(|shim| format!("HOLDFAST_SHIM={} ", quoted(&shim)));
     let variables =
         format!("{}{RUN_AS}={RUN_AS_HOLDFAST} HOLDFAST_CONFIG={config}", shim.unwrap_or_default());
@@ -133,7 +135,8 @@ fn print_commands(demo: &FailoverDemo, scripts: &Path) {
     );
 }
 
-/// The command that lists the share on the serving node. `None` without Samba or `smbclient`.
+/// Returns an `smbclient` command line that lists the files of the share on the serving node. Returns `None`
+/// if the demo runs without Samba, or if `smbclient` is not installed.
 fn smbclient(demo: &FailoverDemo) -> Option<String> {
     let DemoClient::Samba(_) = demo.client else { return None };
     demo.cluster.site().tools().program("smbclient").ok()?;

@@ -1,4 +1,4 @@
-//! When each step of a failover happened.
+//! Records the time of each step of a failover.
 
 use std::{
     sync::{Arc, Mutex},
@@ -15,13 +15,14 @@ use crate::cluster::node_id;
 /// the moment at which the dead node is declared down.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Polls the survivor's status until it is dropped, and records when the status changed.
+/// Polls the surviving node's status in the background, and records the times at which the status changes.
+/// Dropping this value stops the polling.
 pub(super) struct StatusWatch {
     observed: Arc<Mutex<Observed>>,
     _task: JoinSet<()>,
 }
 
-/// When each step of the failover first appeared in the surviving node's status.
+/// For each step of the failover, the time at which it first appeared in the surviving node's status.
 #[derive(Clone, Copy, Default)]
 struct Observed {
     new_leader: Option<Instant>,
@@ -55,8 +56,9 @@ impl StatusWatch {
         Self { observed, _task: task }
     }
 
-    /// Returns the steps of the failover, each with its time since `killed`. The polled steps are followed by
-    /// the two that the client has timed: `connected` and `reclaimed`.
+    /// Returns the steps of the failover, each with the time that had passed since `killed`. The steps that
+    /// were observed by polling come first. The last two steps were timed by the client, and their times are
+    /// passed in as `connected` and `reclaimed`.
     pub(super) fn phases(
         self,
         killed: Instant,
@@ -70,8 +72,8 @@ impl StatusWatch {
 
 impl Observed {
     /// Returns the steps in order, with their times. Polling notices a step late, sometimes after the client
-    /// has already seen the following step. Since each step must precede the next, its time is capped at the
-    /// time of the next step.
+    /// has already seen the following step. In reality each step happens before the next, so the time of a
+    /// polled step is capped at the time of the next step.
     fn phases(
         self,
         killed: Instant,

@@ -1,7 +1,7 @@
-//! What the demo prints, and the same text as an animated SVG.
+//! Prints the demo's output, and renders the same text as an animated SVG.
 //!
-//! The SVG is animated by CSS alone, because browsers run no scripts in images. Without animation it shows
-//! the whole text.
+//! The SVG is animated by CSS alone, because browsers do not run scripts in images. If a viewer does not
+//! support the animation, the SVG shows the whole text.
 
 #![expect(clippy::print_stdout, reason = "the demo writes to the terminal")]
 
@@ -17,7 +17,8 @@ const READING_PAUSE: Duration = Duration::from_millis(1500);
 /// How long the recording shows the whole text before it repeats.
 const FINAL_PAUSE: Duration = Duration::from_secs(10);
 
-/// The geometry of the SVG in pixels. The characters of common monospace fonts are 0.6 times as wide as high.
+/// This constant and the following ones give the dimensions of the SVG, in pixels. In common monospace fonts,
+/// the width of a character is 0.6 times the font size.
 const FONT_SIZE: usize = 15;
 const COLUMN_WIDTH: usize = 9;
 const LINE_HEIGHT: usize = 21;
@@ -148,7 +149,7 @@ mod tests {
 
         assert!(svg.contains("a&lt;b&gt;&amp;c"), "{svg}");
         // The animation lasts 12.5 s: 1 s until the last step, plus `READING_PAUSE` and `FINAL_PAUSE`. The
-        // two steps, in rows 4 and 5, therefore appear after 2% and 8% of that time.
+        // two steps of the failover are in rows 4 and 5, and appear after 2% and 8% of the 12.5 s.
         assert!(svg.contains("animation:12.50s"), "{svg}");
         assert!(svg.contains("@keyframes l4{0%{opacity:0}2.00%,"), "{svg}");
         assert!(svg.contains("@keyframes l5{0%{opacity:0}8.00%,"), "{svg}");

@@ -53,8 +53,8 @@ impl SambaClient {
         Ok(Self { client, session, breaks, files })
     }
 
-    /// Releases the locks and disconnects, leaving the opens behind. A remaining lock would keep Samba from
-    /// granting an oplock when the file is opened again.
+    /// Releases the client's byte-range locks, and drops its connection without closing its files. If a lock
+    /// remained, Samba would not grant an oplock when the file is opened again.
     pub(super) async fn disconnect(&mut self) -> Result<()> {
         for DescribedFile { file, .. } in &mut self.files {
             file.unlock().await.context("the client cannot unlock a file")?;
@@ -113,8 +113,8 @@ impl SambaClient {
         }
     }
 
-    /// Responds to an oplock or lease break by closing the affected file, so that the client that caused the
-    /// break need not wait. Returns the file's path.
+    /// Responds to an oplock or lease break by closing the affected file. The other client, which caused the
+    /// break, then does not have to wait. Returns the file's path.
     pub(super) async fn close_after(&mut self, notification: Break) -> Option<String> {
         let position = self.files.iter().position(|DescribedFile { file, .. }| match notification {
             Break::Oplock { file_id, .. } => file.open.file_id() == file_id,

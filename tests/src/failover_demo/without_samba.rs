@@ -17,8 +17,8 @@ use crate::{
     smb_server::SmbServer,
 };
 
-/// How long to wait for a server to report that its service lease has expired. If it reports nothing, the
-/// lease is still valid.
+/// How long to wait for a simulated SMB server to report that its service lease has expired. If the server
+/// reports nothing in this time, its lease is still valid.
 const EXPIRY_CHECK_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// A simulated SMB server for each node, and a simulated client with its open files.

@@ -33,8 +33,8 @@ const ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 230);
 /// Where `tests/linux/agent.py` listens.
 const AGENT_PORT: u16 = 7000;
 
-/// A request to the guest counts as hung after this time. It must exceed the three minutes that Linux needs
-/// to notice a silent server.
+/// A request to the guest counts as hung after this time. The time must be longer than three minutes, because
+/// Linux needs that long to notice that a server has stopped responding.
 const HANGS_AFTER: Duration = Duration::from_secs(240);
 
 /// A guest kernel that `tests/linux/make` installs.
@@ -75,7 +75,7 @@ pub struct Mount {
 }
 
 impl Guest {
-    /// Boots a guest. Only one guest can run in a network namespace.
+    /// Boots a guest. Each network namespace can hold only one running guest.
     pub async fn boot(kernel: Kernel) -> Result<Self> {
         let kernel_dir = kernel.dir();
         ensure!(kernel_dir.exists(), "the {kernel} kernel is missing: run `tests/linux/make {kernel}`");
@@ -149,7 +149,8 @@ impl Guest {
         Ok(Mount { path, address })
     }
 
-    /// Reads from the packet capture all SMB requests that the guest has sent so far, with their results.
+    /// Returns all SMB requests that the guest has sent so far, with their results. They are read from the
+    /// packet capture.
     pub fn wire(&self) -> Result<Vec<Exchange>> {
         Ok(wire::exchanges(&fs::read(self.dir.path().join("capture"))?))
     }

@@ -10,7 +10,7 @@ pub enum Program {
     Sqlite,
     /// Commits of git.
     Git,
-    /// rsync of a tree, which is then renamed.
+    /// Copies a directory tree with rsync, and then renames the copy.
     Rsync,
     /// fio with verification.
     Fio,
@@ -18,7 +18,7 @@ pub enum Program {
     LoopDevice,
     /// LibreOffice Writer saves a document.
     LibreOffice,
-    /// One of several writers of a database. Needs a continuously available share.
+    /// One of several SQLite writers that share a database. Needs a continuously available share.
     SharedSqlite,
 }
 

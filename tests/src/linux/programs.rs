@@ -24,7 +24,7 @@ use crate::{cluster::ClusterOptions, samba::SHARE};
 const PAUSE: Duration = Duration::from_millis(100);
 const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(1);
 
-/// A program that keeps failing for this long is assumed to have lost data. The time is longer than the
+/// A program that keeps failing for this long is assumed to have lost data. This duration is longer than the
 /// minute for which Samba keeps an abandoned handle.
 const GIVEN_UP_AFTER: Duration = Duration::from_secs(100);
 
@@ -44,7 +44,8 @@ pub struct Options {
     pub programs: Vec<Program>,
     /// The faults to inject, in order.
     pub faults: Vec<Fault>,
-    /// The directory in which the logs and the captured requests are saved if a program sees an error.
+    /// The directory in which the logs and the captured requests are saved if anything goes wrong in the run,
+    /// for example if a program sees an error.
     pub evidence: PathBuf,
 }
 
@@ -108,8 +109,9 @@ async fn work(options: &Options, service: &mut Service, guest: &mut Guest) -> Re
     })
 }
 
-/// Injects the faults one after another, while an additional client sits idle with open files. Returns a
-/// description of each lock or cache that this client lost without getting an error.
+/// Injects the faults one after another. During each fault, an additional client sits idle, with a lock on
+/// one file and the data of another file in its cache. Returns a description of each case in which this
+/// client lost its lock or kept stale data, without getting an error.
 async fn inject_faults(
     options: &Options,
     service: &mut Service,
@@ -137,8 +139,8 @@ async fn inject_faults(
     Ok(losses)
 }
 
-/// Waits until every program has either given up, or successfully completed a step that began after this
-/// call.
+/// Waits until every program has either given up or completed a new step successfully. A step counts as new
+/// if it began after this function was called.
 async fn until_all_work(users: &[User]) {
     let since = Instant::now();
     while users.iter().any(|user| user.last_success_began_at.get() < since && !user.has_given_up.get()) {
@@ -175,9 +177,9 @@ impl User {
     }
 
     async fn work(&self, process: &mut Process, is_over: &Cell<bool>) -> Result<()> {
-        // The start of the period in which we search the packet capture if a step fails. The period begins
-        // when the previous step ends, because a background write can fail between two steps and make the
-        // second step fail.
+        // If a step fails, we search the packet capture for the cause, starting at `window_began_at`. This is
+        // the time at which the previous step ended. The search starts that early because a background write
+        // can fail between two steps and make the second step fail.
         let mut window_began_at = SystemTime::now();
         let mut failing_since: Option<Instant> = None;
         while !is_over.get() && !self.has_given_up.get() {

@@ -16,7 +16,7 @@ use super::wire::{Exchange, seconds};
 use crate::smb_client::NtStatus;
 
 /// The cause of a failed step, as seen in the packet capture. `docs/operating/clients.md` explains each
-/// cause. If several apply, the first variant wins.
+/// cause. If several causes apply, the one that is declared first is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Display)]
 pub(super) enum Cause {
     #[display("THE SERVER has refused a request")]
@@ -45,13 +45,13 @@ const ORDINARY: [NtStatus; 9] = [
     NtStatus(0xC000_0121),
 ];
 
-/// The error texts with which the programs report the kernel's EAGAIN. The loop device and SQLite turn it
-/// into an I/O error.
+/// If a program's error message contains one of these texts, the kernel may have returned EAGAIN. I/O errors
+/// are included because the loop device and SQLite turn EAGAIN into an I/O error.
 const TRY_AGAIN: [&str; 4] = ["EAGAIN", "temporarily unavailable", "EIO", "SQLITE_IOERR"];
 
 impl Cause {
-    /// Checks whether `request`, which was sent during a program's failed step, explains the failure. Returns
-    /// the cause if it does. `later` holds the requests that followed in the same step.
+    /// Checks whether `request` explains why a step of a program failed, and returns the cause if it does.
+    /// `request` was sent during that step. `later` holds the requests that followed it in the same step.
     fn shown_by(request: &Exchange, later: &[&Exchange], error: &str, marks_replays: bool) -> Option<Self> {
         // No program waits for a CLOSE or an ECHO, so these cannot have caused the error.
         if ["CLOSE", "ECHO"].contains(&request.command) {
@@ -94,8 +94,9 @@ impl FailedStep {
     /// Looks for the cause of the failure in `wire`, which holds the requests of the program's mount.
     pub(super) fn find_cause(&mut self, wire: &[&Exchange]) {
         let during = Vec::from_iter(wire.iter().copied().filter(|request| self.window.contains(&request.at)));
-        // Find out whether this kernel sets the replay flag on retries. Linux 7.2 does, so a request without
-        // the flag is never a retry. Linux 6.1 retries reads and writes without setting the flag.
+        // Find out whether this kernel sets the replay flag when it retries a request. Linux 7.2 sets it, so
+        // on that kernel a request without the flag is never a retry. Linux 6.1 retries reads and writes
+        // without setting the flag.
         let marks_replays = wire.iter().any(|request| request.is_replay);
         let shown = during.iter().enumerate().filter_map(|(position, &request)| {
             Some((
@@ -152,15 +153,16 @@ pub struct Report {
     pub(super) mount_options: String,
     pub(super) faults: usize,
     pub(super) outcomes: Vec<Outcome>,
-    /// The locks and caches that an idle client has lost without an error.
+    /// A description of each case in which an idle client lost its lock or kept stale data in its cache,
+    /// without getting an error.
     pub silent_losses: Vec<String>,
-    /// The requests to reclaim a durable open.
+    /// The captured requests with which the client tried to reclaim a durable open.
     pub(super) reclaims: Vec<Exchange>,
 }
 
 impl Report {
-    /// Whether all data is correct, nothing was lost silently, and every error was caused by the client's
-    /// kernel.
+    /// Whether the run passed: all data is correct, `silent_losses` is empty, and every error was caused by
+    /// the client's kernel.
     pub fn all_kept(&self) -> bool {
         self.silent_losses.is_empty()
             && self

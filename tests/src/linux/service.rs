@@ -1,4 +1,5 @@
-//! Three file servers behind one public address, with fault injection for the server that holds the address.
+//! Runs three file servers behind one public IP address, and injects faults into the server that currently
+//! holds the address.
 
 use std::sync::Arc;
 
@@ -97,10 +98,10 @@ impl Service {
         self.until_all_could_serve().await
     }
 
-    /// Waits until the surviving `ctdbd`s have noticed that `node` is gone, so that it can be restarted
-    /// safely. A `ctdbd` that still has its old connection to a restarted peer rejects the new connection,
-    /// and the two daemons can then reset each other's connections for minutes. A real machine never reboots
-    /// fast enough to cause this.
+    /// Waits until the surviving `ctdbd`s have noticed that `node` is gone. Only then is it safe to restart
+    /// `node`. If a `ctdbd` still has its old connection to a peer that has restarted, it rejects the peer's
+    /// new connection. The two daemons can then reset each other's connections for minutes. A real machine
+    /// never reboots fast enough to cause this.
     async fn until_ctdb_has_lost(&self, node: usize) -> Result<()> {
         let survivors = (0..self.machines.len()).filter(|other| *other != node);
         for ctdbd in survivors.filter_map(|other| self.cluster.ctdbd(other)) {

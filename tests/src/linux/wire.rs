@@ -1,8 +1,9 @@
 //! Reads a client's SMB2 requests and their results from a packet capture, to tell whether the client or the
 //! server caused an error.
 //!
-//! Messages are found by searching each packet for the ProtocolId. The TCP streams need not be reassembled,
-//! because Linux and Samba send the fields that are read here in the same packet as the header.
+//! The parser finds messages by searching each packet for the SMB2 `ProtocolId`. It does not have to
+//! reassemble the TCP streams, because Linux and Samba send all the fields that it needs in the same packet
+//! as the SMB2 header.
 
 use std::{
     collections::HashMap,
@@ -23,7 +24,8 @@ const HEADER_LEN: usize = 64;
 /// SMB2_FLAGS_REPLAY_OPERATION.
 const REPLAY: u32 = 0x2000_0000;
 
-/// The name of each command and the offset of the FileId in its request, indexed by command code.
+/// One entry for each SMB2 command, indexed by command code. An entry holds the command's name and the offset
+/// of the FileId in the body of its request, if there is one.
 const COMMANDS: [(&str, Option<usize>); 19] = [
     ("NEGOTIATE", None),
     ("SESSION_SETUP", None),
@@ -57,10 +59,10 @@ pub struct Exchange {
     pub command: &'static str,
     /// The name under which the request's file was opened. Empty if the request refers to no file.
     pub file: String,
-    /// Where a READ or a WRITE begins.
+    /// The file offset of a READ or a WRITE. `None` for other commands.
     pub offset: Option<u64>,
-    /// Whether the request is a CREATE for creating, renaming or deleting a file, and would thus fail if
-    /// repeated.
+    /// Whether the request is a CREATE that creates a file, or that opens it for renaming or deletion. Such a
+    /// request would fail if it were repeated.
     pub changes_name: bool,
     /// Whether the request is a durable reconnect.
     pub is_reclaim: bool,
@@ -68,8 +70,8 @@ pub struct Exchange {
     pub is_durable: bool,
     /// Whether the client has flagged the request as a replay.
     pub is_replay: bool,
-    /// Whether the request uses a FileId from an earlier connection, in place of the one that a reclaim
-    /// returns.
+    /// Whether the request uses a FileId that the client obtained on an earlier connection. The client should
+    /// have used the new FileId that the server returns when the open is reclaimed.
     pub has_stale_file_id: bool,
     /// The status of the final response, or `None` if there was no final response.
     pub status: Option<NtStatus>,
@@ -124,7 +126,8 @@ fn field<const LEN: usize>(bytes: &[u8], at: usize) -> Option<[u8; LEN]> {
 #[derive(Default)]
 struct Reader {
     exchanges: Vec<Exchange>,
-    /// The position of each request in `exchanges`, by its connection and MessageId.
+    /// Maps the client's socket address and the MessageId of each request to the request's index in
+    /// `exchanges`.
     requests: HashMap<(SocketAddrV4, [u8; 8]), usize>,
     /// For each FileId, the index of the latest CREATE that returned it.
     opens: HashMap<[u8; 16], usize>,
@@ -205,7 +208,7 @@ fn name_in(message: &[u8]) -> Option<String> {
     Some(String::from_utf16_lossy(&Vec::from_iter(units.iter().copied().map(u16::from_le_bytes))))
 }
 
-/// Whether a CREATE request has the access DELETE, or the disposition FILE_CREATE (MS-SMB2 2.2.13).
+/// Whether a CREATE request asks for DELETE access, or has the disposition FILE_CREATE (MS-SMB2 2.2.13).
 fn changes_name(message: &[u8]) -> Option<bool> {
     let number = |at| field(message, HEADER_LEN + at).map(u32::from_le_bytes);
     Some(number(24)? & 0x1_0000 != 0 || number(36)? == 2)

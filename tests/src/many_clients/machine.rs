@@ -14,7 +14,7 @@ use crate::{
     workload::{GrantedOpen, PlannedOpen},
 };
 
-/// After this time, a client stops trying to reconnect.
+/// A client stops trying to reconnect once this much time has passed since its node was killed.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(120);
 
 /// Pause between two attempts to reconnect. Real clients wait longer.
@@ -43,8 +43,9 @@ impl Machine {
     ) -> Result<Self, SmbError> {
         let session = client.connect(server).await?;
         let tree = session.tree_connect(share).await?;
-        // `PlannedOpen::numbered` derives the kind of handle from the number that it is given. Number the
-        // opens across all clients, so that the kinds vary even if each client has only one file.
+        // `PlannedOpen::numbered` chooses the kind of handle from the number that it is given. Use one
+        // running number for the opens of all clients, so that the kinds vary even if each client has only
+        // one file.
         let mut opens = Vec::new();
         for open in 0..opens_each {
             opens.push(PlannedOpen::numbered("file", number * opens_each + open).open(&tree).await?);

@@ -1,16 +1,17 @@
-//! A load test with many clients, each with its own connection and `smbd` process. Their node is killed, and
-//! all of them reconnect to the next node at the same moment.
+//! A load test with many clients, each with its own connection and `smbd` process. The test kills the node
+//! that serves the clients, and all of them reconnect to the next node at the same moment.
 //!
 //! Before the node dies, each client repeatedly connects to the share and disconnects, as programs that
-//! search for files do. In both phases, the load on one sidecar grows with the number of clients. This load
-//! must not make a node lose its service lease, which would disconnect its clients. To detect such a loss,
-//! each surviving node has two *watchers*: clients with open files in a share that only this node serves.
+//! search for files do. These tree connects and the later reconnects both put load on one sidecar, and the
+//! load grows with the number of clients. This load must not make a node lose its service lease, because that
+//! would disconnect the node's clients. To detect a lost lease, the test connects two extra clients, called
+//! *watchers*, to each surviving node. They keep files open in a share that only their node serves.
 //!
-//! How quickly the clients reconnect depends on this machine and on Samba, because each session setup costs
-//! `smbd` several milliseconds of processor time. The report therefore includes the processor times. The
-//! control ([`ClusterOptions::unprotected`]) is a plain `smbd` with the same listen backlog. The control is
-//! not killed. Instead, its clients drop their connections, and reclaim their opens once their `smbd`
-//! processes have exited.
+//! The speed of the reconnects depends on this machine and on Samba, because each session setup costs `smbd`
+//! several milliseconds of processor time. The report therefore includes the processor times. For comparison,
+//! a control run ([`ClusterOptions::unprotected`]) uses a plain `smbd` with the same listen backlog. That
+//! `smbd` is not killed. Instead, the clients drop their connections, wait until the `smbd` children that
+//! served them have exited, and then reclaim their opens.
 
 mod machine;
 mod report;
@@ -43,16 +44,19 @@ use crate::{
 /// How many clients log in concurrently at the start of a run. A larger number does not save time.
 const LOGINS_AT_A_TIME: usize = 16;
 
-/// The number of clients on each surviving node that check whether the node keeps serving.
+/// The number of extra clients that connect to each surviving node, to check that it keeps serving.
 const WATCHERS: usize = 2;
 
-/// How often the status of the clients is polled while they reconnect.
+/// While the clients reconnect, the test checks at least this often whether an `smbd` has self-fenced and
+/// must be restarted.
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How long to keep watching after the last client has reconnected, so that a lost service lease can show up.
+/// How long the test waits after the last client has reconnected, before it checks the service leases. The
+/// wait gives a lost lease time to become visible.
 const STAY: Duration = Duration::from_secs(3);
 
-/// The source of a library that gives a plain `smbd` the same listen backlog that the shim sets.
+/// The C source of a library that is preloaded into the plain `smbd` of a control run. It sets the same
+/// listen backlog as Holdfast's shim.
 const LONG_BACKLOG: &str = "#include <sys/syscall.h>\n#include <unistd.h>\n\
     int listen(int socket, int backlog) { return syscall(SYS_listen, socket, 1 << 30); }";
 
@@ -70,7 +74,8 @@ pub struct Options {
     pub deaths: usize,
     /// The cluster and its Samba.
     pub cluster: ClusterOptions,
-    /// Directory for the logs of all nodes, created if an open is lost.
+    /// The directory in which the logs of all nodes are saved if the test fails. It fails if an open, a
+    /// connection or a service lease is lost, or if a client gives up.
     pub evidence: PathBuf,
 }
 
@@ -161,7 +166,8 @@ pub async fn run(mut options: Options) -> Result<Report> {
     Ok(report)
 }
 
-/// When the node of the latest failover was declared down, as the time since the Unix epoch.
+/// Returns the time at which the cluster declared the dead node down in the latest failover, counted from the
+/// Unix epoch. The information comes from node `asked`.
 async fn declared_down_at(cluster: &mut Cluster, asked: usize) -> Result<Duration> {
     let steps = cluster.wait_for_failover(asked, |_| true).await?.steps;
     let down = steps.iter().find(|step| step.kind() == FailoverStepKind::DeclaredDown);
@@ -200,8 +206,8 @@ async fn enter_again(machines: &mut Vec<Machine>, entering: Duration) -> usize {
     machines.iter().filter(|machine| machine.is_cut_off()).count()
 }
 
-/// Returns the name of the share reserved for the watchers of `node`, the clients that check whether that
-/// node keeps serving.
+/// Returns the name of the share that is reserved for the watchers of `node`. Watchers are extra clients that
+/// check that their node keeps serving.
 fn share_of_watchers(node: usize) -> String {
     format!("watched-{node}")
 }
@@ -215,7 +221,8 @@ struct WatchedNode {
     node: usize,
     /// The node's incarnation when the watch began.
     incarnation: Option<u64>,
-    /// One open file for each of the clients that check whether this node keeps serving.
+    /// The open files of this node's watchers, one file each. Watchers are extra clients that check that the
+    /// node keeps serving.
     files: Vec<Opened>,
 }
 
@@ -235,8 +242,8 @@ impl Watch {
         Ok(Self { nodes: watched })
     }
 
-    /// Ends the watch. Returns the nodes that have lost their service leases since it began, or on which the
-    /// watching clients can no longer close their files.
+    /// Ends the watch, and returns the nodes that failed it. A node fails if it has lost its service lease
+    /// since `begin` was called, or if the clients that watch it can no longer close their files.
     async fn end(&self, cluster: &Cluster) -> Vec<usize> {
         let mut lost = Vec::new();
         for WatchedNode { node, incarnation: before, files } in &self.nodes {
@@ -252,7 +259,8 @@ impl Watch {
     }
 }
 
-/// The incarnation of a node's SMB service, as that node knows it. `None` without Holdfast.
+/// Asks `node` for the incarnation of its own SMB service. Returns `None` if the cluster runs without
+/// Holdfast.
 async fn incarnation(cluster: &Cluster, node: usize) -> Option<u64> {
     let status = cluster.status(node).await.ok()?;
     status

@@ -10,16 +10,17 @@ use crate::{
     workload::ReclaimError,
 };
 
-/// How one client reconnected. Times are counted from the signal that killed its node.
+/// The result of one client's attempt to reconnect. All times are counted from the moment at which the
+/// client's node was killed.
 #[derive(Clone, Debug, Default)]
 pub struct Reconnect {
     /// Number of the client's files.
     pub opens: usize,
-    /// When the client's session setup on the new node succeeded.
+    /// The time at which the client's session setup on the new node succeeded.
     pub logged_in: Option<Duration>,
-    /// When the client's tree connect succeeded.
+    /// The time at which the client's tree connect succeeded.
     pub connected: Option<Duration>,
-    /// When the client had finished reclaiming its files. `None` if it gave up.
+    /// The time at which the client finished reclaiming its files. `None` if it gave up.
     pub back: Option<Duration>,
     /// An error for each open that the client could not reclaim, or that came back changed.
     pub lost: Vec<ReclaimError>,
@@ -32,7 +33,7 @@ pub struct Reconnect {
 /// The death of one node, and how its clients reconnected.
 #[derive(Clone, Debug)]
 pub struct NodeDeath {
-    /// Whether the node led the cluster. `None` without Holdfast.
+    /// Whether the killed node was the Raft leader. `None` without Holdfast.
     pub leads: Option<bool>,
     /// The time from killing the node until the cluster declared it down. Zero without Holdfast.
     pub down_after: Duration,
@@ -44,8 +45,8 @@ pub struct NodeDeath {
     pub leases_lost: Vec<usize>,
     /// How each client reconnected.
     pub reconnects: Vec<Reconnect>,
-    /// The processor time used during the reconnects by the clients, by the `smbd` to which they reconnected,
-    /// and by the surviving sidecars, in that order.
+    /// The processor time that three groups of processes used during the reconnects. The groups are, in this
+    /// order: the clients, the `smbd` to which they reconnected, and the surviving sidecars.
     pub worked: [Duration; 3],
 }
 
@@ -115,7 +116,8 @@ impl Report {
     }
 
     /// For each killed node, returns how long the median client and the slowest client needed to reclaim all
-    /// their files. The times are in ms since the node was declared down.
+    /// their files. Both times are in milliseconds, counted from the moment at which the node was declared
+    /// down.
     pub fn back_ms(&self) -> impl Iterator<Item = [f64; 2]> {
         self.deaths.iter().filter_map(|death| {
             let [.., (_, back)] = death.times();

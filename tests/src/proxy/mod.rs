@@ -3,13 +3,14 @@
 //! connection.
 //!
 //! What must stay true:
-//! - In the modes that kill, the node is dead *before* it can see that the client closed the connection. A
-//!   server that sees the FIN disconnects its durable opens in the normal way, and the test would prove
-//!   nothing. For the same reason, a node that was cut off never sees a close.
-//! - The proxy handles all pending closes before it routes a connection or forwards a client's data.
-//!   Otherwise the client could return to the old node, where its test would pass for the wrong reason, or
-//!   another client's request could reach a node that should be dead. Even so, each test must check to which
-//!   nodes its connections were routed ([`Proxy::log`]).
+//! - In the modes that kill a node, the node is dead *before* it can see that the client closed the
+//!   connection. If the node saw the FIN, it would disconnect its durable opens in the normal way, and the
+//!   test would prove nothing. For the same reason, the proxy never passes a close on to a node that was cut
+//!   off.
+//! - Before the proxy routes a new connection or forwards a client's data, it handles every connection that a
+//!   client has already closed. Otherwise the client could reconnect to the old node, and its test would pass
+//!   for the wrong reason. Or another client's request could reach a node that should already be dead. Even
+//!   so, each test must check to which nodes its connections were routed ([`Proxy::log`]).
 
 mod responses;
 
@@ -46,16 +47,18 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of bytes forwarded at once.
 const BUFFER_LEN: usize = 64 << 10;
 
-/// Where connections go, and what happens to the nodes.
+/// The mode of the proxy. It determines which node gets each connection, and which fault is injected when the
+/// client closes a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Mode {
-    /// Every connection goes to the first node. This is the control.
+    /// Every connection goes to the first node. This mode causes no failover, and serves as a baseline for
+    /// the others.
     Pin,
     /// Connections go to the nodes in rotation.
     #[value(name = "rr")]
     RoundRobin,
-    /// Connections go to one node until the client closes one of them, and from then on to the next node. The
-    /// old node continues.
+    /// Connections go to one node until the client closes one of them. From then on, new connections go to
+    /// the next node. The old node keeps running.
     Switch,
     /// Like `Switch`, but the old node is killed.
     Kill,
@@ -66,7 +69,7 @@ pub enum Mode {
     /// the client closes the first connection.
     #[value(name = "ksplit")]
     KillSplit,
-    /// Like `Switch`, but the old node is cut off from the other nodes, and continues.
+    /// Like `switch`, but the old node is cut off from the other nodes. It keeps running.
     Partition,
 }
 
@@ -95,8 +98,8 @@ pub enum Fault {
 /// Why a fault could not be injected.
 pub type FaultError = Box<dyn Error + Send + Sync>;
 
-/// Injects a fault into the node with this index. It returns when all processes that had to be killed have
-/// ended.
+/// A callback that injects a fault into the node with the given index. If the fault kills processes, the
+/// callback completes only after all of them have ended.
 pub type InjectFault = Box<dyn Fn(usize, Fault) -> BoxFuture<'static, Result<(), FaultError>> + Send + Sync>;
 
 /// An event at the proxy. Connections are counted from 1, backends from 0.
@@ -182,8 +185,8 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    /// Starts a proxy in front of the given nodes. It calls `inject_fault` to inject a fault, for one node at
-    /// a time. After `faults_max` faults, later closes have no effect.
+    /// Starts a proxy in front of the nodes in `backends`. To inject a fault, the proxy calls `inject_fault`,
+    /// for one node at a time. After `faults_max` faults, closing a connection no longer triggers a fault.
     ///
     /// # Panics
     /// If there are no backends.
@@ -225,12 +228,13 @@ impl Proxy {
     }
 }
 
-/// A connection that was routed and that the client has not closed.
+/// A client connection that the proxy has routed to a node. It counts as open until the client closes it.
 struct OpenConnection {
     backend: usize,
     /// The source address of the proxy's connection to the node.
     peer: SocketAddr,
-    /// A copy of the client's socket, used to detect a FIN that the connection's `Pump` has not read yet.
+    /// A duplicate of the socket to the client. The router uses it to detect the client's FIN before the
+    /// connection's forwarding task (`Pump`) has read that far.
     client: OwnedFd,
     /// A copy of the socket to the node, used to detect that the serving process has exited.
     server: OwnedFd,
@@ -248,7 +252,8 @@ struct Router {
     /// Whether injecting a fault has failed. The test could then prove nothing, so all new connections are
     /// refused.
     broken: bool,
-    /// The nodes that have been cut off. The proxy hides from them that a client has closed its connection.
+    /// The nodes that have been cut off. When a client closes its connection to one of these nodes, the proxy
+    /// does not pass the close on.
     cut_off: BTreeSet<usize>,
     /// The node to try first for the next connection.
     current: usize,
@@ -274,8 +279,8 @@ impl Router {
         }
     }
 
-    /// Handles each connection that the client has already closed, but whose forwarding task (`Pump`) has not
-    /// noticed the close yet.
+    /// Handles every connection that the client has already closed, without waiting for the connection's
+    /// forwarding task (`Pump`) to notice the close.
     async fn act_on_unread_closes(&mut self) {
         let closed: Vec<usize> = self
             .open
@@ -451,8 +456,8 @@ impl Pump {
 
 /// Whether the peer of a socket has closed it, even if there is unread data before the close.
 fn has_hung_up(socket: &OwnedFd) -> bool {
-    // Linux reports a half-closed connection with POLLRDHUP, which `nix` does not define. Errors and full
-    // hang-ups are always reported.
+    // Ask for POLLRDHUP, with which Linux reports a half-closed connection. `nix` has no constant for this
+    // flag. `poll` reports errors and full hang-ups without being asked.
     let hung_up = PollFlags::from_bits_retain(libc::POLLRDHUP);
     let mut fds = [PollFd::new(socket.as_fd(), hung_up)];
     poll(&mut fds, PollTimeout::ZERO) == Ok(1)
@@ -517,11 +522,12 @@ mod tests {
         (stream, number)
     }
 
-    // Close the connection with a shutdown. Dropping the socket is not enough, because a process that another
-    // test has just forked briefly holds a copy of every socket.
+    // Close the connection with `shutdown`. Dropping the socket might not close it: if another test has just
+    // forked a process, that process holds a copy of every socket for a moment.
 
-    /// Sends some data and then closes the connection. A proxy that noticed the close only after reading the
-    /// data could route the next connection too early.
+    /// Sends some data and then closes the connection. This checks that the proxy notices a close even behind
+    /// unread data. If the proxy had to read the data first, it could route the next connection before
+    /// handling the close.
     async fn close_with_data(stream: &mut TcpStream) {
         stream.write_all(b"last words").await.unwrap();
         stream.shutdown().await.unwrap();
@@ -596,8 +602,8 @@ mod tests {
         assert_eq!(said(&proxy).iter().filter(|event| event.ends_with("cut off")).count(), 1);
     }
 
-    /// A client closes its connection to one node, which makes the proxy kill that node, and then sends data
-    /// to a second node. The first node must be dead before the data arrives.
+    /// A client closes its connection to the first node, which makes the proxy kill that node. The client
+    /// then sends data to a second node. The first node must be dead before the data arrives at the second.
     #[tokio::test]
     async fn no_data_is_forwarded_until_an_earlier_close_has_been_handled() {
         let first_node = node(0).await;

@@ -1,5 +1,5 @@
-//! Extracts the answers to tree connects from the data that a server sends. It does not delay or change the
-//! data, and ignores encrypted messages.
+//! Extracts the responses to tree connects from the data that a server sends. The parser only observes the
+//! data, without delaying or changing it. It ignores encrypted messages.
 
 use tokio_util::{
     bytes::BytesMut,

@@ -1,5 +1,5 @@
-//! Reads the databases of a running `smbd`, and captures the image of each durable open: a copy of the open's
-//! records.
+//! Reads the databases of a running `smbd`, and captures an image of each durable open. An image is a copy of
+//! the database records that belong to the open.
 
 use std::collections::BTreeMap;
 
@@ -37,7 +37,7 @@ impl Smbd {
     /// Captures images of all durable opens of this `smbd`.
     ///
     /// # Panics
-    /// If it is not running, or if the records have another layout.
+    /// If `smbd` is not running, or if its records do not match `layout`.
     pub fn images(&self, layout: Layout) -> Vec<OpenImage> {
         let mut records = BTreeMap::new();
         for database in [Database::OpenGlobal, Database::Locking, Database::Leases, Database::Brlock] {
@@ -46,8 +46,8 @@ impl Smbd {
                 stored.into_iter().map(|RawRecord { key, value }| (RecordKey { database, key }, value)),
             );
         }
-        // The record of an open has a 4-byte key. Skip longer keys, under which Samba 4.23 and later keep
-        // their replay cache in the same database.
+        // Each open is stored under a 4-byte key. Skip the longer keys: Samba 4.23 and later use them for the
+        // replay cache, which is kept in the same database.
         let is_open =
             |key: &RecordKey| key.database == Database::OpenGlobal && key.key.len() == size_of::<u32>();
         let opens = records.iter().filter(|(key, _)| is_open(key)).map(|(_, value)| value);

@@ -1,9 +1,10 @@
-//! Changed copies of Samba's libraries, which imitate other builds of Samba.
+//! Makes patched copies of Samba's libraries, so that tests can imitate other builds of Samba.
 //!
-//! [`bind`] imitates the linker option `-Bsymbolic-functions`, which Ubuntu uses for Samba. A library linked
-//! in this way calls its own functions, even if a preloaded library defines the same names. The real linker
-//! makes these calls direct. In the copies, the calls still pass through the global offset table, but the
-//! loader no longer looks up their names. Inlining by link-time optimization is not imitated.
+//! [`bind`] imitates the linker option `-Bsymbolic-functions`, which Ubuntu uses for Samba. A library that is
+//! linked with this option calls its own functions, even if a preloaded library defines functions with the
+//! same names. The real linker achieves this by emitting direct calls. In the patched copies, the calls still
+//! pass through the global offset table, but the loader no longer looks up the functions by name. `bind` does
+//! not imitate the inlining that link-time optimisation performs.
 
 use std::{fs, io, path::Path, process::Command};
 
@@ -35,8 +36,9 @@ const PUBLIC_LIBRARIES: [&str; 10] = [
 /// The contents of a library after it has been patched, or the reason why patching failed.
 pub(super) type Changed = Result<Vec<u8>, Box<dyn std::error::Error + Send + Sync>>;
 
-/// Applies `change` to each of Samba's libraries, and writes the results into `to`. The command `ldd` must
-/// list the libraries of `smbd`, with paths relative to `root`.
+/// Applies `change` to each of Samba's libraries, and writes the results into the directory `to`. `ldd` must
+/// be a command that lists the libraries of `smbd`. The paths that it prints are taken to be relative to
+/// `root`.
 pub(super) fn copy(
     ldd: &mut Command,
     root: &Path,
@@ -70,10 +72,10 @@ pub(super) fn replace(library: &[u8], section: &str, from: &str, to: &str) -> Ch
     Ok(changed)
 }
 
-/// Patches a library so that calls to its own functions cannot be intercepted by a preloaded library. It does
-/// so by turning the relocations of these functions into relative relocations. The result must be loaded with
-/// `LD_BIND_NOW`, because with lazy binding the loader rejects relative relocations in the procedure linkage
-/// table.
+/// Patches a library so that its calls to its own functions cannot be intercepted by a preloaded library. The
+/// patch turns the relocations of these functions into relative relocations. The patched library must be
+/// loaded with `LD_BIND_NOW`. With lazy binding, the loader would reject relative relocations in the
+/// procedure linkage table.
 pub(super) fn bind(library: &[u8]) -> Changed {
     let file = ElfFile64::<Endianness>::parse(library)?;
     let endian = file.endian();

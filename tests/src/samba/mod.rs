@@ -1,10 +1,12 @@
-//! Real Samba servers: unmodified `smbd`s, each with its own directories, that all serve the same directory.
+//! Runs real, unmodified `smbd`s. They all serve the same directory, but each has its own directories for its
+//! state.
 //!
-//! [`SambaTools`] are the programs of one version: installed on this machine, or in a root directory made by
-//! `tests/roots/make`. A [`SambaSite`] is what the nodes of one cluster share: the served directory, the
-//! users, the machine's SID and the name. An [`Smbd`] is one node. All this works as root and as an ordinary
-//! user. As root, the SMB user is an ordinary account, so that `smbd` switches its effective user as in
-//! production. As an ordinary user, `smbd` serves only that user.
+//! [`SambaTools`] locates the programs of one Samba version. They are installed either on this machine or in
+//! a chroot made by `tests/roots/make`. A [`SambaSite`] holds everything that the nodes of one cluster have
+//! in common: the served directory, the users, the machine's SID and the NetBIOS name. An [`Smbd`] is one
+//! node. The harness can run them as root or as an ordinary user. If it runs as root, the SMB user is an
+//! unprivileged account, so that `smbd` switches its effective user as in production. If it runs as an
+//! ordinary user, `smbd` serves only that user.
 
 mod databases;
 mod libraries;
@@ -41,7 +43,7 @@ use crate::{
 /// The share that every node serves.
 pub const SHARE: &str = "share";
 
-/// The standard SMB port. An `smbd` listens on it if it has a machine of its own.
+/// The standard SMB port. An `smbd` uses this port if it runs on its own simulated `Machine`.
 pub const SMB_PORT: u16 = 445;
 
 /// The NetBIOS name. All nodes must use the same name, because Samba stores the machine's SID under it.
@@ -78,8 +80,8 @@ impl SambaSite {
         let dir =
             tempfile::Builder::new().prefix("holdfast-").tempdir().map_err(prepare(&env::temp_dir()))?;
         let site = Self { tools, dir, accounts };
-        // Open up the site's directory, so that the SMB user can reach the share. Private files are kept in
-        // restricted subdirectories.
+        // Let all users enter the site's directory, so that the SMB user can reach the share. Private files
+        // are kept in subdirectories with stricter permissions.
         set_mode(site.dir.path(), 0o755)?;
         make_share_dir(&site.share_dir())?;
         site.make_user_database()?;
@@ -96,7 +98,8 @@ impl SambaSite {
         self.dir.path().join(SHARE)
     }
 
-    /// The directory of one of the [shares with their own directories](SmbdOptions::shares_apart).
+    /// Returns the directory of the share `name`. The share must be listed in `shares_apart`, which gives it
+    /// a directory of its own.
     pub fn dir_of_share_apart(&self, name: &str) -> PathBuf {
         self.dir.path().join("apart").join(name)
     }
@@ -146,8 +149,9 @@ impl SambaSite {
         self.dir.path().join("users").join("private")
     }
 
-    /// Creates the machine's SID and the users. Every node gets a copy, so that a user has the same SID
-    /// everywhere: Samba returns an open only to the SID that opened it.
+    /// Creates the user database, which holds the machine's SID and the users. Every node gets a copy of it,
+    /// so that a user has the same SID on all nodes. This is needed because Samba lets a client reclaim an
+    /// open only if its user has the same SID as the user who opened the file.
     fn make_user_database(&self) -> Result<()> {
         let dir = self.dir.path().join("users");
         let nowhere = SocketAddr::from(([127, 0, 0, 1], 445));
@@ -165,11 +169,11 @@ impl SambaSite {
         self.accounts.iter().try_for_each(|account| self.create_user(config, account))
     }
 
-    /// Creates a user with `pdbedit`, in the user database of this configuration.
+    /// Creates a user with `pdbedit`. `config` is the `smb.conf` that determines which user database is used.
     fn create_user(&self, config: &Path, account: &User) -> Result<()> {
         let program = self.tools.pdbedit();
         let mut child = Command::new(program)
-            // Unlike `smbpasswd`, `pdbedit` works for an ordinary user too.
+            // Use `pdbedit` because it also works without root privileges, unlike `smbpasswd`.
             .args(["--create", "--password-from-stdin", "--configfile"])
             .arg(config)
             .arg("--user")
@@ -260,9 +264,10 @@ pub struct SmbdOptions {
     pub port: Option<u16>,
     /// The socket of the `ctdbd` to use. Setting it turns on `clustering = yes`.
     pub ctdbd_socket: Option<PathBuf>,
-    /// Further global options, after the default ones.
+    /// Additional options for the `[global]` section of `smb.conf`. They are written after the default
+    /// options.
     pub global_options: Vec<(String, String)>,
-    /// Further options of all shares, after the default ones.
+    /// Additional options for every share in `smb.conf`. They are written after the default options.
     pub share_options: Vec<(String, String)>,
     /// The names of additional shares that serve the same directory as the default share.
     pub more_shares: Vec<String>,
@@ -270,12 +275,13 @@ pub struct SmbdOptions {
     pub shares_apart: Vec<String>,
     /// Lines at the start of the configuration.
     pub first_lines: String,
-    /// Further lines at the end of the configuration. They may add options to a section that exists.
+    /// Additional lines for the end of `smb.conf`. They may repeat the name of an earlier section, to add
+    /// options to it.
     pub more_lines: String,
     /// Samba's log level.
     pub log_level: u8,
-    /// The machine on which `smbd` listens at port 445. With `None`, it uses a free address of the local
-    /// machine.
+    /// The simulated machine on which `smbd` runs. There it listens on port 445. If this is `None`, `smbd`
+    /// uses a free address of the local machine.
     pub machine: Option<Arc<Machine>>,
 }
 
@@ -294,9 +300,11 @@ impl SmbdOptions {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, derive_more::Display)]
 #[display(rename_all = "lowercase")]
 pub enum DurabilityMode {
-    /// A change through a durable open is on stable storage before it is acknowledged.
+    /// When a client changes a file through a durable open, the server puts the change on stable storage
+    /// before acknowledging it.
     Strict,
-    /// A change is acknowledged at once. An open with unsynced changes is not given back after a death.
+    /// The server acknowledges a change at once. If the node dies while an open has unsynced changes, the
+    /// client cannot reclaim that open.
     Relaxed,
 }
 
@@ -357,7 +365,8 @@ impl Smbd {
         Ok(())
     }
 
-    /// The process id of the parent `smbd`, unless it was killed or stopped.
+    /// Returns the process id of the parent `smbd`. Returns `None` before the first start, and after `kill`
+    /// or `stop` has been called.
     pub fn pid(&self) -> Option<i32> {
         self.process.as_ref().map(ProcessGroup::pid)
     }
@@ -444,8 +453,8 @@ impl Smbd {
         self.process.as_mut().is_none_or(ProcessGroup::try_kill)
     }
 
-    /// Ends `smbd` as an administrator does, with SIGTERM to the parent, and returns when all its processes
-    /// have ended. If they do not end in time, they are killed, and the result is an error.
+    /// Stops `smbd` as an administrator would, by sending SIGTERM to the parent process. Returns when all
+    /// processes of this `smbd` have ended. If they do not end in time, kills them and returns an error.
     pub async fn stop(&mut self) -> Result<()> {
         match self.process.take() {
             Some(mut process) => process.terminate(wait::LIMIT).await,
@@ -453,7 +462,8 @@ impl Smbd {
         }
     }
 
-    /// The process id of the `smbd` child that serves the client at this address.
+    /// Returns the process id of the `smbd` child that serves a client. `client` is the source address of
+    /// that client's connection.
     pub fn child_of(&self, client: SocketAddr) -> Result<i32> {
         let socket = self
             .pid()
@@ -538,7 +548,7 @@ fn smb_accounts(count: usize) -> Result<Vec<User>> {
     ACCOUNTS_FOR_ROOT[..count].iter().map(|name| found((*name).to_owned(), User::from_name(name))).collect()
 }
 
-/// Creates a directory in which every user may write, unless it exists.
+/// Creates the directory `dir` if it does not exist, and makes it writable for every user.
 fn make_share_dir(dir: &Path) -> Result<()> {
     fs::create_dir_all(dir).map_err(prepare(dir))?;
     set_mode(dir, 0o777)

@@ -19,7 +19,8 @@ use tempfile::TempDir;
 use super::libraries;
 use crate::files::prepare;
 
-/// Where distributions install servers. An ordinary user's PATH does not contain these directories.
+/// The directories in which distributions install server programs. An ordinary user's PATH does not contain
+/// them.
 const SERVER_DIRS: [&str; 3] = ["/usr/sbin", "/usr/local/sbin", "/usr/local/samba/sbin"];
 
 /// The Debian packages that provide all the programs that the tests use.
@@ -58,13 +59,14 @@ pub struct SambaTools {
     libraries: Option<Arc<TempDir>>,
 }
 
-/// Where the programs of a Samba are.
+/// The place where a version of Samba is installed.
 #[derive(Clone, Debug)]
 enum Home {
     /// Installed on this machine.
     Machine,
-    /// Installed in a root directory. For each program, `commands` contains a wrapper that runs it inside
-    /// that root. The wrappers are removed when the last clone is dropped.
+    /// Installed in the chroot `root`. The directory `commands` contains one wrapper for each program, which
+    /// runs that program inside the chroot. The wrappers are removed when the last clone of this value is
+    /// dropped.
     Root { root: PathBuf, commands: Arc<TempDir> },
 }
 
@@ -74,9 +76,9 @@ impl SambaTools {
         Self::at(Home::Machine)
     }
 
-    /// Uses the Samba that is installed in a chroot, which requires root privileges. `version` is the
-    /// absolute path of the chroot, or its name below [`SAMBA_ROOTS`], such as `4.22`. The system's temporary
-    /// directory and the built shim are visible inside the chroot at their usual paths.
+    /// Uses a Samba that is installed in a chroot. This requires root privileges. `version` is either the
+    /// absolute path of the chroot, or the name of a subdirectory of [`SAMBA_ROOTS`], such as `4.22`. The
+    /// system's temporary directory and the built shim are visible inside the chroot at their usual paths.
     pub fn in_root(version: &str) -> Result<Self> {
         let root = roots().join(version);
         ensure!(
@@ -104,8 +106,8 @@ impl SambaTools {
         self.with_libraries(libraries::bind)
     }
 
-    /// Returns this Samba with a string replaced in its libraries, such as the version or the name of a
-    /// field.
+    /// Returns a variant of this Samba whose libraries contain the string `to` in place of `from`. The string
+    /// can be, for example, the version or the name of a field.
     ///
     /// # Panics
     /// If the two texts differ in length.
@@ -113,7 +115,8 @@ impl SambaTools {
         self.with_libraries(|library| libraries::replace(library, ".rodata", from, to))
     }
 
-    /// Returns this Samba with a symbol renamed. Both names must have the same length and GNU hash.
+    /// Returns a variant of this Samba in whose libraries the symbol `from` is renamed to `to`. Both names
+    /// must have the same length and the same GNU hash.
     pub fn with_symbol(self, from: &str, to: &str) -> Result<Self> {
         self.with_libraries(|library| libraries::replace(library, ".dynstr", from, to))
     }
@@ -134,7 +137,8 @@ impl SambaTools {
         Ok(Self { libraries: Some(Arc::new(copies)), ..self })
     }
 
-    /// The environment with which `smbd` loads the [copies](Self::symbolic) of its libraries, if it has any.
+    /// Returns the environment variables that make `smbd` load the [patched copies](Self::symbolic) of its
+    /// libraries. Returns no variables if the libraries have not been patched.
     pub fn smbd_environment(&self) -> impl Iterator<Item = (&str, &OsStr)> {
         self.libraries.iter().flat_map(|copies| {
             [("LD_LIBRARY_PATH", copies.path().as_os_str()), ("LD_BIND_NOW", OsStr::new("1"))]
@@ -168,7 +172,7 @@ impl SambaTools {
         text.trim().strip_prefix("Version ").map(str::to_owned)
     }
 
-    /// The minor version and the patch release: `(17, 12)` of Samba 4.17.12.
+    /// Returns the minor and patch numbers of the Samba version, such as `(17, 12)` for Samba 4.17.12.
     ///
     /// # Panics
     /// If `smbd` does not say its version.
@@ -211,9 +215,9 @@ fn commands_of(root: &Path) -> Result<TempDir> {
     let file = commands.path().join("root");
     fs::write(&file, list).map_err(prepare(&file))?;
 
-    // Each wrapper is a symbolic link to the existing script `roots/enter`. A newly written script could fail
-    // with `ETXTBSY`, because a process that another thread has just forked might still have it open for
-    // writing.
+    // Make each wrapper a symbolic link to the existing script `roots/enter`, instead of writing a new
+    // script. If another thread forked while we were writing a script, the forked process would inherit the
+    // file, still open for writing. Running the script could then fail with `ETXTBSY`.
     let enter = Path::new(env!("CARGO_MANIFEST_DIR")).join("roots/enter");
     for program in ROOT_PROGRAMS {
         if ["usr/sbin", "usr/bin", "usr/libexec/samba"]

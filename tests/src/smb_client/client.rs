@@ -1,4 +1,5 @@
-//! The client's handles: a client machine, its sessions, tree connects and opens.
+//! The types through which tests use the SMB client: `Client`, `Session`, `Tree` and `Opened`. They are
+//! handles to a client machine, a session, a tree connect and an open file.
 //!
 //! Dropping a handle sends nothing to the server. As on a real client, an open, a tree connect or a session
 //! lasts until it is closed explicitly or the TCP connection ends.
@@ -16,8 +17,8 @@ use super::{
     wire::{self, Body, Request, Response},
 };
 
-/// The default request timeout. It is longer than the 35 s for which the server delays a CREATE if another
-/// client fails to acknowledge an oplock or lease break.
+/// The default request timeout. If another client fails to acknowledge an oplock or lease break, the server
+/// delays a CREATE for 35 s. This timeout is longer than that delay.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// An SMB client machine. It keeps the same identity across all its connections.
@@ -42,8 +43,8 @@ impl Client {
         self.reconnect(server, 0).await
     }
 
-    /// Connects and sets up a session that replaces an earlier one. The server ends the earlier one if it
-    /// still exists (MS-SMB2 3.3.5.5.3). A `previous_session_id` of 0 replaces no session.
+    /// Connects and sets up a session that replaces the session `previous_session_id`. The server ends the
+    /// previous session if it still exists (MS-SMB2 3.3.5.5.3). Pass 0 if there is no session to replace.
     pub async fn reconnect(&self, server: SocketAddr, previous_session_id: u64) -> Result<Session, SmbError> {
         let connection = Connection::open(server, self.request_timeout).await?;
         wire::check_negotiated(&connection.call_ok(wire::negotiate(self.client_guid)).await?)?;
@@ -163,7 +164,8 @@ impl Tree {
         self.transfer(command, body, 0).await
     }
 
-    /// Sends a request, charging enough credits for `len` bytes of payload in either direction.
+    /// Sends a request that transfers `len` bytes of payload, either in the request or in its response. The
+    /// request's `CreditCharge` is set to cover that many bytes.
     pub(super) async fn transfer(
         &self,
         command: Command,
@@ -213,9 +215,10 @@ impl Opened {
         }
     }
 
-    /// Builds the CREATE that reclaims this open on a later connection. Its reconnect context has the same
-    /// version as the original durable request. Fields that the server ignores (MS-SMB2 3.3.5.9.7,
-    /// 3.3.5.9.12) keep their original values.
+    /// Builds the CREATE request that reclaims this open on a later connection. The request uses a v1 or v2
+    /// reconnect context, matching the version of the original durable request. The server ignores some
+    /// fields in a reconnect (MS-SMB2 3.3.5.9.7, 3.3.5.9.12), and these keep their values from the original
+    /// request.
     pub fn reconnect_request(&self) -> CreateRequest {
         let file_id = self.file_id();
         let durability = match self.request.durability {

@@ -41,7 +41,8 @@ const QUEUED_REQUESTS_MAX: usize = 1024;
 /// The connection stops encoding requests while this many bytes are waiting to be written to the socket.
 const UNWRITTEN_BYTES_MAX: usize = 1 << 20;
 
-/// The largest message accepted: the largest read that Samba offers, 8 MiB, and room for the headers.
+/// The size of the largest message that the client accepts. It allows for 8 MiB of data, which is the largest
+/// read that Samba offers, plus the headers.
 const MESSAGE_LEN_MAX: usize = (8 << 20) + 1024;
 
 /// How many unread break notifications are kept for a subscriber. Beyond this number, the oldest are dropped.
@@ -58,7 +59,7 @@ pub(super) struct Connection {
     breaks: broadcast::Sender<Break>,
     /// Cancelling this token stops the connection's background task, which closes the socket.
     dropped: CancellationToken,
-    /// Why the connection ended. The task sets it before it ends.
+    /// The reason why the connection ended. The connection's background task sets it before exiting.
     end_reason: Arc<OnceLock<String>>,
 }
 
@@ -70,7 +71,8 @@ struct Submitted {
 }
 
 impl Connection {
-    /// Connects within `request_timeout`, which is also the limit for every request.
+    /// Connects to `server`. `request_timeout` is the time limit for connecting, and also for every later
+    /// request.
     pub(super) async fn open(server: SocketAddr, request_timeout: Duration) -> Result<Self, SmbError> {
         let connect = async {
             let stream = TcpStream::connect(server).await?;
@@ -178,8 +180,9 @@ impl Breaks {
     }
 }
 
-/// The state of one connection. `submitted` must be the last field, so that it is dropped after the socket:
-/// [`Connection::drop_now`] takes the closing of this channel to mean that the socket is closed.
+/// The state of one connection's background task. `submitted` must be the last field, so that it is dropped
+/// after the socket. [`Connection::drop_now`] relies on this order: it waits for the `submitted` channel to
+/// close, and then assumes that the socket is closed too.
 struct ConnectionTask {
     messages: FramedRead<OwnedReadHalf, LengthDelimitedCodec>,
     write_half: OwnedWriteHalf,
@@ -222,8 +225,8 @@ impl ConnectionTask {
                 },
             }
         };
-        // Record why the connection ended before `self` is dropped. Dropping it wakes the callers of all
-        // pending requests, which then read the reason.
+        // Record why the connection ended. This must happen before `self` is dropped, because dropping `self`
+        // wakes the callers of all pending requests, and they then read the reason.
         end_reason.set(reason).expect("a connection ends once");
     }
 

@@ -51,7 +51,7 @@ pub enum SmbError {
 }
 
 impl SmbError {
-    /// The status of a refusal; `None` for other errors.
+    /// Returns the NT status if the server refused the request, and `None` for all other errors.
     pub fn status(&self) -> Option<NtStatus> {
         match self {
             Self::Refused { status, .. } => Some(*status),
@@ -64,7 +64,8 @@ impl SmbError {
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct NtStatus(pub u32);
 
-/// Named constants for the statuses that tests use. Others are printed as numbers.
+/// Defines named constants for the NT statuses that tests use. A status without a constant is printed as a
+/// number.
 macro_rules! statuses {
     ($($(#[$doc:meta])* $name:ident = $value:literal;)*) => {
         impl NtStatus {
@@ -95,7 +96,7 @@ statuses! {
     INVALID_PARAMETER = 0xC000_000D;
     /// The read starts at or after the end of the file.
     END_OF_FILE = 0xC000_0011;
-    /// The server expects the next token (SESSION_SETUP).
+    /// The server expects another SESSION_SETUP request with the next authentication token.
     MORE_PROCESSING_REQUIRED = 0xC000_0016;
     /// Access is denied.
     ACCESS_DENIED = 0xC000_0022;
@@ -113,7 +114,7 @@ statuses! {
     DELETE_PENDING = 0xC000_0056;
     /// Wrong user or password.
     LOGON_FAILURE = 0xC000_006D;
-    /// This open has not locked the range.
+    /// The client tried to unlock a range that it has not locked through this open.
     RANGE_NOT_LOCKED = 0xC000_007E;
     /// The server has too few resources.
     INSUFFICIENT_RESOURCES = 0xC000_009A;

@@ -1,5 +1,5 @@
-//! A small SMB2 client. It supports what a test or a load generator needs to behave like a Windows machine
-//! with durable handles, and nothing else.
+//! A small SMB2 client for tests and load generators. It supports only the features that they need in order
+//! to behave like a Windows machine with durable handles.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), harness::smb_client::SmbError> {
@@ -30,8 +30,8 @@
 //!   of tasks may use them at the same time, limited by the credits that the server grants.
 //! - Malformed data results in an error that names the structure and the problem, never in a panic.
 //!
-//! The client shares no code with the SMB server or with Holdfast, so an encoding bug cannot hide by being
-//! the same on both sides.
+//! This client shares no code with the SMB server or with Holdfast. With shared code, both sides could have
+//! the same encoding bug, and the tests would not notice it.
 
 mod client;
 mod connection;

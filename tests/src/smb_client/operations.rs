@@ -66,8 +66,8 @@ impl Opened {
         self.tree.call(Command::Flush, body).await.map(drop)
     }
 
-    /// Lets the server copy up to 1 MiB from another open of the same session into this file (MS-SMB2
-    /// 2.2.31.1).
+    /// Asks the server to copy up to 1 MiB from `source` into this file (MS-SMB2 2.2.31.1). `source` must
+    /// have been opened in the same session.
     pub async fn copy_chunk(
         &self,
         source: &Self,
@@ -143,7 +143,8 @@ impl Opened {
         self.set_info(FILE_END_OF_FILE_INFORMATION, &len.to_le_bytes()).await
     }
 
-    /// Reserves space for the file, or truncates it if it is longer (MS-FSCC 2.4.4).
+    /// Reserves `len` bytes of space for the file. If the file is longer than `len`, it is truncated (MS-FSCC
+    /// 2.4.4).
     pub async fn set_allocation_size(&self, len: u64) -> Result<(), SmbError> {
         const FILE_ALLOCATION_INFORMATION: u8 = 19;
         self.set_info(FILE_ALLOCATION_INFORMATION, &len.to_le_bytes()).await
@@ -171,7 +172,8 @@ impl Opened {
         self.set_basic_info(time, FileAttributes(0)).await
     }
 
-    /// Acknowledges an oplock break. The open then has at most `level` (MS-SMB2 2.2.24.1).
+    /// Acknowledges an oplock break. Afterwards, the oplock level of this open is at most `level` (MS-SMB2
+    /// 2.2.24.1).
     pub async fn acknowledge_oplock_break(&self, level: OplockLevel) -> Result<(), SmbError> {
         let body = Body::default().u16(24).u8(level as u8).u8(0).u32(0).file_id(self.file_id());
         self.tree.call(Command::OplockBreak, body).await.map(drop)

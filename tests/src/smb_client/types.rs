@@ -91,8 +91,8 @@ macro_rules! identity {
 }
 
 identity! {
-    /// Identifies the client machine (MS-SMB2 2.2.3). A lease can only be reclaimed with the ClientGuid to
-    /// which it was granted.
+    /// Identifies the client machine (MS-SMB2 2.2.3). To reclaim an open with a lease, the client must use
+    /// the same ClientGuid as when the lease was granted.
     ClientGuid;
     /// Identifies the CREATE of a durable v2 open (MS-SMB2 2.2.13.2.11). The client needs it to reclaim the
     /// open.
@@ -141,7 +141,8 @@ flags! {
     AccessMask {
         /// FILE_READ_DATA.
         READ_DATA = 0x0000_0001;
-        /// FILE_READ_ATTRIBUTES. An open with only this access is a stat open, which breaks no lease.
+        /// FILE_READ_ATTRIBUTES. If an open asks for only this access, it is called a "stat open", and does
+        /// not cause a lease break.
         READ_ATTRIBUTES = 0x0000_0080;
         /// FILE_WRITE_ATTRIBUTES.
         WRITE_ATTRIBUTES = 0x0000_0100;
@@ -151,7 +152,7 @@ flags! {
         READ_WRITE_DELETE = 0xC001_0000;
     }
 
-    /// The access that other opens may have (MS-SMB2 2.2.13).
+    /// The access that this open allows other opens of the same file to have (MS-SMB2 2.2.13).
     ShareAccess {
         /// Nothing.
         NONE = 0x0;
@@ -244,11 +245,11 @@ pub enum CreateDisposition {
     Supersede = 0x0,
     /// FILE_OPEN: only if it exists.
     Open = 0x1,
-    /// FILE_CREATE: only if it does not exist.
+    /// FILE_CREATE: create the file, and fail if it already exists.
     Create = 0x2,
     /// FILE_OPEN_IF: open or create.
     OpenIf = 0x3,
-    /// FILE_OVERWRITE: truncate, only if it exists.
+    /// FILE_OVERWRITE: truncate the file, and fail if it does not exist.
     Overwrite = 0x4,
     /// FILE_OVERWRITE_IF: truncate or create.
     OverwriteIf = 0x5,
@@ -269,7 +270,8 @@ pub enum CreateAction {
 }
 
 /// The create context with which a CREATE requests or reclaims a durable handle. This client sends at most
-/// one per request. The only combination that the protocol would allow is `DHnQ` with `DHnC`.
+/// one of these contexts per request. The protocol allows only one combination of them anyway, which is
+/// `DHnQ` with `DHnC`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Durability {
     /// No context.
@@ -340,7 +342,7 @@ pub enum ClientSystem {
     Unknown,
     /// Asks for the file's on-disk id (`QFid`) in every CREATE, including reclaims.
     Linux,
-    /// Asks for Apple's extensions and for the maximal access.
+    /// Asks for Apple's extensions (`AAPL`) and the user's maximal access (`MxAc`), except in reclaims.
     MacOs,
     /// Asks for the user's maximal access (`MxAc`) and the file's on-disk id (`QFid`), except in reclaims.
     Windows,
@@ -349,8 +351,9 @@ pub enum ClientSystem {
 /// A CREATE request (MS-SMB2 2.2.13).
 #[derive(Clone, Debug)]
 pub struct CreateRequest {
-    /// The path of the file relative to the share, separated by backslashes, and without a leading backslash.
-    /// `file:name` is a named stream, if the share has a module for streams.
+    /// The path of the file, relative to the share. Its components are separated by backslashes, and it has
+    /// no leading backslash. A path of the form `file:name` refers to a named stream, if the share uses a VFS
+    /// module that supports streams.
     pub path: String,
     /// DesiredAccess.
     pub desired_access: AccessMask,
@@ -370,7 +373,8 @@ pub struct CreateRequest {
     pub system: ClientSystem,
 }
 
-/// The durable timeout that requests ask for by default. It is the longest that Samba and Windows grant.
+/// The timeout that a `CreateRequest` asks for by default for its durable handle. It is the longest timeout
+/// that Samba and Windows grant.
 const DURABLE_TIMEOUT: Duration = Duration::from_secs(300);
 
 impl CreateRequest {

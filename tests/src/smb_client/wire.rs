@@ -1,9 +1,10 @@
 //! Encodes and decodes the structures of MS-SMB2 that this client uses. It does not decide when to send them.
 //! The requests on an open are in `operations.rs`.
 //!
-//! A request consists of a body, which follows the 64-byte header. As in the protocol, offsets in the body
-//! are counted from the start of the header. Responses are read at the offsets in the specification. Every
-//! read is checked, because a response may be too short or malformed.
+//! Each request has a 64-byte header, followed by a body. As in the protocol, the offset fields in a body are
+//! counted from the start of the header. To decode a response, this module reads each field at the offset
+//! that the specification gives. Every such access is checked, because a response may be too short or
+//! malformed.
 
 use std::time::Duration;
 
@@ -49,7 +50,8 @@ impl Request {
         Self { command, session_id, tree_id, credit_charge: 1, body: body.0 }
     }
 
-    /// Sets the charge for `len` bytes of payload in the request or its response (MS-SMB2 3.1.5.2).
+    /// Sets `credit_charge` high enough to cover `len` bytes of payload, either in the request or in its
+    /// response (MS-SMB2 3.1.5.2).
     pub(super) fn charged_for(self, len: usize) -> Self {
         let credit_charge = u16::try_from(len.max(1).div_ceil(BYTES_PER_CREDIT)).unwrap_or(u16::MAX);
         Self { credit_charge, ..self }
@@ -163,7 +165,8 @@ pub(super) fn create(request: &CreateRequest) -> Body {
 
     let name = utf16(&request.path);
     let contexts = create_contexts(request);
-    // An empty name also takes up one byte, because StructureSize includes one byte of the buffer.
+    // Reserve at least one byte for the name, even if it is empty. This is needed because StructureSize
+    // includes one byte of the buffer.
     let contexts_offset = (NAME_OFFSET + name.len().max(1)).next_multiple_of(CONTEXT_ALIGNMENT);
     let padding = vec![0; contexts_offset - NAME_OFFSET - name.len()];
     Body::default()

@@ -1,5 +1,5 @@
-//! Checks that no client or process relies on a cache that another node has made stale. With ctdbd, that can
-//! happen.
+//! Checks that no client or process relies on a cache that another node has made stale. With ctdbd in place
+//! of `clusterd`, a stale cache can remain in use.
 
 use super::two_clients;
 use crate::prelude::*;
@@ -25,8 +25,8 @@ async fn keeps_its_lease(options: ClusterOptions, dies: bool) -> bool {
         false => cluster.drop_packets(0, 1, false),
     }
     let has_changed = || fs::read(cluster.site().share_dir().join("file")).unwrap() == b"new";
-    // If the writer's node is alive, the write may still complete, so we check the file again after waiting
-    // for the lease break.
+    // If the writer's node is alive, the write may still complete. So we first wait for the lease break, and
+    // then check again whether the file has changed.
     (has_changed() || !dies)
         && breaks.next(Duration::from_secs(15)).await.is_none()
         && has_changed()
@@ -45,8 +45,8 @@ async fn a_break_outlives_a_failed_link_and_ctdbd_loses_it_only_at_a_death() {
     assert!(keeps_its_lease(all_active().unprotected(), true).await);
 }
 
-/// A library that pauses a process after it has read the locks of a file, for as long as the file `paused`
-/// exists.
+/// A preload library that pauses a process just after the process has read a file's byte-range locks. The
+/// pause lasts as long as the file `paused` exists.
 const PAUSE: &str = r#"
 #define _GNU_SOURCE
 #include <dlfcn.h>

@@ -45,8 +45,8 @@ async fn a_change_counts_on_all_nodes_when_its_command_returns() {
     tool(&cluster, writer, "net", &["conf", "addshare", "confidential", "/"], "").await;
     assert_eq!(tool(&cluster, lagging, "net", &["conf", "listshares"], "").await, "confidential\n");
 
-    // The sidecar's data directory must not reveal the databases' contents, because a node that only votes
-    // has the same data.
+    // The sidecar's data directory must not reveal the contents of Samba's databases, because the same data
+    // is also stored on nodes that only vote.
     let contains = |directory: &str, text| {
         let directory = cluster.config_file(0).with_file_name(directory);
         Command::new("grep").args(["-rqi", text]).arg(directory).status().unwrap().success()
@@ -92,8 +92,9 @@ fn pnn(cluster: &Cluster, node: usize) -> u32 {
     Connection::open(&cluster.clusterd(node).socket, wait::LIMIT).unwrap().pnn().0
 }
 
-/// Release 0.2.0 did not record how it numbered the nodes. The test removes that record on one node, and
-/// forces the quorum there so that the whole cluster adopts that node's databases.
+/// Release 0.2.0 did not record how it numbered the nodes. To imitate that release, the test deletes the file
+/// with this information on one node. It then runs `quorum force` there, so that the whole cluster adopts
+/// that node's databases.
 #[test(Samba, Long)]
 async fn databases_of_an_earlier_release_keep_their_node_numbers() {
     let mut cluster = Cluster::start(all_active()).await.unwrap();
@@ -220,8 +221,8 @@ async fn the_key_changes_under_a_client_and_keeps_the_old_one_out() {
     open.write(0, b"still mine").await.unwrap();
 }
 
-/// Imports and drops shares, and restores id mappings. The time that Samba itself needs grows quadratically
-/// with both counts.
+/// Imports `shares` shares and drops them again, and then restores `mappings` id mappings. The time that
+/// Samba itself needs for this grows quadratically with each of the two numbers.
 async fn large_transactions(options: ClusterOptions, shares: usize, mappings: usize) {
     let cluster = Cluster::start(options).await.unwrap();
     let net = async |node, arguments: &[&str], input: String| {

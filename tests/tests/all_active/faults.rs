@@ -64,8 +64,9 @@ async fn a_drained_node_delays_no_open_like_a_stopped_node_of_ctdb() {
 
         cluster.pause(2);
 
-        // The records of these files are spread over all members. Neither daemon gives up on a silent member
-        // within 7 s, so an open that waited for the paused node would time out.
+        // Open many files, so that their records are spread over all members. Both ctdbd and `clusterd` wait
+        // longer than 7 s for a silent member. So if any CREATE depended on the paused node, it would hit the
+        // timeout below.
         for name in 0..20 {
             let open = client.share.create(alone(&name.to_string()));
             timeout(Duration::from_secs(7), open).await.unwrap().unwrap();
@@ -74,8 +75,8 @@ async fn a_drained_node_delays_no_open_like_a_stopped_node_of_ctdb() {
 }
 
 /// Stalls a node while its `smbd` starts, so that Holdfast registers that `smbd` late and then refuses it.
-/// The cluster must not expect heartbeats from the refused `smbd`. Otherwise it would later declare the SMB
-/// service down, and thereby expel the node's restarted `clusterd`.
+/// The cluster must not expect heartbeats from the refused `smbd`. If it did, it would later declare the
+/// node's SMB service down. That would also expel the node's `clusterd`, which has restarted in the meantime.
 #[test(Samba, Ctdb, Long)]
 async fn a_node_that_has_returned_from_a_stall_stays_as_with_ctdbd() {
     const DISCONNECTED: i32 = 0x01;
@@ -111,8 +112,8 @@ async fn a_node_that_has_returned_from_a_stall_stays_as_with_ctdbd() {
     }
 }
 
-/// A library that pauses a process when it is about to fetch the records of a file, for as long as the file
-/// `paused` exists.
+/// A preload library that pauses a process just before the process fetches a file's records. The pause lasts
+/// as long as the file `paused` exists.
 const PAUSE: &str = r#"
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -248,8 +249,8 @@ async fn a_full_file_system_fails_only_the_requests_that_need_space() {
 }
 
 /// Reconfigures a node to run without `clusterd` while the whole cluster is down. After the restart, the
-/// node's old `clusterd` is still listed as a member. It must be expelled, although no other member is
-/// running yet and the node's sidecar is alive.
+/// node's old `clusterd` is still listed as a member. The cluster must expel that member, even though the
+/// node's sidecar is alive and no other `clusterd` is running yet.
 #[test(Samba, Long)]
 async fn a_file_server_that_returns_as_a_voter_or_without_clusterd_blocks_no_other_node() {
     for first_removed_section in ["[samba]", "[samba.clusterd]"] {
@@ -292,7 +293,8 @@ async fn a_restart_of_the_sidecar_ends_no_client() {
     assert!(status.nodes.iter().all(|node| node.incarnation == 1 && node.shares_databases), "{status:?}");
 }
 
-/// Follows the steps of `docs/operating/all-active.md`. The client is always at the node that is upgraded.
+/// Follows the upgrade steps in `docs/operating/all-active.md`. The client is always connected to the node
+/// that is upgraded.
 #[test(Samba, Ci)]
 async fn a_rolling_upgrade_of_sidecars_and_clusterds_loses_no_handle() {
     let mut cluster = Cluster::start(all_active().with_time_for_sidecars()).await.unwrap();
@@ -336,8 +338,8 @@ async fn a_clusterd_that_hangs_dies_or_has_the_wrong_key_costs_only_its_node() {
     cluster.clusterd(2).process.as_ref().unwrap().pause();
 
     assert!(matches!(exists(Duration::from_millis(500)), Err(CtdbError::Timeout { .. })));
-    // The `smbd` on node 2 can keep using this file while its `clusterd` is paused. It must therefore
-    // self-fence before a client of another node is allowed to open the file.
+    // The `smbd` on node 2 can keep using this file while its `clusterd` is paused. That `smbd` must
+    // therefore self-fence before a client of another node is allowed to open the file.
     other.share.create(alone("plain")).await.unwrap();
     plain.write(0, b"late").await.unwrap_err();
     assert!(!exists(wait::LIMIT).unwrap());
@@ -473,8 +475,8 @@ async fn an_smbd_with_share_modes_of_its_own_is_refused_and_a_stopped_one_is_no_
         assert!(cluster.connect(&Client::new(cluster.credentials()), node).await.is_err(), "node {node}");
     }
 
-    // Correct `smb.conf` and restart the sidecar, so that it forgets having refused smbd. The running smbd
-    // still uses its unclustered database.
+    // Correct `smb.conf`. Also restart the sidecar, so that it no longer remembers that it refused `smbd`.
+    // `smbd` is not restarted, so it still uses its unclustered database.
     cluster.kill_sidecar(1).unwrap();
     replace_in(&cluster.smbd(1).config_file(), "ctdb:locking.tdb = no", "");
     cluster.start_sidecar(1).unwrap();

@@ -24,7 +24,8 @@ async fn outage(steps: &[Step], machines: &[Machine], client: &Client) -> Durati
         wait::let_pass("a pause of the administrator", PAUSE).await;
         follow(step, machines);
     }
-    // Wait for the address first, because connecting to an address that no machine has takes seconds to fail.
+    // Wait until a machine has the public address. If we connected before then, the attempt would take
+    // seconds to fail.
     let has_address = |machine: &Machine| machine.run("ip address").contains(PUBLIC);
     wait::until!(machines[..2].iter().any(has_address), "the public address");
     connect(client, PUBLIC).await.1.create(CreateRequest::new("file")).await.unwrap().close().await.unwrap();
@@ -193,11 +194,12 @@ async fn the_ctdb_command_reads_as_with_ctdbd() {
 /// The test reads the list of commands from the usage text of `ctdb`, so that it misses none.
 #[test(Samba, Ctdb, Ci)]
 async fn each_ctdb_command_works_or_says_that_it_has_failed() {
-    // These commands are skipped, because they need no daemon or work only on a file. `ipinfo` needs a public
-    // address, and is a part of `ip`.
+    // The test skips these commands. All except `ipinfo` need no daemon or work only on a file. `ipinfo` is
+    // skipped because it needs a public address, and is a part of the `ip` command.
     const LEFT_OUT: [&str; 6] = ["tickle", "checktcpport", "dumpdbbackup", "tfetch", "tstore", "ipinfo"];
     let cluster = Cluster::start(all_active()).await.unwrap();
-    // In its test mode, the tool looks for the event daemon in `run` below its base directory.
+    // In test mode, the `ctdb` tool looks for the event daemon's socket in the subdirectory `run` of its base
+    // directory.
     let base = cluster.config_file(0).with_file_name("run");
     fs::create_dir(base.join("run")).unwrap();
     std::os::unix::fs::symlink("../eventd.socket", base.join("run/eventd.socket")).unwrap();

@@ -56,7 +56,8 @@ async fn persistent_handles_and_their_data_survive_the_death_of_one_node_and_of_
     cluster.wait_until("a spare node", 0, |status| status.failure_tolerance == 1).await.unwrap();
 }
 
-/// The client asks for handle caching, which Samba does not grant on a continuously available share.
+/// The client asks for a lease with handle caching. On a continuously available share, Samba does not grant
+/// handle caching.
 #[test(SambaVersion("4.25"), Long)]
 async fn a_new_file_with_a_persistent_handle_is_not_reported_as_not_durable() {
     let mut cluster = Cluster::start(continuously_available()).await.unwrap();
@@ -70,15 +71,16 @@ async fn a_new_file_with_a_persistent_handle_is_not_reported_as_not_durable() {
     assert!(status.is_protected, "{:?}", status.warnings);
 }
 
-/// Kills a node, and returns two results: whether a lock holds while its client is away, and whether closed
-/// handles stay closed.
+/// Kills a node, and returns two results. The first is whether a byte-range lock is still enforced while its
+/// owner is disconnected. The second is whether handles that were closed before the kill stay closed.
 async fn lock_and_close(options: ClusterOptions) -> [bool; 2] {
     let mut cluster = Cluster::start(options).await.unwrap();
     let [mut owner, other] = two_clients(&cluster, [0, 2]).await;
     let theirs = other.share.create(CreateRequest::new("locked")).await.unwrap();
     let locked = open(&owner, CreateRequest::new("locked")).await;
     locked.lock(&[LockElement::exclusive(0, 1)]).await.unwrap();
-    // The refused open below leaves a copy of the record of "seen" on the other node.
+    // The other client tries to open the file "seen" below, and is refused. That attempt leaves a copy of the
+    // file's record on the other client's node.
     let closed = [open(&owner, alone("closed")).await, open(&owner, alone("seen")).await];
     other.share.create(alone("seen")).await.unwrap_err();
     for open in closed {
@@ -149,7 +151,8 @@ async fn the_commands_handles_failovers_and_drill_include_persistent_handles() {
     cluster.wait_until("the close", 2, |status| status.opens == 1).await.unwrap();
 }
 
-/// Whether another client can open a file after the timeout of an abandoned persistent handle has passed.
+/// Abandons a persistent handle, and waits until its timeout has passed. Returns whether another client can
+/// then open the file.
 async fn is_free_after_the_timeout(options: ClusterOptions) -> bool {
     const TIMEOUT: Duration = Duration::from_secs(5);
     let mut cluster = Cluster::start(options).await.unwrap();

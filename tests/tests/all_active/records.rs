@@ -106,11 +106,13 @@ async fn with_ctdbd_a_delete_mark_and_a_rename_are_rolled_back() {
     assert_eq!(changes_of_a_dead_node(all_active().unprotected()).await, [false; 2]);
 }
 
-/// Another client is already waiting for a file's share-mode record when the owner's node is declared down.
-/// The orphan must be placed before this client gets the record.
+/// In this test, another client is already waiting for a file's share-mode record when the owner's node is
+/// declared down. The owner's open is now an orphan. Holdfast must place the orphan in that record before the
+/// waiting client gets the record.
 ///
-/// The test detects the order through a sticky write time, which Samba 4.17 keeps only in that record. It
-/// uses many orphans, because a single orphan would be placed in time even if nothing enforced the order.
+/// To detect which happens first, the owner sets a sticky write time, which Samba 4.17 keeps only in the
+/// share-mode record. The other client sees that time only if the orphan was placed first. The test uses many
+/// orphans, because a single orphan would be placed in time even if nothing enforced the order.
 #[test(EverySamba, Long, Alone)]
 async fn an_orphan_is_in_its_record_before_another_client_gets_that_record() {
     let mut cluster = Cluster::start(all_active()).await.unwrap();
@@ -140,8 +142,8 @@ async fn an_orphan_is_in_its_record_before_another_client_gets_that_record() {
     }
 }
 
-/// `clusterd` has no recovery phase. A dead node's record is replaced by the newest copy on a surviving node,
-/// which may be outdated.
+/// `clusterd` has no recovery phase. If a record was on a node that has died, `clusterd` uses the newest copy
+/// that a surviving node has. That copy may be outdated.
 #[test(Samba, Ci)]
 async fn a_released_lock_does_not_come_back_with_an_older_copy() {
     let mut cluster = Cluster::start(all_active()).await.unwrap();

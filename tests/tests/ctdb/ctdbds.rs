@@ -20,8 +20,8 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(90);
 const TUNABLES: [(&str, u32); 4] =
     [("ElectionTimeout", 1), ("MonitorInterval", 1), ("RecoverInterval", 1), ("RerecoveryTimeout", 1)];
 
-/// Makes CTDB start an election when its leader, which normally reports every second, has been silent for two
-/// seconds. This option is not a tunable, so it goes into `ctdb.conf`.
+/// Makes CTDB start an election once its leader has been silent for two seconds. The leader normally reports
+/// every second. This option is not a tunable, so it goes into `ctdb.conf`.
 const QUICK_ELECTIONS: &str = "[cluster]\n\tleader timeout = 2\n";
 
 /// The `ctdbd`s of a cluster. Dropping this value stops them.
@@ -88,7 +88,8 @@ impl Ctdbds {
         self.connect(node).attach(name).unwrap_or_else(|error| panic!("{error}\n{}", self.nodes[node].log()))
     }
 
-    /// A node's databases of opens, which are created if necessary.
+    /// Returns a store for accessing Samba's databases of open files through `node`. Creates the databases if
+    /// necessary.
     pub(crate) fn store(&self, node: usize) -> ClusterStore {
         for table in Table::ALL {
             self.attach(node, table.name());
@@ -103,8 +104,8 @@ impl Ctdbds {
     }
 }
 
-/// The server id of this process as a client of a node's `ctdbd`. CTDB considers the process alive while it
-/// is connected.
+/// Returns the server id that this process has as a client of the `ctdbd` on `node`. CTDB considers the
+/// process alive as long as the process is connected to that `ctdbd`.
 pub(crate) fn this_process(node: u32) -> ServerId {
     ServerId { pid: u64::from(std::process::id()), task_id: 0, vnn: node, unique_id: u64::MAX }
 }

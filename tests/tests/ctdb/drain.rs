@@ -2,9 +2,9 @@
 
 use crate::prelude::*;
 
-/// CTDB moves the addresses away from the drained node, and uses the node again after the drain. The client
-/// reclaims its opens at a second node, and returns to the first when the second is drained. The sidecar
-/// retries `ctdb enable` if it fails.
+/// The test drains a node, and CTDB moves the addresses away from it. The client reclaims its opens at a
+/// second node. When the drain has ended, CTDB uses the first node again. The test then drains the second
+/// node, and the client returns to the first. It also checks that the sidecar retries a failed `ctdb enable`.
 #[test(Samba, Ctdb, Ci)]
 async fn a_client_has_its_opens_back_when_its_node_is_drained() {
     let mut cluster = Cluster::start(with_ctdb()).await.unwrap();

@@ -114,8 +114,8 @@ async fn the_locks_of_the_dead_node_go_with_it(cluster: &Cluster) -> impl AsyncF
     }
 }
 
-/// A client on another node opens the same files as the owner, which moves their records to that node. That
-/// node then dies, and the owner's opens and locks must remain valid.
+/// A client on another node opens the same files as the owner, which moves the files' records to that other
+/// node. The other node then dies. The owner's opens and locks must remain valid.
 async fn an_open_of_a_living_node_outlives_the_last_node_with_its_records(
     cluster: &Cluster,
 ) -> impl AsyncFnOnce(&Cluster) + use<> {
@@ -168,7 +168,8 @@ async fn a_conflicting_open_before_the_recovery_is_granted_and_the_reclaim_refus
     }
 }
 
-/// The other client's opens conflict with the orphans, which are purged like any disconnected open.
+/// Another client opens files in a way that conflicts with the orphans. The orphans are then purged, like any
+/// other disconnected open.
 async fn conflicting_opens_after_the_recovery_are_granted_and_the_reclaims_refused(
     cluster: &Cluster,
 ) -> impl AsyncFnOnce(&Cluster) + use<> {
@@ -235,9 +236,9 @@ async fn a_cache_whose_break_has_died_with_the_node_is_not_given_back(
     }
 }
 
-/// CTDB may finish its recovery before Holdfast notices the node's death. A client that connects in between
-/// must not see files whose deletion was pending on the dead node. If such a file cannot be deleted yet
-/// because it is open elsewhere, the new client must not be kept waiting.
+/// CTDB may finish its recovery before Holdfast notices the node's death. A client that connects between
+/// these two events must not see files whose deletion was pending on the dead node. One such file cannot be
+/// deleted yet, because it is open on another node. The new client must not have to wait for that deletion.
 async fn files_that_the_node_should_have_deleted_are_gone_when_a_client_comes(
     cluster: &Cluster,
 ) -> impl AsyncFnOnce(&Cluster) + use<> {
@@ -269,8 +270,8 @@ async fn files_that_the_node_should_have_deleted_are_gone_when_a_client_comes(
     }
 }
 
-/// Asserts that `holdfast samba check` gives `verdict` for CTDB's settings. Unsafe settings could let both
-/// sides of a partition keep serving, or use outdated records.
+/// Asserts that `holdfast samba check` gives `verdict` for CTDB's settings. With unsafe settings, both sides
+/// of a partition could keep serving, or outdated records could be used.
 fn assert_ctdb_settings_are_judged(cluster: &Cluster, verdict: &str) {
     let report = cluster.samba_check(1).unwrap();
     let findings = report["findings"].as_array().unwrap();
@@ -306,7 +307,8 @@ async fn a_client_has_its_opens_back_from_records_of_different_ages() {
     let locked = owner.reclaim(&locked).await;
     open.rename("renamed", false).await.unwrap();
     locked.lock(&[LockElement::exclusive(0, 10)]).await.unwrap();
-    // Move each open's own record to node 2, by letting another client try to reclaim it there.
+    // Let another client try to reclaim the opens at node 2. Each attempt is refused, but it moves the open's
+    // own record to that node.
     let other = ConnectedClient::connect(&cluster, 2).await;
     for open in [&again, &open, &locked] {
         other.share.create(open.reconnect_request()).await.unwrap_err();
@@ -322,9 +324,9 @@ async fn a_client_has_its_opens_back_from_records_of_different_ages() {
     locked.lock(&[LockElement::unlock(0, 10)]).await.unwrap();
 }
 
-/// Starts a cluster, and returns it with CTDB's leader and another node that the test may pause. The leader
-/// must not be paused: it would keep the cluster lock, and CTDB could not recover. These tests run alone,
-/// because with short keepalives a busy machine makes a healthy ctdbd appear hung.
+/// Starts a cluster. Returns it with two node indices: first CTDB's leader, and then another node that the
+/// test may pause. The leader must not be paused: it would keep the cluster lock, and CTDB could not recover.
+/// Tests with short CTDB keepalives run alone, because on a busy machine a healthy ctdbd would appear hung.
 async fn cluster_with_a_node_that_may_hang(ctdb_tunables: Vec<(&'static str, u32)>) -> (Cluster, [usize; 2]) {
     let options = ClusterOptions { ctdb_tunables, ..with_ctdb() };
     let cluster = Cluster::start(options).await.unwrap();
@@ -415,9 +417,9 @@ async fn an_smbd_is_ended_when_only_its_ctdbd_hangs() {
     other.share.create(alone("in use")).await.unwrap();
 }
 
-/// Causes two CTDB recoveries. The first restores an outdated share-mode record of a closed file, with the
-/// file's former name and write time, and `smbd` reuses it for the next open. The second recovery restores
-/// the outdated record again, after the client has set a new write time.
+/// Causes two CTDB recoveries. The first restores an outdated share-mode record of a closed file. That record
+/// contains the file's former name and write time. When a client next opens the file, `smbd` reuses the
+/// record, and the client sets a new write time. The second recovery then restores the outdated record again.
 #[test(Samba, Ctdb, Long)]
 async fn an_older_copy_of_a_record_does_not_replace_the_write_time_that_a_client_has_set() {
     const EARLIER: u32 = 1_000_000_000;
@@ -430,8 +432,9 @@ async fn an_older_copy_of_a_record_does_not_replace_the_write_time_that_a_client
     second.share.create(stat("former name")).await.unwrap().close().await.unwrap();
     open.rename("file", false).await.unwrap();
     open.close().await.unwrap();
-    // `smbd` responds to a CLOSE before it is committed, so wait for the commit here. Otherwise the open
-    // would become an orphan, and placing it would overwrite the outdated record that this test needs.
+    // `smbd` responds to a CLOSE before the CLOSE is committed, so wait for the commit here. Otherwise the
+    // kill below would turn the open into an orphan. Placing that orphan would overwrite the outdated record
+    // that this test needs.
     wait::until!(cluster.opens(1).await.unwrap().is_empty(), "the commit of the CLOSE");
     cluster.kill(0).unwrap();
     cluster.ctdb_recovered_without(0).await.unwrap();

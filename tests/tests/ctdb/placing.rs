@@ -25,7 +25,7 @@ use crate::{
     samba,
 };
 
-/// Three `ctdbd`s, and a single `smbd` on node 1 whose start has created the databases.
+/// Three `ctdbd`s, and a single `smbd` on node 1. That `smbd` created the databases when it started.
 struct Cluster {
     // This field is dropped first, so that no process outlives its directories.
     smbd: Smbd,
@@ -112,9 +112,9 @@ async fn orphans_are_placed_found_purged_and_removed_on_all_nodes() {
     records_that_a_recovery_brings_back_do_not_count_if_their_open_has_ended(&cluster, &ended);
     smbd_of_another_node_finds_the_orphan(&cluster, &batch).await;
 
-    // An open's record survives the death of its node if another node used the record last. It then still
-    // names the old process, and only CTDB knows whether that process is alive. Check that the orphan cannot
-    // be placed until the process is gone.
+    // An open's record survives the death of the open's node if another node was the last to use the record.
+    // The surviving record still names the old process, and only CTDB knows whether that process is alive.
+    // Check that the orphan cannot be placed until the process is gone.
     let id = held.durable_file_id();
     let process = cluster.ctdbds.connect(1);
     let record = OpenGlobal { server_id: this_process(1), ..held.open_global().clone() };
@@ -179,7 +179,7 @@ fn a_contradicted_orphan_is_not_placed_and_leaves_no_trace(
     assert!(matches!(error, PlaceError::Contradicted { id } if id == image.durable_file_id()), "{error}");
     assert_eq!(cluster.databases(0).open_global(image.durable_file_id()).unwrap(), None);
     assert_eq!(cluster.shared_records(1, image), BTreeMap::from([(Database::Locking, locking)]));
-    // When the other process has ended, nothing contradicts the orphan.
+    // Once the process that holds the conflicting open has ended, nothing conflicts with the orphan any more.
     drop(process);
     wait::blocking_until!(
         cluster.ctdbds.connect(0).process_exists(this_process(1)).is_ok_and(|exists| !exists),
@@ -189,8 +189,8 @@ fn a_contradicted_orphan_is_not_placed_and_leaves_no_trace(
 }
 
 /// A CTDB recovery brings back the records of an orphan that has since been reclaimed and closed. These
-/// records must not make the file count as open, and their locks must be removed. Opens in unprotected shares
-/// must keep their locks.
+/// records must not make the file count as open, and the byte-range locks in them must be removed. But a lock
+/// must be kept if its open belongs to an unprotected share.
 fn records_that_a_recovery_brings_back_do_not_count_if_their_open_has_ended(
     cluster: &Cluster,
     image: &OpenImage,
@@ -219,8 +219,9 @@ fn records_that_a_recovery_brings_back_do_not_count_if_their_open_has_ended(
     assert_eq!(cluster.record(0, Database::Locking, &file_key(file)), None);
 }
 
-/// An `smbd` sees an orphan that was placed from another node, and purges it as usual when another client
-/// wants the file. Every node can also check whether that `smbd`'s processes exist.
+/// An `smbd` sees an orphan that another node has placed. When another client wants the file, the `smbd`
+/// purges the orphan as usual. The test also checks that other nodes can ask CTDB whether a process of that
+/// `smbd` exists.
 async fn smbd_of_another_node_finds_the_orphan(cluster: &Cluster, image: &OpenImage) {
     let locking = |node| cluster.record(node, Database::Locking, &file_key(image.file()));
     let share = cluster.connect(&cluster.smbd).await;
@@ -239,8 +240,9 @@ async fn smbd_of_another_node_finds_the_orphan(cluster: &Cluster, image: &OpenIm
     share.create(CreateRequest::new(image.path())).await.unwrap().close().await.unwrap();
     let given_up = locking(2);
     assert_eq!(image.clone().update_locking(given_up.as_deref()).unwrap(), ImageChange::Gone);
-    // Only the open's own record is left to remove. A real cluster would not place the orphan again, because
-    // it closes the open before it lets smbd complete the purge.
+    // After the purge, only the open's own record is left to remove. A real cluster would not place the
+    // orphan again at this point, because the cluster closes the open before it lets `smbd` complete the
+    // purge.
     let removed = cluster.databases(2).remove(image.durable_file_id(), image.file());
     assert_eq!(removed.unwrap(), Removed::Removed);
 }

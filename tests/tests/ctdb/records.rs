@@ -1,4 +1,4 @@
-//! Records of a cluster's databases, read and stored by Holdfast's own client of CTDB.
+//! Tests that Holdfast's own CTDB client can read and store records in a cluster's databases.
 
 use samba::{
     CtdbError, LocalDatabases, Location, StoreError,
@@ -117,14 +117,15 @@ fn records_move_between_nodes_and_outlive_them() {
     }
 }
 
-/// Records are fetched and stored immediately after a node was killed. That has to wait until CTDB has
-/// recovered. Afterwards, a record is missing only if no other node had a copy.
+/// Fetches and stores the records of `keys` through `survivor`, immediately after node `dead` was killed.
+/// These requests have to wait until CTDB has recovered. After the recovery, a record is missing only if the
+/// dead node had its only copy.
 fn store_after_the_death_of(dead: usize, keys: &[Vec<u8>], survivor: &mut ClusterStore) {
     for (number, key) in keys.iter().enumerate().rev() {
         let before = store(survivor, key, b"after");
         let was_lost = number % 3 == dead;
-        // Node 0 dies second. By then, the call for node 1 has moved all records to the survivor, so none is
-        // lost.
+        // The test kills node 1 first and node 0 second, and calls this function after each kill. The first
+        // call moves all records to `survivor`, so none is lost when node 0 dies.
         let expected = if dead == 0 { &b"after"[..] } else { b"before" };
         assert_eq!(before.as_deref(), (!was_lost || dead == 0).then_some(expected), "{number}");
     }
@@ -175,8 +176,9 @@ fn a_process_of_another_node_exists_while_it_is_connected(here: &mut Connection)
     }
 }
 
-/// A node's records become invalid when the node is banned. The test also covers databases without mutexes,
-/// which a client cannot open if it expects mutexes.
+/// A node's records become invalid when the node is banned. The test also turns off TDB mutexes, to check
+/// that our CTDB client detects this. The client could not open these databases if it assumed that they use
+/// mutexes.
 #[test(Samba, Ctdb, Long)]
 fn node_that_was_banned_forgets_its_records() {
     let ctdbds = Ctdbds::start(&samba(), 2, "[database]\n\ttdb mutexes = false\n");

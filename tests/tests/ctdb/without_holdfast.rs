@@ -3,7 +3,8 @@
 
 use crate::prelude::*;
 
-/// Repeats a refused CREATE until CTDB has recovered. Each attempt may have to wait for the recovery.
+/// Sends a CREATE, and repeats it as long as the server refuses it. The refusals end once CTDB has recovered.
+/// Any single attempt may also block until the recovery is over.
 async fn create_after_recovery(share: &Tree, request: CreateRequest) -> Result<Opened, SmbError> {
     let is_no_refusal =
         |answer: &Result<_, SmbError>| answer.as_ref().err().is_none_or(|err| err.status().is_none());

@@ -1,13 +1,14 @@
-//! Tests deferred replication. In a `relaxed` share, `smbd` responds before it replicates a new open,
-//! provided that the open is either dirty or has changed nothing.
+//! Tests deferred replication. In a `relaxed` share, `smbd` responds to requests on a new open before it has
+//! replicated that open. It does so only if the open is dirty (has unsynced changes) or has not changed
+//! anything.
 
 use std::os::unix::fs::MetadataExt;
 
 use crate::data_safety::scene::{LONG_AGO, Mode, NEW, OLD, Scene, Visitor, close_reason, sharing};
 use crate::prelude::*;
 
-/// A request that takes longer than this is assumed to be waiting for the paused sidecar. The time is shorter
-/// than the service lease.
+/// If a request takes longer than this, the test assumes that it is waiting for the paused sidecar. This
+/// duration is shorter than the service lease.
 const BLOCKED_AFTER: Duration = Duration::from_millis(500);
 
 /// Creates the file `path`, and connects a client. The client opens and closes another file, because the
@@ -33,7 +34,8 @@ async fn a_short_open_costs_no_request_in_a_relaxed_share_only() {
             assert_eq!(open.read(0, 100).await.unwrap(), OLD);
             open.close().await.unwrap();
         }
-        // The count need not be zero: on a busy machine, some opens outlast the deferral and are replicated.
+        // The count need not be zero. On a busy machine, some files are still open when the replication delay
+        // ends, so their opens are replicated.
         let asked = asked().await - before;
         assert_eq!(asked < f64::from(FILES), mode == Mode::Relaxed, "{mode:?}: {asked} requests");
         wait::until!(scene.handles().is_empty(), "no opens");
@@ -93,8 +95,9 @@ async fn only_an_exclusive_open_and_its_dirty_changes_are_answered_before_a_comm
         let client = client_with(&scene, step).await;
         let take_step = async {
             let request = match step {
-                // Use a new file, so that the open starts dirty. A clean open would be replicated if the next
-                // request came a few milliseconds late.
+                // Use a new file, so that the open is dirty from the start. If the open were clean, `smbd`
+                // would replicate it after a few milliseconds, and the test's next request might come later
+                // than that.
                 "create" | "write" | "rename" => CreateRequest::durable_v2_with_lease(format!("new {step}")),
                 "share" => sharing(step),
                 _ => CreateRequest::durable_v2_with_lease(step),
@@ -110,8 +113,8 @@ async fn only_an_exclusive_open_and_its_dirty_changes_are_answered_before_a_comm
             }
         };
         scene.cluster.pause_sidecar(0);
-        // If an early response is expected, wait for most of the service lease, so that a slow machine does
-        // not fail the test.
+        // If `smbd` is expected to respond before the commit, allow it most of the service lease to do so. A
+        // slow machine then does not fail the test.
         let is_early = ["open", "create", "write", "rename"].contains(&step);
         let limit = if is_early { 4 * BLOCKED_AFTER } else { BLOCKED_AFTER };
         assert_eq!(timeout(limit, take_step).await.map(Result::unwrap).is_ok(), is_early, "{step}");
@@ -152,8 +155,9 @@ async fn a_death_before_the_commit_or_after_an_early_write_loses_the_handle_with
         assert_eq!(client.reclaim(open).await.err(), Some(NtStatus::OBJECT_NAME_NOT_FOUND));
         client.open(open.path()).await;
     }
-    // The open must have been closed because it was dirty. Relying on a visible change to the file would not
-    // be safe, because a power cut could make the file look unchanged.
+    // Check that the cluster closed the open because it was dirty, and not because the file had visibly
+    // changed. The second reason would not be reliable, because a power cut could make the file look
+    // unchanged.
     assert_eq!(close_reason(&scene.finished_failover().await, &written), "dirty");
 }
 
@@ -245,9 +249,9 @@ async fn another_client_may_set_attributes_before_the_commit() {
     scene.again(&client).await.reclaim(&open).await.unwrap();
 }
 
-/// A timer in `smbd` replicates each deferred open within `DELAY`, and due timers run between requests. An
-/// open must therefore be committed once `smbd` has answered two requests that were sent after that delay,
-/// however slow the machine is.
+/// A timer in `smbd` replicates each deferred open within `DELAY`. Between one request and the next, `smbd`
+/// runs all timers that are due. Suppose that the client sends two more requests after an open's `DELAY` has
+/// passed. Once `smbd` has answered both, the open must be committed, however slow the machine is.
 #[test(Samba, Long)]
 async fn a_death_at_a_random_moment_loses_only_opens_within_their_delay() {
     const DELAY: Duration = Duration::from_millis(6);
@@ -272,17 +276,17 @@ async fn a_death_at_a_random_moment_loses_only_opens_within_their_delay() {
     }
 }
 
-/// An exiting `smbd` process syncs each file before it reports the deferred open, so the cluster never learns
-/// that the process has dirty opens. If the syncs are slow, the drain must not mistake the process for a hung
-/// one and kill it.
+/// An exiting `smbd` process syncs the file of each deferred open before it reports that open to the cluster.
+/// The cluster therefore never learns that the process has dirty opens. If the syncs are slow, the drain must
+/// not conclude that the process hangs, and must not kill it.
 #[test(Samba, Long)]
 async fn a_drain_waits_for_the_opens_that_the_cluster_does_not_know_yet() {
     for sync_delay in [Duration::from_millis(100), Duration::ZERO] {
         let slow = harness::slow_disk::for_smbd(sync_delay, Path::new("/dev/null")).unwrap();
         for options in [separate(), all_active()] {
             let mut cluster = Scene::start_with(Mode::Relaxed, options.with_preload(&slow)).await.cluster;
-            // Make another node the leader first. Otherwise the drain would transfer the leadership, and the
-            // opens would be reported in that time.
+            // Make another node the leader first. Otherwise the drain would have to transfer the leadership,
+            // which would give `smbd` time to report its deferred opens.
             cluster.lead(1).await.unwrap();
             let mut client = ConnectedClient::connect(&cluster, 0).await;
             // Open another file first, because the first open of a process is never deferred.

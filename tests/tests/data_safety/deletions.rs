@@ -25,9 +25,9 @@ async fn save(client: &Visitor, path: &str) -> Result<(), SmbError> {
     open.close().await
 }
 
-/// Alice has opened a file with delete-on-close, but Bob's open delays the deletion. Carol then saves a file
-/// under the same name. Her save may be refused while Bob's open lasts, but if it succeeds, her file must not
-/// be deleted.
+/// Alice has opened a file with delete-on-close. The deletion is delayed because Bob has the file open too.
+/// Carol then saves a file under the same name. The server may refuse her request while Bob still has the
+/// file open. But if she succeeds, her file must not be deleted.
 #[test(EverySamba, Ci)]
 async fn a_pending_deletion_never_hits_a_file_that_was_saved_afterwards() {
     const BOBS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -72,8 +72,8 @@ async fn a_pending_deletion_never_hits_a_file_that_was_saved_afterwards() {
     }
 }
 
-/// Before any client is back, a local program overwrites one file in place, so that it keeps its inode, and
-/// replaces another by a rename.
+/// Before any client has reconnected, a program on the server saves two files whose deletion is pending. It
+/// overwrites the first in place, so that file keeps its inode. It replaces the second by a rename.
 #[test(Samba, Long)]
 async fn a_pending_deletion_never_hits_what_a_program_on_the_server_has_saved() {
     for mode in [Mode::Plain, Mode::Strict] {
@@ -197,8 +197,9 @@ async fn a_pending_deletion_has_only_the_rights_of_its_user() {
     }
 }
 
-/// Only the share's `force user` may delete the file, but that user may not connect to the share. The
-/// deletion therefore needs both that identity and the client's own.
+/// Only the user named in `force user` may delete the file, but that user may not connect to the share. The
+/// deletion therefore needs two identities: the client's own to connect, and the forced user's to delete the
+/// file.
 #[test(Samba, Root)]
 async fn a_pending_deletion_has_the_rights_of_the_forced_user() {
     for mode in [Mode::Plain, Mode::Strict] {
@@ -218,7 +219,7 @@ async fn a_pending_deletion_has_the_rights_of_the_forced_user() {
     }
 }
 
-/// A pending deletion is cancelled only by an open that is actually granted write access.
+/// A new open of the file cancels a pending deletion only if the server actually grants it write access.
 #[test(Samba, Long)]
 async fn a_refused_open_does_not_cancel_a_pending_deletion() {
     let mut scene = Scene::start(Mode::Strict).await;

@@ -1,7 +1,8 @@
 //! Tests every kind of change by cutting the node's power just after the change is acknowledged.
 //!
-//! Syncing one file also commits the metadata of other files in its file system, which could hide a missing
-//! sync. Each change therefore gets its own share and volume, where nothing else happens afterwards.
+//! Syncing one file also commits the metadata of other files in the same file system, which could hide a
+//! missing sync. Each change therefore gets its own share and volume. Nothing else happens on that volume
+//! after the change.
 
 use std::{
     collections::BTreeMap,
@@ -53,7 +54,8 @@ enum Change {
     /// A durable open reads what an ordinary open has written.
     ReadOthersWrite,
     ReadOthersWriteAndCommitTimes,
-    /// Linux makes the following changes through opens that are not durable, and closes them at once.
+    /// A Linux client makes the following changes through non-durable opens, and closes those opens
+    /// immediately.
     DeleteAsLinux,
     RenameAsLinux,
     RenameDirectoryAsLinux,
@@ -106,8 +108,8 @@ impl Change {
         matches!(self, Self::WriteAndCommitTimes | Self::ReadOthersWriteAndCommitTimes)
     }
 
-    /// Makes the change. Returns the client's durable open and the file's current path, or `None` if the open
-    /// has been closed.
+    /// Makes the change. Returns the client's durable open together with the file's current path. Returns
+    /// `None` if that open has been closed.
     async fn make(self, client: &Visitor, dir: &Path) -> Option<(Opened, &'static str)> {
         let mut path = FILE;
         let open = match self {
@@ -196,7 +198,7 @@ async fn make_directory(client: &Visitor, path: &str) {
     client.tree.create(directory(path)).await.unwrap().close().await.unwrap();
 }
 
-/// What clients can change about a file.
+/// The properties of a file that clients can change.
 #[derive(PartialEq)]
 struct FileState {
     contents: Vec<u8>,
@@ -238,7 +240,8 @@ fn files_below(dir: &Path) -> BTreeMap<PathBuf, FileState> {
     files
 }
 
-/// What happened to a change and its handle in the power cut.
+/// The result of a power cut for one change: whether the change survived, and whether the client reclaimed
+/// its handle.
 #[derive(Debug)]
 struct Outcome {
     change: Change,

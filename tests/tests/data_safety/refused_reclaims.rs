@@ -21,8 +21,8 @@ async fn two_readers(scene: &Scene) -> Vec<(Visitor, Opened)> {
 async fn forbidden(scene: &Scene, client: &Visitor) -> Opened {
     let open = client.open("forbidden").await;
     set_mode(&scene.path("forbidden"), 0);
-    // Write after the chmod, so that the file's last change is the open's own and is not the reason for the
-    // refusal.
+    // Write after the chmod, so that the last change to the file is made through this open. Otherwise the
+    // reclaim would be refused because the file has changed, and not because of its permissions.
     open.write(0, OLD).await.unwrap();
     open
 }
@@ -72,7 +72,7 @@ async fn only_reclaims_that_samba_has_granted_are_reported_as_reclaimed() {
     }
 }
 
-/// Returns the reason that the cluster should report for losing the open of `path`.
+/// Returns the reason that the cluster should report when the open of the file `path` is lost.
 fn reason(path: &str) -> &'static str {
     match path {
         "shared" => "several-opens",

@@ -105,8 +105,8 @@ async fn status_names_a_relaxed_tree_connect_whatever_smb_conf_says() {
         cluster.wait_until("a reload of smb.conf", 0, is_reloaded).await.unwrap();
     }
 
-    // The new sidecar must still report the share as relaxed, although the option is no longer in `smb.conf`
-    // and the idle client sends no request.
+    // The new sidecar must still report the share as relaxed. This must work even though the option is no
+    // longer in `smb.conf`, and even though the client is idle and sends no request.
     restart_sidecar(cluster, 0);
 
     let status = cluster.wait_until("a spare", 0, |status| status.failure_tolerance > 0).await.unwrap();
@@ -135,8 +135,8 @@ async fn a_tree_connect_is_strict_if_the_sidecar_cannot_record_it_as_relaxed() {
     assert!(!is_dirty(&scene, &open));
     scene.cluster.wait_for_log(scene.node, "strict instead of relaxed").await.unwrap();
 
-    // Restart the sidecar with an unreadable journal of `relaxed` tree connects. This must not disconnect any
-    // client.
+    // Make the journal that lists the tree connects to `relaxed` shares unreadable, and restart the sidecar.
+    // This must not disconnect any client.
     scene.cluster.kill_sidecar(scene.node).unwrap();
     fs::remove_file(&journal).unwrap();
     fs::create_dir_all(journal.join("1.1")).unwrap();
@@ -208,8 +208,9 @@ async fn an_open_whose_file_cannot_be_synced_is_lost_with_its_connection() {
     assert_eq!(scene.again(&client).await.reclaim(&open).await.err(), Some(NtStatus::OBJECT_NAME_NOT_FOUND));
 }
 
-/// When a second open of a file with unsynced changes is granted, only that open is marked as dirty. The
-/// first open must still get its own dirty mark when it writes again.
+/// A client opens a file for a second time while the file has unsynced changes. Only the second open is then
+/// marked as dirty. When the client writes through the first open again, that open must be marked as dirty
+/// too.
 #[test(Samba, Ext4)]
 async fn a_later_open_of_a_file_does_not_hide_that_an_earlier_one_is_dirty() {
     let scene = Scene::on_volume(Mode::Relaxed, FileSystem::Ext4).await;

@@ -1,4 +1,5 @@
-//! A cluster with Holdfast or a single `smbd` without it, behind one interface.
+//! Provides one interface for two kinds of server: a cluster with Holdfast, and a single `smbd` without
+//! Holdfast.
 
 use serde_json::Value;
 use statedb::{ClusterVersion, DurableFileId};
@@ -113,7 +114,7 @@ impl Scene {
         self.cluster.lose_page_cache().unwrap();
     }
 
-    /// Starts the node that was killed last, so that the cluster survives another failure.
+    /// Restarts the node that was killed most recently, so that the cluster can survive another failure.
     pub(crate) async fn repair(&mut self) {
         if self.mode != Mode::Plain {
             self.cluster.start_node(self.node - 1).await.unwrap();

@@ -33,8 +33,9 @@ async fn assert_all_refused(scene: &Scene, client: &Visitor, opens: &[Opened]) {
     );
 }
 
-/// After the first client's node has died, a second client writes through the hard links. It does so at a
-/// third node, which does not serve the first client's share.
+/// Each file has a hard link in another share. After the first client's node has died, a second client writes
+/// to the files through those links. It connects to a third node, which does not serve the first client's
+/// share.
 #[test(Samba, Long)]
 async fn a_write_through_a_hard_link_in_another_share_costs_the_handle() {
     for mode in [Mode::Plain, Mode::Strict] {
@@ -209,7 +210,8 @@ async fn a_change_by_a_program_on_the_server_costs_the_handle() {
     }
 }
 
-/// The survivor gets an older snapshot of the storage, in which each file has the same inode and size.
+/// The test rolls the storage back to an older snapshot before the surviving node uses it. Each file still
+/// has the same inode and size in that snapshot.
 #[test(Samba, Ext4)]
 async fn a_file_that_has_gone_back_to_an_older_state_costs_the_handle() {
     for mode in [Mode::Plain, Mode::Strict] {
@@ -295,8 +297,9 @@ int ndr_pull_struct_blob_all(void *blob, void *parent, void *value, void *decode
     return result;
 }"#;
 
-/// Until the reclaim is granted, the open is disconnected, so the write's lease break reaches no client. The
-/// control runs the same steps without the write.
+/// An open counts as disconnected until its reclaim is granted. If another client writes to the file during
+/// the reclaim, the lease break therefore reaches no client. The control runs the same steps without the
+/// write.
 #[test(EverySamba, Long)]
 async fn a_write_between_the_claim_and_the_grant_ends_the_reclaim() {
     let preload = Preload::compile(PAUSE_AFTER_COMPARISON).unwrap();

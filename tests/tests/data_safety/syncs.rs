@@ -24,8 +24,9 @@ async fn a_sync_that_fails_is_an_error_for_the_client() {
                 "extend" => open.set_end_of_file(1 << 20).await,
                 _ => open.rename("renamed", false).await,
             };
-            // Only the WRITE may fail, because the other requests have already changed the file's size or
-            // name. Their sync error is reported by the next FLUSH.
+            // Only the WRITE may return an error. The other two requests must report success, because the
+            // file's size or name has already changed when the sync fails. For them, the next FLUSH reports
+            // the sync error.
             assert_eq!(answer.is_err(), (mode, request) == (Mode::Strict, "write"), "{mode:?}, {request}");
             if mode == Mode::Strict {
                 let error = answer.and(open.flush().await).unwrap_err();
@@ -66,7 +67,8 @@ async fn an_open_that_only_reads_causes_no_sync() {
     }
 }
 
-/// A library that delays the syncs of files by `smbd`, but not those of its databases.
+/// Builds a preload library that delays each sync of a file in `smbd`. Syncs of Samba's databases are not
+/// delayed.
 fn slow_syncs(delay: Duration) -> Preload {
     let source = format!(
         "#define _GNU_SOURCE
@@ -84,7 +86,7 @@ fn slow_syncs(delay: Duration) -> Preload {
 async fn each_request_syncs_its_file_and_the_directories_that_it_has_changed() {
     const WRITES: usize = 32;
     const CONCURRENT_SYNCS: usize = 8;
-    // The sync of a file does not end while there is a file with the same name and the suffix `.hold`.
+    // This library blocks each sync of a file `NAME` for as long as the file `NAME.hold` exists.
     let logging = Preload::compile(
         r#"#include <stdio.h>
         #include <string.h>
@@ -101,8 +103,8 @@ async fn each_request_syncs_its_file_and_the_directories_that_it_has_changed() {
         }"#,
     )
     .unwrap();
-    // Before 4.23, Samba updates the write time 2 s after a write. On a busy machine, that change would cause
-    // one more sync in the middle of the test, so postpone it (the unit is µs).
+    // Before 4.23, Samba updates the write time 2 s after a write. On a busy machine, that update would cause
+    // an extra sync in the middle of the test. Postpone the update by setting a long delay (in µs).
     let options =
         separate().with_preload(&logging).with_share_option("smbd:writetimeupdatedelay", "600000000");
     let scene = Scene::start_with(Mode::Strict, options).await;
@@ -122,8 +124,8 @@ async fn each_request_syncs_its_file_and_the_directories_that_it_has_changed() {
     open.rename(r"to\file", false).await.unwrap();
     assert_eq!(syncs(), [2, 2, 1], "rename");
 
-    // Send each of the first writes when the sync of the previous one has begun. If all were sent at once,
-    // Samba's thread pool would decide how many of their syncs overlap.
+    // Stagger the first `CONCURRENT_SYNCS` writes: send each one only after the sync of the previous write
+    // has begun. If all were sent at once, Samba's thread pool would decide how many of their syncs overlap.
     let hold = scene.path("to/file.hold");
     fs::write(&hold, "").unwrap();
     let syncs_of_writes = || syncs()[0] - 2;
@@ -151,8 +153,9 @@ async fn each_request_syncs_its_file_and_the_directories_that_it_has_changed() {
     assert_eq!(syncs(), [of_file + 3, 2, 1], "CLOSE");
 }
 
-/// Linux reports a failed write-back to only one sync, which may belong to a different write. Here the first
-/// sync receives the error, and returns last.
+/// Linux reports a failed write-back to only one sync call. That call may have been made for a different
+/// write than the one whose data was lost. In this test, the sync that starts first receives the error, and
+/// is the last to return.
 #[test(Samba, Long)]
 async fn an_error_of_one_of_concurrent_syncs_fails_all_their_writes() {
     let failing = Preload::compile(
@@ -327,7 +330,8 @@ async fn an_interrupted_write_does_not_replace_a_sticky_write_time() {
     }
 }
 
-/// The write is so slow that its first announcement expires before the data reaches the file.
+/// `smbd` announces a write to the cluster before it starts the write. In this test, the write is so slow
+/// that the first announcement expires before the data reaches the file.
 #[test(Samba, Long, Alone)]
 async fn a_slow_write_that_is_in_flight_at_the_death_costs_no_handle() {
     let late = endless_write(Duration::from_secs(1));

@@ -1,5 +1,5 @@
-//! Properties that a client has set through its handle survive a failover. A write time is sticky: no write
-//! through that handle changes it.
+//! Tests that the properties which a client has set through its handle survive a failover. One of them is the
+//! write time. Once the client has set it, it is "sticky": later writes through that handle do not change it.
 
 use std::os::unix::fs::MetadataExt;
 

@@ -123,8 +123,8 @@ async fn a_handle_that_is_kept_after_a_refusal_counts_as_lost_when_it_is_closed(
 
 #[test(Samba, Long)]
 async fn an_open_that_purges_one_lease_and_breaks_another_misses_no_wake_up() {
-    /// A Samba process that misses its wake-up retries the lock only after 5 to 9 s. A wait of this length
-    /// therefore counts as a hang.
+    /// If a Samba process misses the wake-up for a lock, it retries the lock only after 5 to 9 s. The test
+    /// therefore treats a wait of at least `HUNG` as a hang.
     const HUNG: Duration = Duration::from_secs(5);
     let mut cluster = Cluster::start(separate()).await.unwrap();
     let paths = Vec::from_iter((0..40).map(|number| format!("file{number}")));

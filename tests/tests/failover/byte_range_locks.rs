@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use crate::prelude::*;
 
-/// A number of locks that does not fit into the description of an open.
+/// This many byte-range locks do not fit into the description of an open.
 const LOCKS: u64 = 1000;
 
 /// The number of ranges that each LOCK request locks.
@@ -47,7 +47,8 @@ async fn thousands_of_locks_survive_the_death_of_their_node() {
     let (_session, share) = cluster.connect(&client, 1).await.unwrap();
     let open = reclaim(&share, &open).await.unwrap();
 
-    // Probe the locks through a second open under the same lease, for which smbd enforces them.
+    // Test the locks through a second open with the same lease key. `smbd` enforces the first open's locks
+    // against this second open too.
     let other = share.create(request).await.unwrap();
     other.lock(&[LockElement::exclusive(0, 2)]).await.unwrap();
     for locked in [2, LOCKS, 2 * (LOCKS - 1)] {

@@ -1,5 +1,6 @@
-//! Tests reclaims of files whose metadata or name has changed since the CREATE, or which smbd presents
-//! differently from how they are stored. Both situations are normal on any server.
+//! Tests reclaims in two situations that are normal on any server. In the first, a file's metadata or name
+//! has changed since the CREATE. In the second, `smbd` shows clients a different name or different metadata
+//! from what is stored on disk.
 
 use std::{
     ffi::OsStr,
@@ -21,7 +22,8 @@ const CREATE_TIMEOUT: Duration = Duration::from_secs(3);
 const DOS_ATTRIBUTES: [u8; 24] =
     [0, 0, 5, 0, 5, 0, 0, 0, 0x11, 0, 0, 0, 0x20, 0, 0, 0, 0xb8, 0x22, 0x48, 0x35, 0x51, 0x7b, 0xd8, 0x01];
 
-/// A file as the client and the server see it, and what happens to it while the client is disconnected.
+/// A test case for one file. `request` is how the client opens the file, and `file` is its path on the
+/// server. `meanwhile` is applied to the file while the client is disconnected.
 struct Case {
     request: CreateRequest,
     file: PathBuf,
@@ -62,7 +64,8 @@ fn linux_cases(directory: &Path) -> Vec<Case> {
     vec![case("durable v1", CreateRequest::durable_v1), case("durable v2", CreateRequest::durable_v2)]
 }
 
-/// Files whose names or metadata in smbd differ from those on the disk, with [`unusual_options`].
+/// Returns cases in which `smbd` presents a file with a different name or different metadata than it has on
+/// disk. They need an `smbd` that runs with [`unusual_options`].
 fn unusual_cases(directory: &Path) -> Vec<Case> {
     let outside = directory.with_file_name("outside");
     make_dir(&outside);
@@ -120,7 +123,7 @@ async fn open_all(share: &Tree, cases: &[Case]) -> Vec<Opened> {
     opens
 }
 
-/// Reclaims the opens after something has happened to their files.
+/// Reclaims each open, after first applying the `meanwhile` function of its case to the file.
 async fn reclaim_all(share: &Tree, cases: &[Case], opens: Vec<Opened>) {
     for (case, open) in cases.iter().zip(opens) {
         (case.meanwhile)(&case.file);
@@ -148,8 +151,9 @@ async fn an_open_survives_what_usually_happens_to_its_file() {
     let by_name = |path: &str| CreateRequest { path: path.to_owned(), ..renamed.reconnect_request() };
     let by_old_name = by_name("before");
     let by_new_name = by_name("after");
-    // Imitate a node that dies after renaming a file, but before recording the new name. A real rename would
-    // be announced to the cluster, so write to the file to cause an announcement.
+    // Imitate a node that dies after renaming a file, but before recording the new name. Before a real
+    // rename, `smbd` would announce to the cluster that the file is about to change. Write to the file to
+    // make `smbd` send such an announcement.
     fs::rename(directory.join("before"), directory.join("after")).unwrap();
     renamed.write(0, b"renamed").await.unwrap();
     cluster.kill(0).unwrap();
@@ -175,8 +179,8 @@ async fn an_open_survives_what_usually_happens_to_its_file() {
     }
 }
 
-/// Repeats the previous test with a drain instead of a death. `smbd` itself would refuse most of these
-/// reclaims: it compares the metadata of the file with its state at the disconnection.
+/// Repeats the previous test, but drains the node instead of killing it. On its own, `smbd` would refuse most
+/// of these reclaims, because the files' metadata has changed since the client disconnected.
 #[test(Samba, Long)]
 async fn an_open_survives_what_happens_to_its_file_during_a_drain() {
     let mut cluster = start_cluster().await;
@@ -192,8 +196,8 @@ async fn an_open_survives_what_happens_to_its_file_during_a_drain() {
 }
 
 /// Opens files that were created outside Samba. Samba stores a creation time for such a file only when a
-/// client first writes to it. This must not break the reclaim, which compares the creation time with its
-/// value at the CREATE.
+/// client first writes to it. A reclaim compares the file's creation time with the value at the CREATE. It
+/// must succeed even if Samba has stored a creation time in between.
 async fn open_files_of_another_program(share: &Tree, directory: &Path) -> [Opened; 2] {
     let [written, read] = ["written by both", "read"].map(async |path| {
         make_file(&directory.join(path), b"from elsewhere");
@@ -275,8 +279,8 @@ async fn assert_only_others_deletions_are_survived(share: &Tree, opens: [Opened;
     assert!(!directory.join("own").exists());
 }
 
-/// Writes to the file of a disconnected open, so that its reclaim is refused. Returns the next client's open
-/// of the file, or `None` if that client has to wait.
+/// Writes to the file of a disconnected open, so that the owner's reclaim is refused. Another client then
+/// opens the file. Returns that client's open, or `None` if its CREATE has to wait.
 async fn open_after_a_refusal(site: &SambaSite, smbd: &Smbd) -> Option<Opened> {
     let [owner, other] = [(); 2].map(|()| Client::new(site.credentials()));
     let (session, share) = smbd.connect(&owner).await.unwrap();
@@ -345,8 +349,9 @@ async fn without_holdfast_a_refused_reclaim_locks_the_file_before_samba_4_19_9()
     assert_eq!(open_after_a_refusal(&site, &smbd).await.is_none(), has_bug);
 }
 
-/// Renames files on the disk, as `smbd` does before it updates its records, and kills the client's process or
-/// its node. The client reclaims its opens by the new names, and never gets another file.
+/// Imitates an interrupted rename. `smbd` renames a file on disk before it updates its records, so the test
+/// renames files on disk and then kills the client's `smbd` process or its node. The client reclaims its
+/// opens under the new names, and must never be given a different file.
 #[test(Samba, Long)]
 async fn an_open_survives_a_death_in_the_middle_of_a_rename() {
     let mut cluster = start_cluster().await;
@@ -370,7 +375,8 @@ async fn an_open_survives_a_death_in_the_middle_of_a_rename() {
         }
         for (open, before, after) in &opens {
             fs::rename(directory.join(before), directory.join(after)).unwrap();
-            // This write causes the announcement that smbd would make before a rename.
+            // Before a real rename, `smbd` announces to the cluster that the file is about to change. This
+            // write makes it send such an announcement.
             open.write(0, before.as_bytes()).await.unwrap();
         }
         fs::write(directory.join(&batch[0]), "another file").unwrap();

@@ -1,5 +1,5 @@
-//! When a client reclaims its first handle, the sidecar also claims the client's other handles. Until the
-//! client asks for these, they must behave like any other disconnected handle.
+//! When a client reclaims its first handle, the sidecar also claims the client's other handles in advance.
+//! Until the client asks for one of those handles, it must behave like any other disconnected handle.
 
 use crate::prelude::*;
 
@@ -83,7 +83,8 @@ async fn unused_claims_are_returned_when_the_client_stops_reclaiming() {
 #[test(Samba, Long)]
 async fn an_operator_can_close_a_handle_once_its_unused_claim_is_returned() {
     let Returned { cluster, session: _session, share, others, .. } = Returned::start(separate()).await;
-    // The claims are returned when the client is idle, so it keeps reclaiming until the command has ended.
+    // The sidecar gives up its unused claims once the client is idle. To prevent that, keep reclaiming
+    // handles until the `handles close` command has ended.
     let keep_reclaiming = async {
         for open in &others[1..] {
             reclaim(&share, open).await.unwrap();

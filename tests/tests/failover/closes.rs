@@ -16,8 +16,8 @@ async fn close_without_a_commit(mut cluster: Cluster) {
     let request = CreateRequest::durable_v2_with_lease;
     let with_sidecar = "closed before the sidecar dies";
     let with_node = "closed before the node dies";
-    // Create the files beforehand. If smbd created them, it would report them a second later, and without a
-    // quorum that report would block the CLOSE.
+    // Create the files beforehand. If `smbd` created them, it would report their state to the sidecar a
+    // second later. Without a quorum, that report would hang and block the CLOSE.
     for path in [with_sidecar, with_node].map(|name| cluster.site().share_dir().join(name)) {
         make_file(&path, "");
     }
@@ -78,7 +78,8 @@ async fn smbd_asks_once_for_each_request_of_a_client() {
 
     let cluster = start_cluster().await;
     let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
-    // Warm up before counting, because smbd stores the tree connect again at its first request.
+    // Warm up before counting, because `smbd` stores a tree connect's record again when the client first uses
+    // that tree connect.
     for path in ["file-0", "file-1"] {
         share.create(CreateRequest::new(path)).await.unwrap().close().await.unwrap();
     }
@@ -133,7 +134,8 @@ async fn the_leadership_follows_the_load_and_no_request_fails() {
     eprintln!("{opens} opens in {:?}", started.elapsed());
 }
 
-/// A client opens a file again with the same lease key while the commit of its CLOSE waits for the disks.
+/// A client closes a file, and opens it again with the same lease key. The CLOSE is not yet committed at that
+/// point, because the disks are slow.
 #[test(Samba, Long)]
 async fn a_client_can_open_a_file_again_before_its_close_is_committed() {
     let disks = Disks::awaited(Duration::from_millis(100));

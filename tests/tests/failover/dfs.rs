@@ -7,7 +7,7 @@ use nix::sched::{CloneFlags, unshare};
 
 use crate::prelude::*;
 
-/// Three nodes that serve a namespace, each with links of its own.
+/// Three nodes that serve a DFS namespace. Each node has its own copy of the DFS links.
 struct Site {
     cluster: Cluster,
     smbclient: PathBuf,

@@ -14,7 +14,8 @@ use statedb::ClusterVersion;
 
 use crate::{failover::reclaim::fill_and_lose, prelude::*};
 
-/// Builds the command `holdfast nodes VERB NODE` for the node `on`, with its output piped.
+/// Builds the command `holdfast nodes VERB NODE`, with its output piped. The command runs on node `on`, and
+/// acts on `node`.
 fn nodes(cluster: &Cluster, on: usize, verb: &str, node: usize) -> Command {
     let mut command = cluster.holdfast(on, &["nodes", verb, &node_id(node).to_string(), "--output", "json"]);
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -73,8 +74,8 @@ async fn drain_under_load(
     (report, clients)
 }
 
-/// Installs a hook that records its events, and fails for the event `fails_for`. At the event `released`, the
-/// hook copies the share's files, as if it were replicating the storage.
+/// Installs a hook that logs each event for which it runs, and fails if the event is `fails_for`. For the
+/// event `released`, the hook copies the share's files, as if it were replicating the storage.
 fn install_hook(cluster: &Cluster, node: usize, fails_for: &str) {
     let files = cluster.site().share_dir();
     let script =
@@ -82,7 +83,8 @@ fn install_hook(cluster: &Cluster, node: usize, fails_for: &str) {
     install_script(cluster, node, &script);
 }
 
-/// Installs a hook on a node that records its events, and then runs a script. Returns the path of the hook.
+/// Installs a hook on `node`. The hook logs each event for which it runs, and then runs `script`. Returns the
+/// path of the hook.
 fn install_script(cluster: &Cluster, node: usize, script: &str) -> PathBuf {
     let script = format!("set -e\ntest $1 != monitor || exit 0\necho \"$*\" >>$0.log\n{script}");
     write_hook(cluster, node, "record", &script)
@@ -101,8 +103,8 @@ async fn hooks_have_run(cluster: &Cluster, node: usize, events: &[&str]) {
 
 /// The control is in [`crate::failover::reclaim`]: without Holdfast, another node knows none of these opens.
 ///
-/// Clients open, lock and write files on a node until it is drained, and reclaim all of them at another node.
-/// The same works while the leader dies, and while the drained node dies.
+/// Clients open, lock and write files on a node until it is drained, and then reclaim all their opens at
+/// another node. This must also work if the leader dies during the drain, or if the drained node dies.
 #[test(Samba, Ci)]
 async fn no_handle_is_lost_when_a_node_is_drained() {
     let mut cluster = cluster().await;
@@ -150,9 +152,9 @@ async fn no_handle_is_lost_when_a_node_is_drained() {
     );
 }
 
-/// While a non-durable handle is open, the command either refuses the drain or waits for the handle to be
-/// closed. The hook that releases the storage then fails, so the drain ends and the node serves its clients
-/// again.
+/// While a non-durable handle is open, the drain command either refuses to drain or waits for the handle to
+/// be closed. Afterwards, the hook that should release the storage fails. That failure cancels the drain, and
+/// the node serves its clients again.
 #[test(Samba, Long)]
 async fn a_drain_waits_for_handles_that_are_not_durable_and_ends_if_a_hook_fails() {
     let cluster = cluster().await;
@@ -189,8 +191,9 @@ async fn a_drain_waits_for_handles_that_are_not_durable_and_ends_if_a_hook_fails
     assert_eq!(hooks_of(&cluster, 0).last(), Some(&format!("takeover {SHARE}")), "the storage is not back");
 }
 
-/// A hook from an earlier drain fails after a second drain has begun. The second drain must continue. The
-/// hook gets an `undrained` event for each drain, which is retried if it fails.
+/// A hook that was started for an earlier drain fails after a second drain has begun. The second drain must
+/// continue. The hook runs with the event `undrained` at the end of each drain. If that run fails, it is
+/// retried.
 #[test(Samba, Long)]
 async fn the_late_failure_of_a_hook_does_not_end_the_next_drain() {
     let mut cluster = cluster().await;
@@ -226,8 +229,8 @@ async fn the_late_failure_of_a_hook_does_not_end_the_next_drain() {
 }
 
 /// First drains a node whose `smbd` is not running. The command must wait until the hooks have released the
-/// storage. A second drain is then cancelled because no other node can take the clients, so they stay where
-/// they are.
+/// storage. The test then starts a second drain. That drain is cancelled because no other node can take the
+/// clients, and the clients stay where they are.
 #[test(Samba, Long)]
 async fn a_drain_waits_for_its_hooks_and_ends_if_the_clients_can_go_nowhere() {
     let mut cluster = cluster().await;
@@ -272,9 +275,9 @@ async fn the_storage_leaves_a_node_whose_smbd_has_ended() {
     assert_eq!(hooks_of(&cluster, 0), [&take_over, "released", &take_over]);
 }
 
-/// Two clients wait at different nodes for the share of a drained node. Only one of these nodes gets the
-/// share. The other must refuse its client promptly, instead of waiting as it would if the serving node might
-/// be dead.
+/// A client connects to two other nodes at once, and waits at both for the share of a drained node. Only one
+/// of these nodes gets the share. The other must refuse the tree connect promptly. It must not keep the
+/// client waiting, as it does when the serving node might be dead.
 #[test(Samba, Long)]
 async fn a_client_does_not_wait_at_a_node_that_has_not_got_the_share() {
     let cluster = cluster().await;

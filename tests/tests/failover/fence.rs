@@ -45,8 +45,8 @@ async fn a_client_whose_storage_hangs_for_longer_than_the_lease_is_served_when_i
     session.echo().await.unwrap();
 }
 
-/// When a thousand clients connect at once, a fork can stall all threads of the main `smbd` process for
-/// seconds. The test imitates such a stall with SIGSTOP.
+/// When a thousand clients connect at once, a `fork` call can stall all threads of the main `smbd` process
+/// for seconds. The test imitates such a stall with SIGSTOP.
 #[test(Samba, Long)]
 async fn a_main_process_that_pauses_for_longer_than_the_lease_costs_no_connection_unless_it_hangs() {
     let cluster = cluster().await;
@@ -94,8 +94,8 @@ async fn a_dead_service_with_a_process_that_hangs_is_declared_down() {
     time::timeout(wait::LIMIT, creating).await.expect("the process has ended").unwrap().unwrap_err();
 }
 
-/// If any part of the protection is missing, no client is served. The shim enforces this where it can, and
-/// the sidecar does otherwise.
+/// If any part of Holdfast's protection is missing, `smbd` must not serve any client. The shim enforces this
+/// where it can. In the remaining cases, the sidecar enforces it.
 #[test(Samba, Long)]
 async fn an_smbd_that_cannot_be_protected_serves_no_client() {
     let mut cluster = cluster().await;

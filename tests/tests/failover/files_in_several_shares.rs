@@ -89,7 +89,8 @@ async fn an_early_client_of_another_share_purges_the_orphan() {
     reclaim(&data, &untouched).await.unwrap();
 }
 
-/// Shares with the same files are served by one node. Any other share may be served by another.
+/// Shares that contain the same files must all be served by the same node. A share that does not overlap with
+/// them may be served by a different node.
 #[test(Samba, Long)]
 async fn shares_with_the_same_files_have_one_serving_node() {
     let cluster = cluster().await;
@@ -97,7 +98,7 @@ async fn shares_with_the_same_files_have_one_serving_node() {
         Client::new(cluster.credentials()).connect(cluster.smb_address(node)).await.unwrap()
     });
     let [first, second] = <[_; 2]>::try_from(join_all(sessions).await).unwrap();
-    // Stay connected to IPC$, because once a minute Samba ends connections that have no tree connect.
+    // Stay connected to IPC$. Once a minute, Samba closes every connection that has no tree connect.
     enter(&cluster, &first, 0, "IPC$").await.unwrap();
     let data = enter(&cluster, &first, 0, "data").await.unwrap();
     enter(&cluster, &second, 1, "apart").await.unwrap();
@@ -154,8 +155,9 @@ async fn a_share_with_wide_links_keeps_no_other_node_from_an_unrelated_share() {
     }
 }
 
-/// Only the `smbd` that granted a lease can break it. The other nodes must therefore refuse every share with
-/// the same files, even a share without durable handles.
+/// Only the `smbd` that granted a lease can break it. While one node serves a share, the other nodes must
+/// therefore refuse every share that contains the same files. This applies even to a share without durable
+/// handles.
 #[test(Samba, Long)]
 async fn a_client_of_a_share_without_durable_handles_breaks_the_leases_of_other_shares() {
     let mut options = separate();
@@ -184,8 +186,8 @@ async fn a_client_of_a_share_without_durable_handles_breaks_the_leases_of_other_
 }
 
 /// If the storage has a different device number on some node, that node cannot protect an orphan's file from
-/// other clients. The orphan is therefore closed in the whole cluster before that node admits a client to the
-/// share. The control is a share whose device number is the same on all nodes.
+/// other clients. Before that node admits a client to the share, the orphan is therefore closed on all nodes.
+/// The control is a share whose device number is the same on all nodes.
 #[test(Samba, Ext4)]
 async fn a_node_with_another_device_number_closes_the_orphan() {
     let mut cluster = cluster().await;

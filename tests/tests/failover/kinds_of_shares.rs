@@ -20,7 +20,8 @@ const SHARES_OF_ROOT: [&str; 3] = ["registered", "usershare", MOUNTED];
 /// `smbd` mounts the directory of this share when a client connects.
 const MOUNTED: &str = "mounted";
 
-/// The options that durable handles need on all shares, and those for registry shares and usershares.
+/// Returns options for `smbd`. They enable durable handles on all shares, and also enable registry shares and
+/// usershares.
 fn options(usershares: &Path) -> SmbdOptions {
     let usershares = usershares.display().to_string();
     let options = [
@@ -158,9 +159,9 @@ fn reload(tools: &SambaTools, smbd: &Smbd) {
     assert!(told.unwrap().success());
 }
 
-/// A share without durable handles affects no other share, and does not prevent the start of a sidecar. The
-/// sidecar reports the share and its wrong option until the option is corrected or removed. From then on, the
-/// share has durable handles.
+/// If an option rules out durable handles on one share, the other shares are not affected and the sidecar
+/// still starts. The sidecar reports the share and the wrong option until the option is corrected or removed.
+/// From then on, the share has durable handles.
 #[test(Samba, Mounts)]
 async fn a_share_without_durable_handles_is_served_and_reported() {
     let tools = samba();
@@ -193,8 +194,8 @@ async fn a_share_without_durable_handles_is_served_and_reported() {
     let user = cluster.credentials().user;
     let home = enter(&session, cluster.smbd(0), &user).await;
     opens.push((&user, open_at_home(&home, &user).await));
-    // Another node must refuse the misconfigured share. Even without durable handles it may have only one
-    // serving node, because a link in a protected share could lead to its files.
+    // Another node must refuse the misconfigured share. Only one node may serve a share even if that share
+    // has no durable handles, because a link in a protected share could lead to the same files.
     let elsewhere = Client::new(cluster.credentials()).connect(cluster.smb_address(1)).await.unwrap();
     elsewhere.tree_connect(&cluster.smbd(1).share_called("wrong")).await.unwrap_err();
     let problems = [

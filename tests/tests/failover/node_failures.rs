@@ -1,4 +1,5 @@
-//! Processes and nodes that die, pause or restart, without an acknowledged open being lost or owned twice.
+//! Tests processes and nodes that die, pause or restart. No acknowledged open may be lost or end up with two
+//! owners.
 
 use proto::pb::ops::v1::{Failover, FailoverStep, FailoverStepKind};
 
@@ -62,8 +63,8 @@ async fn an_open_survives_the_death_of_its_node_while_that_node_is_a_follower() 
     assert!(expected.iter().all(|kind| steps(&failover).contains(kind)), "{failover:?}");
 }
 
-/// A node keeps granting opens while the leader dies. Later that node is the leader and dies too, and its
-/// opens must survive. The nodes use certificates, as in production.
+/// A node keeps granting opens while the leader dies. Later, the granting node becomes the leader and dies
+/// too, and its opens must survive. The nodes use certificates, as in production.
 #[test(Samba, Ci)]
 async fn a_node_keeps_granting_opens_when_the_leader_dies() {
     let mut cluster = Cluster::start(separate().with_tls()).await.unwrap();
@@ -82,8 +83,9 @@ async fn a_node_keeps_granting_opens_when_the_leader_dies() {
     reclaim_at(&cluster, &client, leader, [&before, &after]).await;
 }
 
-/// A process dies while its sidecar is down, and another client writes to the file before the new sidecar has
-/// examined the databases. The dead process's client must not reclaim its cache.
+/// An `smbd` process dies while its sidecar is down. Another client writes to one of that process's files
+/// before the new sidecar has examined Samba's databases. The client of the dead process now has a stale
+/// cache, so its reclaim must be refused.
 #[test(Samba, Long)]
 async fn a_cache_that_has_gone_stale_while_the_sidecar_was_away_is_not_given_back() {
     /// These additional opens make the new sidecar take longer to examine the databases.
@@ -163,8 +165,8 @@ async fn a_leader_that_is_cut_off_declares_no_node_down() {
     let successor = (leader + 1) % cluster.len();
 
     cluster.cut_off(leader);
-    // By the time the old leader is declared down, it has had enough time to consider all other nodes
-    // overdue.
+    // Wait until the other nodes have declared the old leader down. By then, the old leader has been isolated
+    // long enough to consider their heartbeats overdue too.
     let is_down =
         |status: &StatusResponse| status.nodes.iter().any(|node| node.node_id == node_id(leader) && !node.up);
     cluster.wait_until("the old leader is down", successor, is_down).await.unwrap();

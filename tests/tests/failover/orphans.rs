@@ -8,14 +8,14 @@ use statedb::{DurableFileId, OpenState};
 use crate::prelude::*;
 
 /// The time limit for opening a file that has an orphan. It is far below both the 35 s timeout of a lease
-/// break and the 300 s timeout of the orphans, so waiting for either fails the test.
+/// break and the 300 s timeout of the orphans. The test therefore fails if `smbd` waits for either timeout.
 const AT_ONCE: Duration = Duration::from_secs(10);
 
 /// How much later than its deadline an open may end.
 const TOLERANCE: Duration = Duration::from_secs(1);
 
-/// How long before an open's deadline the test sends its reclaim. The margin is needed because on a busy
-/// machine the test notices the disconnect late.
+/// The test sends its reclaim this long before the open's deadline. It needs this margin because, on a busy
+/// machine, it notices the disconnect late.
 const IN_TIME: Duration = Duration::from_secs(2);
 
 /// The limit for the cluster to declare a node down.
@@ -61,8 +61,9 @@ async fn an_open_has_its_whole_time_after_each_lost_connection() {
     reclaim_at(&cluster, &client, 0, [&open]).await;
 }
 
-/// A new open purges the orphans that conflict with it, and is granted at once. The purged opens stay closed,
-/// even if the new open is closed again. An open that needs no lease break leaves the orphans alone.
+/// When another client opens a file, its CREATE purges the conflicting orphans and is granted at once. The
+/// purged orphans stay closed, even after that client has closed the file again. A CREATE that needs no lease
+/// break does not purge any orphan.
 #[test(Samba, Long)]
 async fn another_client_has_the_file_at_once_and_the_owner_is_refused() {
     let mut cluster = start_cluster().await;
@@ -147,7 +148,8 @@ async fn an_orphan_expires_at_its_deadline() {
     share.create(alone).await.unwrap();
 }
 
-/// For a while, the client cannot reclaim its open anywhere: first the quorum is lost, then every `smbd`.
+/// For a while, the client cannot reclaim its open at any node: first because the cluster has lost its
+/// quorum, and then because no `smbd` is running.
 #[test(Samba, Ci)]
 async fn time_without_service_does_not_count_against_an_open_and_is_reported_in_full() {
     const TIMEOUT: Duration = Duration::from_secs(7);
@@ -278,8 +280,8 @@ async fn files_left_after_loss(
     left
 }
 
-/// A file that the dead node should have deleted is deleted before a client's first open in its share. `smbd`
-/// itself deletes such a file when it loses the client.
+/// A file's deletion is pending when its node dies. The file must be deleted before the first client opens a
+/// file in that share. This matches a lost connection, after which `smbd` itself deletes such a file.
 #[test(Samba, Long)]
 async fn a_crash_deletes_the_same_files_as_a_clean_loss() {
     let mut cluster = start_cluster().await;
@@ -288,15 +290,17 @@ async fn a_crash_deletes_the_same_files_as_a_clean_loss() {
     assert_eq!(files_left_after_loss(&mut cluster, 0, 1, Loss::Crash).await, after_a_clean_loss);
 }
 
-/// A new file often reuses the inode of a deleted file, and so inherits its records. If these still held a
-/// dead process's locks, the new file would get no oplock, and hence no durable handle.
+/// A new file often reuses the inode of a deleted file, and so inherits the deleted file's records in Samba's
+/// databases. If those records still contained a dead process's locks, a client that opened the new file
+/// would get no oplock, and hence no durable handle.
 #[test(Samba, Long)]
 async fn a_deleted_file_leaves_no_lock_for_a_new_one_with_its_inode() {
     let cluster = start_cluster().await;
     let [owner, other] = [(); 2].map(|()| Client::new(cluster.credentials()));
     let (session, share) = cluster.connect(&owner, 0).await.unwrap();
-    // Use a hard link in place of the new file, because it is sure to have the same inode. Create the link
-    // before the open, because changing the inode later would cancel the deletion.
+    // Use a hard link in place of the new file, because a link is sure to have the same inode. Create the
+    // link before opening the file. Adding the link later would modify the inode, which would cancel the
+    // pending deletion.
     share.create(CreateRequest::new("next")).await.unwrap().close().await.unwrap();
     let directory = cluster.site().share_dir();
     fs::hard_link(directory.join("next"), directory.join("marked")).unwrap();
@@ -315,7 +319,7 @@ async fn a_deleted_file_leaves_no_lock_for_a_new_one_with_its_inode() {
 /// The time that the test allows for a tree connect, in addition to failure detection.
 const REFUSED_BY_THEN: Duration = Duration::from_secs(14);
 
-/// If the records of an orphan cannot be stored, only its own client loses a handle.
+/// If the records of one orphan cannot be stored, only the owner of that orphan loses a handle.
 #[test(Samba, Long)]
 async fn an_orphan_that_cannot_be_placed_does_not_block_its_share() {
     let mut cluster = start_cluster().await;
@@ -388,7 +392,8 @@ async fn orphans_whose_files_are_missing_do_not_block_their_shares() {
     assert!(!stays.join("going").exists());
 }
 
-/// The node keeps as many handles as fit into its lock directory, and all clients can still connect.
+/// The surviving node keeps as many handles as fit into Samba's lock directory, and all clients can still
+/// connect.
 #[test(Samba, Mounts)]
 async fn a_full_lock_directory_does_not_block_a_share() {
     const OPENS: usize = 1500;

@@ -1,5 +1,5 @@
-//! Tests placing orphans in the databases of a running `smbd`, without a cluster. The orphans' images are
-//! taken from real opens.
+//! Tests placing orphans in the databases of a running `smbd`, without a cluster. Each orphan's image (the
+//! data from which its records are rebuilt) is taken from a real open.
 
 use std::{collections::BTreeSet, time::SystemTime};
 
@@ -91,8 +91,8 @@ async fn orphans_are_placed_found_purged_and_removed() {
     smbd_purges_an_orphan_for_another_client(&server).await;
     orphans_of_two_files_are_independent(&server).await;
     another_open_under_the_same_id_is_a_conflict_and_leaves_no_trace(&server).await;
-    // Once `smbd` has stopped, Holdfast must refuse to open its databases, because TDB clears such a database
-    // when no other process has it open.
+    // Once `smbd` has stopped, Holdfast must refuse to open Samba's databases. TDB would clear them, as it
+    // does whenever such a database is opened while no other process has it open.
     server.smbd.stop().await.unwrap();
     let refused = open_databases(&server.smbd, server.layout);
     assert!(matches!(refused, Err(StoreError::Tdb(LibtdbError::NotOpenElsewhere { .. }))));
@@ -118,9 +118,9 @@ async fn an_orphan_is_placed_found_and_removed_without_a_trace(server: &Server) 
     assert_eq!(server.shared_records(&image), BTreeSet::new());
 }
 
-/// When another client wants the file, smbd purges a placed orphan like any other disconnected open. It
-/// removes the share-mode entry, which prevents a reclaim, but leaves the records of the open and its lease.
-/// Placing the orphan again must not revive it.
+/// When another client wants the file, `smbd` purges a placed orphan like any other disconnected open. `smbd`
+/// removes the share-mode entry, and without that entry the orphan cannot be reclaimed. But it leaves the
+/// open's own record and the lease record behind. Placing the orphan again must not revive it.
 async fn smbd_purges_an_orphan_for_another_client(server: &Server) {
     for request in [CreateRequest::durable_v2_with_batch("plan.xlsx"), leased("report.docx")] {
         let has_lease = request.lease.is_some();
@@ -187,7 +187,8 @@ async fn orphans_that_have_ended_or_may_have_a_stale_cache_are_not_placed() {
     assert_eq!(server.shared_records(&ended), BTreeSet::new());
     server.databases().remove(image.durable_file_id(), image.file()).unwrap();
 
-    // Imitate a client that disconnected before it received the lease break for another client's change.
+    // Imitate this case: another client changed the file, but the owner disconnected before it received the
+    // resulting lease break.
     let read_handle = LeaseState(LeaseState::READ | LeaseState::HANDLE);
     let lease = LeaseRecord { current_state: read_handle, ..image.lease().unwrap().clone() };
     let key = image.lease_record_key().unwrap();
@@ -200,9 +201,10 @@ async fn orphans_that_have_ended_or_may_have_a_stale_cache_are_not_placed() {
     assert_eq!(server.databases().disconnected_opens().unwrap(), []);
 }
 
-/// Imitates an open that the cluster has closed, but whose records remain because its `smbd` process was
-/// killed during a disconnect. Placing another open of the file must remove the leftover share-mode entry,
-/// because older Samba versions refuse a reclaim if the file has a second entry.
+/// Imitates a leftover open: the cluster has closed it, but its records remain because its `smbd` process was
+/// killed during a disconnect. When Holdfast places another open of the same file, it must remove the
+/// leftover share-mode entry. Older Samba versions would otherwise refuse the reclaim, because the file would
+/// have a second entry.
 #[test(Samba)]
 async fn an_open_that_only_smbd_knows_is_removed_when_another_one_of_the_file_is_placed() {
     let server = Server::start(samba()).await;

@@ -15,8 +15,8 @@ use harness::{
 
 use crate::prelude::*;
 
-/// Tests of `smbtorture` in which durable opens of several clients conflict, and which pass on a single
-/// Samba.
+/// The `smbtorture` tests that make durable opens of several clients conflict with each other. All of them
+/// pass on a single Samba server.
 const SHARING_TESTS: [&str; 12] = [
     "smb2.durable-open.open-oplock",
     "smb2.durable-open.open-lease",
@@ -35,8 +35,8 @@ const SHARING_TESTS: [&str; 12] = [
 /// The time limit for one `smbtorture` test, with ample margin for a busy machine.
 const SMBTORTURE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How long a test keeps an `smbd` process stopped, so that it does not notice that its client has
-/// disconnected. This is much shorter than the service lease.
+/// How long a test keeps an `smbd` process stopped, so that the process cannot notice its client's
+/// disconnect. This is much shorter than the service lease.
 const STOPPED_FOR: Duration = Duration::from_millis(500);
 
 /// The number of client machines that open files until the node dies.
@@ -97,8 +97,9 @@ async fn without_holdfast_all_durable_opens_die_with_their_node() {
     assert!(promised >= OPENS_MIN);
 }
 
-/// Five clients open files with all kinds of durability, lock and write, until their node dies with its
-/// sidecar. Every acknowledged open can be reclaimed at one surviving node, and only once.
+/// Five clients open files with every kind of durable handle, and lock and write them. They continue until
+/// their node dies, including its sidecar. Every acknowledged open can then be reclaimed at one surviving
+/// node, and only once.
 #[test(Samba)]
 async fn every_acknowledged_open_survives_the_kill_of_its_node() {
     let mut cluster = start_cluster().await;
@@ -124,8 +125,9 @@ async fn every_acknowledged_open_survives_the_kill_of_its_node() {
     }
     let elsewhere = Client::new(credentials).connect(cluster.smb_address(bystander)).await.unwrap();
     assert_refused(elsewhere.tree_connect(&cluster.share(bystander)).await, NtStatus::SHARE_UNAVAILABLE);
-    // The node may have died between committing an open and answering its CREATE. The survivor claims such an
-    // open ahead, so it counts as connected until the unused claim is returned.
+    // The node may have died after committing an open but before answering its CREATE. The client never
+    // reclaims such an open, but the survivor claims it in advance along with the client's other opens. The
+    // open therefore counts as connected until the survivor gives up the unused claim.
     let is_exact = |status: &StatusResponse| status.opens - status.disconnected_opens == promised as u64;
     cluster.wait_until("only the acknowledged opens are connected", survivor, is_exact).await.unwrap();
     let status = cluster.status(survivor).await.unwrap();

@@ -34,7 +34,7 @@ async fn install(cluster: &mut Cluster, node: usize, tools: &SambaTools) {
     cluster.restart_smbd(node).await.unwrap();
 }
 
-/// Waits until the status is not green, and names `reason`.
+/// Waits until the status reports the cluster as unprotected and mentions `reason`.
 async fn until_unprotected(cluster: &mut Cluster, reason: &str) {
     let says_so = |status: &StatusResponse| !status.is_protected && format!("{status:?}").contains(reason);
     cluster.wait_until(reason, 2, says_so).await.unwrap();
@@ -75,8 +75,8 @@ async fn an_unknown_samba_serves_at_one_node_without_durable_handles_and_self_fe
     let found = checked(&cluster, &tools);
     assert!(found.contains("is unknown") && found.contains("compared with"), "{found}");
     let client = Client::new(cluster.credentials());
-    // Make a tree connect fail in Samba after Holdfast has admitted it. The node must release the share
-    // again, so that the other nodes are not kept from serving clients.
+    // Make a tree connect fail in Samba after Holdfast has admitted it. The node must then release the share
+    // again. Otherwise it would prevent the other nodes from serving clients.
     cluster.smbd(1).configure("[missing]\npath = /does/not/exist\n").unwrap();
     let failed = client.connect(cluster.smb_address(1)).await.unwrap();
     assert!(failed.tree_connect(&cluster.smbd(1).share_called("missing")).await.is_err());
@@ -102,8 +102,9 @@ async fn an_unknown_samba_serves_at_one_node_without_durable_handles_and_self_fe
     assert!(open.write(0, b"split").await.is_err(), "the node without a sidecar was not fenced");
 }
 
-/// The patched node does not tell the cluster when it changes a file. Once it has served the share, an
-/// orphan's cache may be stale, so no other node may give the handle back either.
+/// The node with the patched Samba does not tell the cluster when it changes a file. Once that node has
+/// served the share, the cache of an orphan's client may be stale. From then on, no node may let that client
+/// reclaim the orphan.
 #[test(Samba, Long)]
 async fn a_patched_samba_is_named_and_the_orphans_are_closed_before_it_serves() {
     let tools = patched(samba());
@@ -132,8 +133,8 @@ async fn a_patched_samba_is_named_and_the_orphans_are_closed_before_it_serves() 
 /// Renames one of Samba's symbols at a time, so that the shim cannot find it. Each new name has the same GNU
 /// hash as the old name, so Samba's own libraries still find the function.
 ///
-/// The shim needs the first symbol only for its VFS module. It also uses the other two to delay tree connects
-/// in an unknown Samba version.
+/// The shim needs the first symbol in the list only for its VFS module. It uses the other two symbols for
+/// that module too, and also to delay tree connects if the Samba version is unknown.
 #[test(EverySamba, Long)]
 async fn a_samba_that_lacks_a_symbol_serves_without_protection_and_the_symbol_is_named() {
     for (symbol, renamed) in [

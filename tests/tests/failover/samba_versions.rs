@@ -1,4 +1,5 @@
-//! Every supported version of Samba: the installed one, and those in root directories.
+//! Tests every supported version of Samba: the version that is installed on this machine, and the versions
+//! that have their own root directories.
 
 use std::collections::BTreeSet;
 
@@ -12,8 +13,8 @@ use crate::prelude::*;
 /// The time limit for one `smbtorture` test, with ample margin for a busy machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Each node must allocate open ids from its own slot of the id space. With this many opens, random ids would
-/// not all fall into one slot by chance.
+/// The number of files that the test opens. Each node must allocate open ids from its own slot of the id
+/// space. With this many opens, random ids would not all fall into one slot by chance.
 const OPENS: usize = 16;
 
 /// Options for an `smbd` that preloads the shim.
@@ -57,8 +58,8 @@ async fn without_a_sidecar_smbd_works_as_if_the_shim_were_not_there() {
 /// from the records of a dead `smbd` into the databases of another.
 #[test(EverySamba, Long)]
 async fn open_of_each_version_is_given_back_by_each_version() {
-    // Versions that are not installed are skipped here. Their own instances of this test are reported as
-    // ignored.
+    // Skip the Samba versions that are not installed. This test also runs once for each version, and the run
+    // for a missing version is reported as ignored.
     let in_roots = runner::root_versions().map(SambaTools::in_root);
     let from = samba();
     for to in in_roots.chain([SambaTools::find()]).flatten() {
@@ -112,7 +113,8 @@ async fn give_back(from: &SambaTools, to: &SambaTools) {
     session.drop_connection().await;
 }
 
-/// An smbd of this version for the same share, with the same users and SIDs.
+/// Starts an `smbd` of the Samba version in `tools`. It serves the same share as `dead`, with the same users
+/// and SIDs.
 async fn survivor(site: &SambaSite, dead: &Smbd, tools: &SambaTools) -> (SambaSite, Smbd) {
     let of_its_own = SambaSite::new(tools.clone()).unwrap();
     let path = ("path".to_owned(), site.share_dir().display().to_string());

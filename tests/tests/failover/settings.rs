@@ -1,4 +1,5 @@
-//! The cluster's times and limits change while clients work. No open is lost or owned twice.
+//! Tests changing the cluster's timeouts and limits while clients are working. No open may be lost or end up
+//! with two owners.
 
 use node::cluster::config::TimingConfig;
 use proto::pb::ops::v1::{ChangeSettingsRequest, Setting, SettingsRequest, SettingsResponse};
@@ -95,9 +96,9 @@ async fn times_become_shorter_and_longer_and_no_node_loses_its_lease() {
     assert!(status.notes.iter().any(|text| text.contains(note)), "{:?}", status.notes);
 }
 
-/// Two nodes are restarted in turn with different timeouts in their configuration files, and then the third
-/// node is cut off. If the files took effect, the two would declare the third down long before it
-/// self-fences.
+/// Two nodes are restarted in turn, with a shorter timeout in their configuration files than the cluster
+/// uses. Then the third node is cut off. If the two nodes used the timeout from their files, they would
+/// declare the third node down long before it self-fences.
 #[test(Samba, Long)]
 async fn nodes_with_different_files_give_no_open_two_owners() {
     let mut cluster = cluster().await;
@@ -128,9 +129,10 @@ async fn nodes_with_different_files_give_no_open_two_owners() {
     cluster.wait_for_log(2, "smbd was ended by its self-fence: no quorum for").await.unwrap();
 }
 
-/// The test stores a heartbeat interval that is too long to be used for openraft's own heartbeats. It then
-/// restarts a sidecar whose configuration file sets no timing. This resembles a cluster that was created
-/// before the default timing changed.
+/// The test changes the cluster's stored heartbeat interval to a value that is too long for openraft's own
+/// heartbeats. It then restarts a sidecar whose configuration file has no timing settings, so the stored
+/// timing differs from that sidecar's defaults. The same happens in a cluster that was created before the
+/// default timing changed.
 #[test(Long)]
 async fn restarted_sidecars_use_the_stored_timing_and_report_no_difference_from_a_default() {
     let mut cluster = Cluster::start(without_samba()).await.unwrap();

@@ -1,12 +1,13 @@
-//! A client reaches the files of a share only through a node that has placed the share's orphans, and never
-//! through two nodes at once.
+//! Tests two rules for access to the files of a share. A node admits clients to a share only after it has
+//! placed the share's orphans in its Samba databases. Two nodes never serve the same share at once.
 
 use crate::prelude::*;
 
 /// Another share.
 const SECOND_SHARE: &str = "second";
 
-/// A client of node 0 caches reads of two files. Another client is going to change one of them.
+/// A test set-up with two clients. `owner` is connected to node 0, and has read caching on two files. The
+/// other client is going to change one of these files.
 struct Cached {
     cluster: Cluster,
     owner: Client,
@@ -83,9 +84,10 @@ async fn enter_when_free(session: &Session, share: &str) -> Tree {
     wait::until!(session.tree_connect(share).await, "the move of {share}")
 }
 
-/// A hard-linked file can be in two shares that have no directory in common, so two `smbd`s can each grant
-/// write caching on it. The cluster reports the second open and leaves it unprotected. Refusing that open is
-/// not an option, because Samba has already truncated the file.
+/// A hard-linked file can be in two shares that have no directory in common. Two `smbd`s can then each grant
+/// write caching on that file. The cluster reports the conflict, and the second open is granted without
+/// protection. Holdfast cannot refuse the second open, because its CREATE may already have truncated the
+/// file.
 #[test(Samba, Ci)]
 async fn two_nodes_do_not_both_grant_a_durable_open_of_a_file_with_two_names() {
     use harness::smb_client::CreateDisposition::{Open, Overwrite, OverwriteIf, Supersede};
@@ -135,7 +137,8 @@ fn second_share(cluster: &Cluster, node: usize) -> String {
     cluster.share(node).replace(SHARE, SECOND_SHARE)
 }
 
-/// Two shares have the same path. A restarted sidecar knows to which of them a client is connected.
+/// Two shares have the same path, and each has one client. After a restart, the sidecar must still know which
+/// client is connected to which share.
 #[test(Samba, Long)]
 async fn a_restarted_sidecar_knows_through_which_of_two_shares_a_file_is_opened() {
     let mut cluster = cluster_with_two_shares(true).await;
@@ -147,8 +150,9 @@ async fn a_restarted_sidecar_knows_through_which_of_two_shares_a_file_is_opened(
     };
     let shares = [enter(&cluster, 0, 0).await, enter(&cluster, 1, 0).await];
     for share in &shares {
-        // Use each tree connect before the restart. `smbd` stores a tree connect's record again on first use,
-        // which would otherwise tell the new sidecar about it.
+        // Use each tree connect before the restart. When a tree connect is first used, `smbd` stores its
+        // record again. If that happened after the restart, the new sidecar would learn of the tree connect
+        // from that write, and the test would prove nothing.
         share.create(CreateRequest::new("before")).await.unwrap().close().await.unwrap();
     }
     restart_sidecar(&mut cluster, 0);

@@ -23,8 +23,8 @@ async fn a_write_that_breaks_a_lease_waits_for_the_disks_and_a_create_or_a_close
         open
     };
 
-    // Because the file has another open, the CLOSE begins with a record update that `smbd` reports to the
-    // sidecar. That report must not wait for the disks either.
+    // The file is also open through the writer's handle, so `smbd` begins this CLOSE by updating a record,
+    // and reports the update to the sidecar. That report must not wait for the disks either.
     wait::until!(
         {
             let began = Instant::now();

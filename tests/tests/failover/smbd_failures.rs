@@ -26,8 +26,9 @@ fn runs(process: i32, program: &str) -> bool {
     std::fs::read_to_string(format!("/proc/{process}/comm")).is_ok_and(|name| name.trim() == program)
 }
 
-/// The process of one client dies. The client reconnects to the same node before the death is noticed, and
-/// reclaims all its durable opens. It has also opened one of the files without a durable handle.
+/// The `smbd` process that serves one client dies. The client reconnects to the same node before the death is
+/// noticed, and reclaims all its durable opens. At the time of the death, the client also holds a non-durable
+/// handle for one of these files.
 #[test(Samba, Ci)]
 async fn the_client_of_a_process_that_dies_alone_has_its_opens_back_at_once() {
     let cluster = start_cluster().await;
@@ -64,8 +65,9 @@ async fn the_client_of_a_process_that_dies_alone_has_its_opens_back_at_once() {
     assert!(status.nodes.iter().all(|node| node.up && node.incarnation == 1), "{:?}", status.nodes);
 }
 
-/// A process dies while it is marking a lost client's opens as disconnected. The cluster has committed the
-/// last of these changes, but the process has not yet written it to Samba's database.
+/// A client loses its connection, and its `smbd` process marks the client's opens as disconnected, one after
+/// another. The process dies part of the way through. The cluster has already committed the most recent of
+/// these changes, but the process has not yet written that change to Samba's database.
 #[test(Samba, Long)]
 async fn a_process_that_dies_while_it_disconnects_opens_loses_none() {
     // Slow disks make each change take long enough for the process to be killed in the middle of one.
@@ -259,8 +261,9 @@ async fn an_unprotected_share_is_left_alone_beside_a_protected_one() {
     let (client, session, share) = new_client(&cluster, 0).await;
     let scratch = session.tree_connect(&cluster.smbd(0).share_called(SCRATCH)).await.unwrap();
 
-    // Create the file through a non-durable open first. If the durable open created it, `smbd` would report
-    // the file's state a second later, and would block on the paused sidecar.
+    // Create the file with a non-durable handle first. If the durable handle created the file, `smbd` would
+    // report the file's state to the sidecar a second later. The sidecar is paused by then, so `smbd` would
+    // block.
     share.create(CreateRequest::new("kept")).await.unwrap().close().await.unwrap();
     let kept = share.create(CreateRequest::durable_v2_with_lease("kept")).await.unwrap();
     let left_alone = scratch.create(CreateRequest::durable_v2_with_lease("left alone")).await.unwrap();
@@ -418,8 +421,9 @@ async fn hundreds_of_processes_of_several_users_leave_nothing_behind_but_their_o
     assert_eq!(cluster.opens(1).await.unwrap().len(), away.len());
 }
 
-/// Like Windows, newer Samba versions close an open at a disconnect if it has byte-range locks but no write
-/// caching. On every version, a crash must have the same result as a clean disconnect.
+/// If a client disconnects while its open has byte-range locks but no write caching, newer Samba versions
+/// close that open, as Windows does. On every Samba version, a crash of the process or of the node must have
+/// the same effect on such an open as a clean disconnect.
 #[test(EverySamba, Long)]
 async fn locks_without_write_caching_fare_after_a_death_as_after_a_clean_loss() {
     #[derive(Clone, Copy, Debug)]

@@ -57,8 +57,9 @@ impl Drop for Cgroup {
     }
 }
 
-/// Keeps clients busy for three service lease periods, while their processes have the lowest possible CPU
-/// quota. The main process is not limited, so the node stays healthy.
+/// Connects clients, and keeps them sending requests for three service lease periods. Meanwhile, the `smbd`
+/// processes that serve these clients have the lowest possible CPU quota. The main `smbd` process is not
+/// limited, so the node stays healthy.
 async fn starve_clients(smbd: &Smbd, credentials: Credentials, group: &Cgroup) -> Vec<Session> {
     let mut sessions = Vec::new();
     for _ in 0..60 {

@@ -2,8 +2,9 @@
 
 use crate::prelude::*;
 
-/// A library that replaces `make_connection_smb2`, and makes `smbd` exit at a tree connect. Samba defines and
-/// calls that function within one library, so symbolic linking bypasses the replacement.
+/// C source for a preloaded library that replaces `make_connection_smb2`, so that `smbd` exits at a tree
+/// connect. Samba defines and calls that function within one of its own libraries. If Samba is linked with
+/// `-Bsymbolic-functions`, the call therefore never reaches the replacement.
 const EXIT_AT_TREE_CONNECT: &str = "#include <unistd.h>\nvoid make_connection_smb2(void) { _exit(1); }\n";
 
 /// Connects to the share of a single `smbd`.

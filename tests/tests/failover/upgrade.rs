@@ -7,7 +7,8 @@ use std::sync::{
 
 use crate::prelude::*;
 
-/// How long the quorum has to be missing until a busy client is sure to have a request waiting.
+/// How long the test keeps the cluster without a quorum. After this time, a busy client is sure to have a
+/// request that is waiting to be committed.
 const REQUEST_WAITS_AFTER: Duration = Duration::from_millis(100);
 
 /// Opens, writes and closes files until `stop` is set. Returns how many.

@@ -14,8 +14,9 @@ use crate::real_storage::Logged;
 /// has to fail twice.
 const NOTICED_WITHIN: Duration = Duration::from_secs(40);
 
-/// How long the status must stay green after a harmless change. If the status is red, this is also how long
-/// the test waits to confirm that the failover fails.
+/// This duration has two uses. After a harmless change, the status must stay green for this long. After a
+/// damage that turns the status red, the test tries a failover for this long, to confirm that the failover
+/// really fails.
 const WATCHED_FOR: Duration = Duration::from_secs(12);
 
 /// Three machines with the distribution's `smb.conf`, and with a second network for the clients.
@@ -136,8 +137,8 @@ async fn try_one(options: ClusterOptions, [name, named, flags, script]: [&str; 4
     let mut site = Site::start(options).await;
     let client = site.client().await;
     site.cluster.0.drain(2).await.unwrap();
-    // Beside CTDB, Holdfast has no public addresses, and learns from the first client which network to check.
-    // Give it time to do so.
+    // When Holdfast runs alongside CTDB, it manages no public addresses. It therefore learns only from the
+    // first client's connection which network it has to check. Give it time to learn this.
     if site.cluster.0.ctdbd(0).is_some() && script.contains("ip ") {
         wait::let_pass("a rehearsal", Duration::from_secs(6)).await;
     }
@@ -178,8 +179,8 @@ async fn try_one(options: ClusterOptions, [name, named, flags, script]: [&str; 4
     let _ = timeout(within, cluster.wait_until(name, 0, is_noticed)).await;
     let status = cluster.status(0).await.unwrap();
 
-    // Beside CTDB, kill only `smbd`. A CTDB recovery takes so long that every failover would appear to have
-    // failed.
+    // If the cluster runs CTDB, kill only `smbd`. Killing the whole node would start a CTDB recovery, which
+    // takes so long that every failover would appear to have failed.
     if cluster.ctdbd(0).is_some() { cluster.kill_smbd(0) } else { cluster.kill(0) }.unwrap();
     site.machines[0].sh("ip link set eth1 down");
     cluster.wait_until("the death", 2, |status| !status.nodes[0].up).await.unwrap();

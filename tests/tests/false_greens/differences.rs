@@ -118,8 +118,9 @@ async fn a_newer_samba_with_another_capability_is_named() {
     cluster.wait_for_protection(0).await.unwrap();
 }
 
-/// All test nodes share one mount. To imitate storage that moves between them, the test changes the device
-/// number while the first node is dead, and unmounts the storage before that node returns.
+/// The test imitates storage that is mounted on one node at a time, although all test nodes really share one
+/// mount. While the first node is dead, the test changes the storage's device number, as if the second node
+/// had mounted it. Before the first node restarts, the test unmounts the storage.
 #[test(Samba, Mounts, Ext4)]
 async fn another_device_number_is_found_although_the_storage_is_mounted_on_one_node_at_a_time() {
     let mut cluster = Cluster::start(with_share_apart("data")).await.unwrap();

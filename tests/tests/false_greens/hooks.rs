@@ -21,8 +21,9 @@ fn bypass(function: &str) -> Preload {
     Preload::compile(&source).unwrap()
 }
 
-/// The test bypasses two of the shim's hooks in turn. Without `lp_vfs_objects`, the VFS module is not loaded.
-/// The hook that decodes the durable cookie is needed only for a reclaim.
+/// The test bypasses two of the shim's hooks in turn. If the hook for `lp_vfs_objects` is bypassed, `smbd`
+/// does not load Holdfast's VFS module. The second hook, `ndr_pull_vfs_default_durable_cookie`, decodes the
+/// durable cookie, and is needed only for a reclaim.
 #[test(Samba, Long)]
 async fn an_unbound_hook_is_shown_before_the_first_client_and_costs_durability_but_no_service() {
     let mut cluster = Cluster::start(separate()).await.unwrap();

@@ -14,8 +14,8 @@ use serde_json::Value;
 
 use crate::prelude::*;
 
-/// Waits until a node's warnings contain all these texts, and checks that none of its other outputs reports
-/// the cluster as protected.
+/// Waits until the warnings of `node` contain all of `texts`. Then checks that the node's JSON status, its
+/// `/readyz` page and its metrics all report the cluster as unprotected.
 async fn until_red(cluster: &mut Cluster, node: usize, texts: &[&str]) {
     let has_all = |status: &StatusResponse| texts.iter().all(|text| status.warnings.concat().contains(text));
     cluster.wait_until(&format!("the warnings {texts:#?}"), node, has_all).await.unwrap();

@@ -65,7 +65,8 @@ fn one_share_of_hundreds_that_has_lost_its_storage_is_found_when_it_gets_a_clien
     });
 }
 
-/// Once a file has become read-only, no node's Samba can reopen it for writing.
+/// A client's handle has write access to a file that then becomes read-only. No node could let the client
+/// reclaim that handle, because Samba would have to reopen the file for writing.
 #[test(Samba, Networks, Long)]
 fn a_handle_that_no_node_could_give_back_is_a_warning_and_prevents_no_handover() {
     in_network(async {

@@ -28,7 +28,8 @@ async fn a_standby_without_its_smb_conf_votes_and_takes_over_when_the_file_appea
 }
 
 async fn restart_the_sidecar_and_end_smbd(cluster: &mut Cluster) {
-    // While smbd is running, a missing `smb.conf` means that the configured path is wrong, which is an alarm.
+    // The caller has removed this node's `smb.conf`, but its smbd is still running. The restarted sidecar
+    // concludes that its configured path to `smb.conf` is wrong, and raises an alarm.
     restart_sidecar(cluster, 1);
     until_red(cluster, 0, &["node 2: smbd is running, but"]).await;
 

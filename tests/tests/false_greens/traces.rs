@@ -3,10 +3,11 @@
 use super::damages::Site;
 use crate::prelude::*;
 
-/// Makes a node write a line to the log of `smbd` for each call of PAM, each new token and each access.
+/// A script that makes a node write a line to its `smbd` log whenever Samba calls PAM, creates a security
+/// token, or accesses the share.
 ///
-/// `pam_exec` is optional, because it reports an error if the SIGCHLD handler of `smbd` reaps its child
-/// first.
+/// The PAM configuration marks `pam_exec` as `optional`, because the module can fail spuriously. It reports
+/// an error if the SIGCHLD handler of `smbd` reaps the module's child process before the module does.
 const RECORD_LOGONS: &str = r#"
     printf '#!/bin/sh\necho "traced $1" >>%s\n' $TMP/log >$TMP/trace; chmod 755 $TMP/trace
     mkdir $TMP/pam.d; cp -rL /etc/pam.d/. $TMP/pam.d; mount --bind $TMP/pam.d /etc/pam.d

@@ -1,4 +1,5 @@
-//! A node that cannot serve hands its clients over, and a drill does the same on purpose.
+//! Tests that the clients of a node move to another node if their node can no longer serve them. A drill
+//! causes the same handover deliberately.
 
 use serde_json::Value;
 
@@ -31,8 +32,8 @@ async fn moves_after(site: &Site, fault: &str) -> Duration {
 }
 
 /// Injects `fault` at the client's node, checks that the client keeps its handle, and returns how long the
-/// public address took to move. The fault is injected halfway between two runs of the `monitor` hooks, as in
-/// the measurement with CTDB.
+/// public address took to move. The fault is injected halfway between two runs of the `monitor` hooks.
+/// `with_event_scripts` does the same when it measures CTDB.
 async fn hand_over(options: ClusterOptions, fault: &str, after: Duration) -> Duration {
     let mut site = Site::start(options).await;
     let mut client = site.client().await;
@@ -50,8 +51,9 @@ fn a_node_whose_cable_is_pulled_hands_its_client_over_with_the_handle() {
     in_network(async { _ = hand_over(separate(), FAULTS[1], Duration::ZERO).await });
 }
 
-/// The test mounts a FUSE file system without a daemon behind it, so the status reports the failure of the
-/// share first. The test therefore looks in the log for the message about the unknown file system.
+/// The test mounts a FUSE file system of an unknown type. No daemon serves the mount, so the share fails, and
+/// the status reports that failure first. The test therefore looks for the message about the unknown file
+/// system in the log instead of the status.
 #[test(Samba, Networks, Fuse)]
 fn a_share_on_an_unknown_file_system_is_reported_as_unfenced() {
     in_network(async {
@@ -75,8 +77,9 @@ fn a_node_whose_smbd_is_frozen_hands_its_client_over() {
     in_network(async { _ = hand_over(separate(), "kill -STOP -$SMBD", Duration::ZERO).await });
 }
 
-/// Measures how long CTDB alone needs to move the address after a fault. Its event script for Samba is
-/// enabled late, because at startup the script would kill every smbd on this machine.
+/// Measures how long CTDB, without Holdfast, needs to move the public address after a fault. CTDB's event
+/// script for Samba is enabled only after CTDB has started, because the script's startup action would kill
+/// every smbd on the machine that runs the test.
 async fn with_event_scripts(fault: &str) -> Duration {
     let mut site = Site::start(with_ctdb().unprotected()).await;
     site.on_ctdb_nodes("mount --bind $CONF /etc/samba/smb.conf");
@@ -112,7 +115,8 @@ fn time_with_children(pid: i32) -> Duration {
 }
 
 /// Compares the CPU use of a normal cluster with that of a cluster in observe mode, which runs no rehearsals.
-/// Each node has its own network namespace, because any new connection makes a sidecar read the TCP table.
+/// A sidecar reads the TCP table whenever any new connection appears in its network namespace. Each node
+/// therefore has its own network namespace, so that unrelated connections do not distort the measurement.
 ///
 /// Run this test with `--release`, on an idle machine.
 #[test(Samba, Networks, Manual, Alone)]
@@ -167,7 +171,8 @@ fn nothing_moves_while_all_nodes_are_equally_unhealthy_and_a_healthy_node_return
     });
 }
 
-/// Also checks the two lines of output in `remediation.md`.
+/// `docs/operating/remediation.md` shows two sample lines of output. This test also checks that the real
+/// output contains them.
 #[test(Samba, Networks, Long)]
 fn the_setting_holds_a_drain_back_and_the_status_and_the_events_say_why() {
     in_network(async {

@@ -1,4 +1,5 @@
-//! All nodes are lost at the same moment, sidecars and SMB servers, and start again with their disks.
+//! The sidecars and SMB servers of all nodes die at the same moment. They then restart with the contents of
+//! their disks intact.
 
 use statedb::{OpenDescription, Oplock};
 

@@ -84,8 +84,8 @@ async fn each_kind_of_handle_is_reclaimed_at_another_node_with_its_lease_or_oplo
 /// serving before another node takes over its opens.
 async fn take_over_from_a_living_server(fault: impl FnOnce(&mut Cluster)) {
     let (mut cluster, servers) = start(without_samba()).await;
-    // Make the failing node the leader. This is the harder case, because the other nodes may not have heard
-    // of its last entry yet.
+    // Make node 0, which is about to fail, the leader. This is the harder case, because the other nodes may
+    // not have received the leader's last log entry yet.
     cluster.lead(0).await.unwrap();
     let client = SimulatedClient::new("data");
     let open = client.open(&servers[0], "file").await.unwrap();
@@ -131,8 +131,8 @@ async fn a_server_whose_sidecar_was_restarted_keeps_its_incarnation_and_can_list
     assert_eq!(opens, [(&kept, Some(server.owner()))]);
 }
 
-/// The leader dies while two thousand requests from all nodes are in flight. A grant that was applied twice
-/// would be refused, because its id is in use.
+/// The leader dies while two thousand requests from all nodes are in flight. If the cluster applied the same
+/// grant twice, it would refuse the duplicate, because the open's id would already be in use.
 #[test(Long)]
 async fn grants_that_lose_their_leader_on_the_way_are_made_exactly_once() {
     const EACH: usize = 700;

@@ -17,9 +17,9 @@ async fn attach(cluster: &Cluster, node: usize) -> SmbServer {
     SmbServer::attach(&cluster.sidecar(node), Instance(rand::random())).await.unwrap()
 }
 
-/// The only SMB server dies. While a handle is waiting for its client, the dead node is rebuilt from a
-/// snapshot, and all nodes restart. The control is a handle that was closed normally, whose history is kept
-/// only in memory.
+/// The cluster's only SMB server dies. While one of its handles is still waiting to be reclaimed, the dead
+/// node is rebuilt from a snapshot, and then all nodes restart. The control is a handle that was closed
+/// normally. The history of such a handle is kept only in memory.
 #[test(Long)]
 async fn a_failover_outlasts_a_rebuild_and_a_restart_of_all_nodes() {
     let began = Instant::now();
@@ -53,7 +53,8 @@ async fn a_failover_outlasts_a_rebuild_and_a_restart_of_all_nodes() {
     cluster.start_all().await.unwrap();
 
     let server = attach(&cluster, 1).await;
-    // Allow a second of slack, because the node's last heartbeat may reach the leader after the kill.
+    // The reported outage must be at least this long. Subtract a second, because the dead node's last
+    // heartbeat may have reached the leader after the kill, which makes the reported outage shorter.
     let at_least = killed.elapsed() - Duration::from_secs(1);
     client.reclaim(&server, &opens[0]).await.unwrap();
     let true_length = at_least..began.elapsed();

@@ -27,8 +27,9 @@ async fn start(options: ClusterOptions) -> (Cluster, Vec<SmbServer>) {
     (cluster, servers)
 }
 
-/// Opens files with one kind of handle: with a lease, with a batch oplock, and without caching if the kind
-/// allows that. Each open is then changed, and gets a lock. Returns the opens as the client knows them.
+/// Opens two or three files with handles of the given `kind`: one with a lease, one with a batch oplock, and
+/// one without caching if `kind` allows that. Also updates the fields of each open, and takes a byte-range
+/// lock on it. Returns the opens as the client knows them.
 async fn open_files(server: &SmbServer, client: &SimulatedClient, kind: Durability) -> Vec<OpenDescription> {
     server.serve_share(&client.share).await.unwrap();
     let needs_caching = matches!(kind, Durability::DurableV1 | Durability::DurableV2);
@@ -63,7 +64,8 @@ async fn open_files(server: &SmbServer, client: &SimulatedClient, kind: Durabili
     opens
 }
 
-/// Checks that the share of `opens` has exactly these opens, and reclaims them at a server.
+/// All of `opens` belong to one share. Checks that `server` finds exactly these opens in that share, and then
+/// reclaims them there.
 async fn reclaim_all(server: &SmbServer, opens: &[OpenDescription]) {
     let contents = server.serve_share(&opens[0].share).await.unwrap();
     for open in opens {

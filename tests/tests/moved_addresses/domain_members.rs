@@ -16,8 +16,9 @@ fn a_member_that_can_log_nobody_on_is_not_ready_and_takes_no_address() {
     on_machines(3, lose_winbindd);
 }
 
-/// The test fills Samba's id cache instead of running winbindd. All nodes map a domain group to `staff`, but
-/// the user belongs to that group only for one logon at the first node.
+/// The test fills Samba's id mapping cache instead of running winbindd. All nodes map a domain group to the
+/// Unix group `staff`. The user is made a member of that group only on the first node, and only while the
+/// test's clients log on there.
 #[test(EverySamba, Networks, Long)]
 fn rehearsals_and_deletions_have_the_groups_of_the_logon() {
     const GROUP: &str = "S-1-5-21-7-8-9-2000";
@@ -37,8 +38,9 @@ fn rehearsals_and_deletions_have_the_groups_of_the_logon() {
         let (_, session, share) = new_client(&site.cluster.0, 0).await;
         site.sh(0, &format!("net -s $CONF cache del {MEMBERSHIP}"));
 
-        // A rehearsal can fail on `read list` only after passing `valid users`. This finding therefore proves
-        // that the rehearsal has the user's group.
+        // A rehearsal checks `read list` only after the user has passed `valid users`, which admits only
+        // `@staff`. The expected finding therefore proves that the rehearsal runs with the user's membership
+        // of that group.
         site.sh(1, "share read list = @staff");
         site.until_finding("its user may not write").await;
         site.sh(1, "share invalid users = @staff");
@@ -58,8 +60,8 @@ fn rehearsals_and_deletions_have_the_groups_of_the_logon() {
     });
 }
 
-/// Makes a node's next sidecar believe that its Samba is a domain member. Its winbindd works unless the
-/// returned file exists.
+/// Makes the sidecar of `node` believe, from its next start, that its Samba is a domain member. Returns the
+/// path of a file. While that file exists, the simulated winbindd appears to be down.
 pub(crate) fn join(cluster: &Cluster, node: usize) -> PathBuf {
     let site = cluster.site();
     let config = cluster.config_file(node).to_owned();

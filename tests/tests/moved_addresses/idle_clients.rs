@@ -1,7 +1,8 @@
 //! Clients that send nothing when they lose their server.
 //!
-//! In the long form, they are idle for ten minutes, like a user who reads a document. It takes 21 minutes:
-//! `HOLDFAST_CLIENT_IDLE=600 cargo test --test acceptance idle_clients -- --ignored`.
+//! These tests have a long version, which takes 21 minutes. In it, the clients are idle for ten minutes, like
+//! a user who reads a document. Run it with `HOLDFAST_CLIENT_IDLE=600 cargo test --test acceptance
+//! idle_clients -- --ignored`.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -70,8 +71,8 @@ async fn lose_the_server_of_an_idle_client(machines: &[Arc<Machine>]) {
 /// A command prefix that removes the right to send raw packets.
 const WITHOUT_RAW_PACKETS: &str = "setpriv --bounding-set=-net_raw";
 
-/// How long clients are idle if no other time is set. They also request this time as the timeout of their
-/// handles, so it is much longer than a reclaim takes.
+/// How long the clients stay idle unless `HOLDFAST_CLIENT_IDLE` sets another time. The clients also request
+/// this duration as the timeout of their handles, so it has to be much longer than a reclaim takes.
 const SHORT: Duration = Duration::from_secs(30);
 
 /// The longest time for which Samba keeps a handle without a connection.
@@ -197,9 +198,9 @@ async fn write_until_disconnected(open: &Opened) -> u64 {
     }
 }
 
-/// Kills a machine after it has answered all requests in flight. Otherwise a busy client could be left
-/// waiting for a response with nothing to retransmit, and would notice the death no sooner than an idle
-/// client.
+/// Waits until the machine has answered all requests in flight, and then kills it. If a request were still
+/// unanswered, its busy client could be left waiting for the response, with nothing to retransmit. That
+/// client would then notice the death no sooner than an idle client.
 fn kill(machines: &[Arc<Machine>], cluster: &mut Cluster, node: usize) {
     // The clients run on this thread, so they send no further request meanwhile.
     wait::blocking_let_pass("the idle time after which smbd reports its files", Duration::from_secs(2));

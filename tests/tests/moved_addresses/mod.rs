@@ -59,8 +59,8 @@ impl FaithfulClient {
         Self { client, address, share, session, open }
     }
 
-    /// Waits until the client, which sends nothing, notices that its server is gone. Then it reclaims its
-    /// handle.
+    /// Waits, without sending anything, until the client notices that its server is gone. Then reconnects to
+    /// the same address, and reclaims the client's handle.
     pub(crate) async fn follow(&mut self, cluster: &Cluster) {
         let noticed = timeout(wait::LIMIT, self.session.ended()).await;
         assert!(noticed.is_ok(), "the client has noticed nothing:\n{}", cluster.sidecar_log(1));

@@ -15,7 +15,8 @@ fn a_public_address_and_the_handle_behind_it_stay_available() {
     on_machines(3, move_a_public_address);
 }
 
-/// Waits until the nodes agree that one of them has a public address, and returns that node.
+/// Waits until the status of node `asked` shows the public `address` on a node that `wanted` accepts. Returns
+/// the node that has the address.
 pub(crate) async fn node_with_address(
     cluster: &mut Cluster,
     asked: usize,
@@ -79,7 +80,8 @@ async fn move_a_public_address(machines: &[Arc<Machine>]) {
     let last = node_with_address(&mut cluster, second, address, |_| true).await;
     assert!(last != preferred && machines[last].has_address(address));
 
-    // When the processes of a node are killed, only its kernel can remove the address.
+    // Kill the node's processes. Its sidecar can then no longer remove the public address, so the node's
+    // kernel has to remove it.
     until_known(&cluster, &client.session).await;
     machines[last].unplug();
     cluster.kill(last).unwrap();
@@ -93,8 +95,8 @@ fn an_address_stays_while_the_cluster_observes_and_when_it_protects_again() {
 }
 
 async fn observe_with_a_public_address(machines: &[Arc<Machine>]) {
-    /// How long the node stays dead. This exceeds both the failure detection time and the lifetime of an
-    /// address.
+    /// How long the sidecar stays dead. This is longer than the cluster needs to detect a failure. It is also
+    /// longer than the lifetime after which the kernel normally removes a public address.
     const DEAD_FOR: Duration = Duration::from_secs(10);
 
     let address = Machine::free_address();
@@ -129,8 +131,8 @@ async fn observe_with_a_public_address(machines: &[Arc<Machine>]) {
 /// The second share, and its directory.
 const PLANS: &str = "plans";
 
-/// How long a test watches a public address to be sure that it stays. If a restarted sidecar dropped and
-/// re-added the address, it would do so within this time.
+/// How long a test watches a public address to be sure that it stays on its machine. If a restarted sidecar
+/// dropped and re-added the address, it would do so within this time.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Two nodes serve a share each, at an IPv4 address and at an IPv6 address.
@@ -186,8 +188,9 @@ async fn use_two_file_servers(machines: &[Arc<Machine>]) {
     at_one.session.echo().await.unwrap();
 }
 
-/// A command prefix that puts the directory of the configuration file at the front of `PATH`. It takes the
-/// file's path from the third argument of `holdfast`.
+/// A command prefix for `holdfast` that makes it prefer the programs in the directory of its configuration
+/// file, by putting that directory at the front of `PATH`. The prefix expects the path of the configuration
+/// file as the third argument of `holdfast`.
 const WITH_OWN_PROGRAMS: &str = "env PATH=\"$(dirname \"$3\"):$PATH\"";
 
 /// Replaces a node's `ip` command with a script that fails.

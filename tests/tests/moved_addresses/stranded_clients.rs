@@ -20,8 +20,9 @@ fn options(machines: &[Arc<Machine>]) -> ClusterOptions {
     ClusterOptions { smbd: at_all_addresses(), log: LOG_CLIENTS.to_owned(), ..options }
 }
 
-/// A client with a handle at a floating address of node 0, and a second channel to the node's fixed address.
-/// Samba gives both connections to one process, because they have the same ClientGuid.
+/// Connects a client to a floating address of node 0, and opens a durable handle there. Then opens a second
+/// channel to the node's fixed address. Samba serves both connections from one process, because they have the
+/// same ClientGuid.
 async fn with_two_channels(cluster: &Cluster, address: IpAddr) -> (Client, [Session; 2], Opened) {
     let client = Client::new(cluster.credentials());
     let (first, share) = connect(&client, address, SHARE).await.unwrap();
@@ -54,8 +55,9 @@ fn a_share_follows_an_address_that_leaves_a_living_node() {
 async fn move_away_from_an_idle_client(cluster: &Cluster, machines: &[Arc<Machine>], address: IpAddr) {
     machines[0].add_address(address);
     let (client, channels, open) = with_two_channels(cluster, address).await;
-    // Remove the address briefly, which must not disconnect the client. This holds only until a client of
-    // another node has asked for a share, so we test it only in the first round, which uses IPv4.
+    // Remove the address briefly, which must not disconnect the client. Holdfast tolerates a brief absence
+    // only until a client of another node asks for a share. Such a client connects below, so test the absence
+    // only in the first round, which uses IPv4.
     if address.is_ipv4() {
         machines[0].remove_address(address);
         wait::let_pass("one poll of the addresses", Duration::from_millis(1200)).await;
@@ -79,8 +81,9 @@ async fn move_away_from_an_idle_client(cluster: &Cluster, machines: &[Arc<Machin
     machines[1].remove_address(address);
 }
 
-/// The address is removed without moving to another machine, so only the old node can reset its clients. A
-/// client with a second channel keeps working, as in plain Samba, until the share has to move.
+/// The address is removed from its node, and no other machine takes it over. Only that node can therefore
+/// reset the connections of the clients. A client that has a second channel to another address keeps working,
+/// as in plain Samba, until the share has to move to another node.
 #[test(Samba, Networks)]
 fn a_client_ends_with_its_last_address_or_when_its_share_is_wanted() {
     on_machines(3, async |machines| {
@@ -127,9 +130,9 @@ fn all_channels_of_an_idle_client_are_reset_after_the_death_of_its_machine() {
     });
 }
 
-/// A tree connect waits for a paused sidecar while the address moves to another machine. The client must be
-/// disconnected when `smbd` self-fences, although no node knows of its connection or can send it a tickle
-/// ACK.
+/// A tree connect is waiting for a paused sidecar when the address moves to another machine. The client must
+/// be disconnected when `smbd` self-fences. A tickle ACK cannot do this, because no node knows of the
+/// client's connection, and no node can send such a packet in this test.
 #[test(Samba, Networks)]
 fn a_held_tree_connect_ends_although_its_address_has_left() {
     on_machines(3, async |machines| {

@@ -1,5 +1,5 @@
-//! Checks that an open which Holdfast cannot protect is granted without durability. No request may fail, and
-//! other users must not be affected.
+//! Checks that if Holdfast cannot protect an open, the client still gets that open, but without durability.
+//! No request may fail, and other users must not be affected.
 
 use std::os::unix::fs::MetadataExt;
 
@@ -102,8 +102,8 @@ async fn tens_of_thousands_of_the_longest_paths_stay_within_the_default_budget()
     open_the_longest_paths(32_768).await;
 }
 
-/// Opens `opens` files with very long paths, under a budget that is too small for all of them. The budget
-/// scales with `opens`, and equals the default at 32,768.
+/// Opens `opens` files with very long paths. The user's budget (`user_bytes_max`) is too small to protect all
+/// of them. The budget is proportional to `opens`, and has its default value when `opens` is 32,768.
 async fn open_the_longest_paths(opens: u64) {
     let budget = opens * 4096;
     for options in options(&[("user_bytes_max", budget)]).plain_and_protected() {
@@ -220,7 +220,8 @@ async fn an_open_that_outgrows_the_budget_goes_on_and_is_never_reclaimed() {
     renamed.rename(&format!("{deep}renamed"), false).await.unwrap();
     let locks: Vec<_> = (0..500).map(|at| LockElement::exclusive(2 * at, 1)).collect();
     locked.lock(&locks).await.unwrap();
-    // Later changes must not make the open protected again, because the cluster would lack its locks.
+    // The 500 locks have exceeded the budget, so `locked` has lost its protection. Later changes must not
+    // restore the protection, because the cluster does not have those locks.
     locked.lock(&[LockElement::unlock(0, 1)]).await.unwrap();
     locked.write(0, b"the client has its file").await.unwrap();
     assert_eq!(cluster.metric(0, "holdfast_unprotected_opens").await, 2.0);
@@ -230,8 +231,8 @@ async fn an_open_that_outgrows_the_budget_goes_on_and_is_never_reclaimed() {
     assert!(drain.contains("2 of its handles are not durable"), "{drain}");
     renamed.close().await.unwrap();
     wait_for_metric(&cluster, 0, "holdfast_unprotected_opens", 1.0).await;
-    // A restarted sidecar must find the unprotected open in Samba's records. The LOCK request serves to wait
-    // until that sidecar is ready.
+    // A restarted sidecar must find out from Samba's records that one open is unprotected. The LOCK request
+    // is sent only to wait until the new sidecar is ready.
     restart_sidecar(&mut cluster, 0);
     kept.lock(&[LockElement::exclusive(0, 1)]).await.unwrap();
     wait_for_metric(&cluster, 0, "holdfast_unprotected_opens", 1.0).await;

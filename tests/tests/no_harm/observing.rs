@@ -85,8 +85,8 @@ async fn protection_ends_and_begins_under_a_client_and_covers_only_later_opens()
     wait::let_pass("more than the service lease", LONGER_THAN_A_LEASE).await;
     before.write(0, b"more").await.unwrap();
 
-    // Switch protection on. The paused node has not armed its self-fence and may still be serving, so no
-    // other node may take over its share yet.
+    // Switch protection on. Node 0, whose sidecar is paused, has not armed its self-fence and may still be
+    // serving. No other node may therefore take over its share yet.
     cluster.run(1, &["settings", "set", "observe=false"]).await.unwrap();
     cluster.wait_for_warning(1, "when node 1 has armed").await.unwrap();
     let (other, _share) = cluster.connect(&client, 1).await.unwrap();

@@ -1,9 +1,11 @@
-//! Random requests of several users, hostile ones included, get the same answers from a protected `smbd` and
-//! from a plain one, apart from durability. The budgets are small, so that they are exceeded all the time.
+//! Sends the same random requests to a protected `smbd` and to a plain one, and checks that the answers
+//! differ only in durability. The requests come from several users, and some are hostile. Holdfast's budgets
+//! are set so small that the requests exceed them all the time.
 //!
-//! `HOLDFAST_SEEDS=100..200` runs other seeds. Requests are sent one after the other, and every break is
-//! acknowledged before the next, so that a seed determines all answers. Some requests make plain Samba end a
-//! connection. Then the rest of that seed is left out.
+//! `HOLDFAST_SEEDS=100..200` runs other seeds. The test sends one request at a time, and acknowledges every
+//! lease or oplock break before it sends the next request. A seed therefore determines all answers. Some
+//! requests make even plain Samba end a connection. In that case, the test skips the remaining requests of
+//! that seed.
 
 use std::ops::Range;
 
@@ -24,8 +26,8 @@ const CLIENTS: usize = 4;
 /// How many handles each client keeps available for later steps.
 const SLOTS: usize = 4;
 
-/// A user's budget holds two opens with long paths, or twenty with short paths. The cluster's budget is less
-/// than that of two users together.
+/// Small budgets. `user_bytes_max` lets one user have two protected opens with long paths, or twenty with
+/// short paths. `state_bytes_max`, the budget of the whole cluster, is less than twice `user_bytes_max`.
 const LIMITS: [(&str, u64); 3] =
     [("user_bytes_max", 56_000), ("state_bytes_max", 70_000), ("locks_max", 900)];
 
@@ -201,8 +203,8 @@ impl Side {
         }
     }
 
-    /// Takes a step, and returns its answers without the parts that may differ between the servers: ids,
-    /// times and durability.
+    /// Performs one `Step`, and returns the server's answers. Ids, times and durability are left out of the
+    /// answers, because they may differ between the two servers.
     async fn take(&mut self, Step { client, slot, action }: &Step) -> Vec<String> {
         self.steps += &format!("client {client}, slot {slot}: {action:?}\n");
         let tree = self.trees[*client].clone();
@@ -262,8 +264,8 @@ impl Side {
         )
     }
 
-    /// Waits for a request to complete, and acknowledges every break that it causes, even if the server does
-    /// not wait for that break.
+    /// Waits for `request` to complete, and acknowledges every lease or oplock break that it causes. This
+    /// includes breaks whose acknowledgement the server does not wait for.
     async fn acknowledging<T>(&mut self, request: impl Future<Output = T>) -> T {
         let mut request = std::pin::pin!(request);
         let result = loop {
@@ -275,8 +277,9 @@ impl Side {
                 },
             }
         };
-        // Collect late breaks by sending echoes until two rounds in a row bring none. Once an `smbd` process
-        // has answered two requests, it has also read its pending messages from other processes.
+        // Collect the breaks that arrive after the response. Send an echo from every client, and repeat until
+        // two rounds in a row bring no break. Two rounds suffice because an `smbd` process that has answered
+        // two requests has also read its pending messages from other processes.
         let mut quiet_rounds = 0;
         while quiet_rounds < 2 {
             quiet_rounds += 1;
@@ -391,9 +394,9 @@ async fn random_requests_get_the_answers_of_plain_samba() {
         }
     }
     wait_for_metric(&protected.cluster, 0, CONNECTED_OPENS, 1.0).await;
-    // Count only the "PANIC (pid" lines, of which each crashed process logs one. The bare word can appear
-    // twice, when Samba 4.25's use-after-free in `smbXsrv_open_close` ends in a failed assertion instead of
-    // SIGSEGV.
+    // Count the lines with "PANIC (pid", because each crashed process logs exactly one. Counting the word
+    // "PANIC" alone could count one crash twice. This happens when the use-after-free in Samba 4.25's
+    // `smbXsrv_open_close` ends in a failed assertion instead of SIGSEGV.
     let crashes = |side: &Side| side.smbd_log().matches("PANIC (pid ").count();
     if crashes(&protected) > crashes(&plain) {
         protected.fail("smbd has panicked");

@@ -1,4 +1,4 @@
-//! Checks that Holdfast never refuses a request for which Samba has already made a change.
+//! Checks that Holdfast never refuses a request after Samba has already changed something for that request.
 
 use crate::data_safety::scene::{Mode, NEW, OLD, Scene, reading, sharing};
 use crate::prelude::*;
@@ -6,7 +6,8 @@ use crate::prelude::*;
 const OVERWRITING: [CreateDisposition; 3] =
     [CreateDisposition::Supersede, CreateDisposition::Overwrite, CreateDisposition::OverwriteIf];
 
-/// How long a test waits for a deletion that must not happen. A deleter retries after a second.
+/// How long a test waits to be sure that a file is not wrongly deleted. A deleter (the `smbd` process that
+/// finishes a deletion for a dead process) retries after a second.
 const NO_DELETION_WITHIN: Duration = Duration::from_millis(1500);
 
 fn deleting(path: &str) -> CreateRequest {
@@ -14,8 +15,9 @@ fn deleting(path: &str) -> CreateRequest {
     CreateRequest { options, desired_access: AccessMask::READ_DATA | AccessMask::DELETE, ..sharing(path) }
 }
 
-/// Alice's node dies while she has a file open with delete-on-close. The deletion waits for Bob's orphan, the
-/// file's last open. Carol then saves the file, which purges that orphan.
+/// Alice has a file open with delete-on-close, and Bob has it open for reading. Their node dies. The deletion
+/// is deferred, because Bob's handle remains as an orphan and is the file's last open. Carol then overwrites
+/// the file, which purges Bob's orphan.
 #[test(EverySamba, Ci)]
 async fn an_overwrite_of_a_file_whose_deletion_waits_for_an_orphan_succeeds() {
     for mode in [Mode::Plain, Mode::Strict] {
@@ -76,8 +78,8 @@ async fn an_overwrite_of_a_file_whose_deletion_waits_for_an_orphan_succeeds() {
     }
 }
 
-/// Carol already has the file open when Alice's process dies and its deletion becomes due. If Carol then
-/// writes to the file, it must not be deleted.
+/// Alice has a file open with delete-on-close, and Carol has it open too. Alice's `smbd` process dies, so the
+/// deletion of the file becomes due. If Carol then writes to the file, the file must not be deleted.
 #[test(EverySamba, Long)]
 async fn a_deletion_that_becomes_due_spares_a_writer_that_is_admitted_already() {
     for mode in [Mode::Plain, Mode::Strict] {
@@ -107,8 +109,8 @@ async fn a_deletion_that_becomes_due_spares_a_writer_that_is_admitted_already() 
     }
 }
 
-/// The VFS module has to open a directory in order to sync it. Plain Samba does not need that descriptor, so
-/// a failure to get it must not fail the request.
+/// To sync a directory, Holdfast's VFS module has to open it. Plain Samba does not need that file descriptor,
+/// so the client's request must still succeed if the module cannot get one.
 #[test(EverySamba, Long)]
 async fn a_sync_that_cannot_be_started_costs_the_protection_and_fails_no_request() {
     const NO_DESCRIPTORS: &str = r#"

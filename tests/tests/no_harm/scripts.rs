@@ -7,8 +7,9 @@ use futures::{StreamExt, stream};
 
 use crate::{data_safety::scene::NEW, prelude::*};
 
-/// A library that records a child's threads, timers and descriptors just before an exec, which would remove
-/// them. It passes the record to the new program in the environment.
+/// C source for a library that records the threads, timers and descriptors of an `smbd` child process just
+/// before the child calls exec. The exec would remove them. The library passes this information to the new
+/// program in the environment.
 const WITNESS: &str = r#"
 #define _GNU_SOURCE
 #include <fcntl.h>
@@ -45,9 +46,10 @@ int execl(const char *path, const char *first, ...) {
 }
 "#;
 
-/// A script that appends a line describing its own process to the file `seen`. The line counts event-loop
-/// descriptors, to check that the shim leaks none. Under the name `map`, the script runs at every logon, so
-/// it skips the details that need other programs.
+/// A script that appends a line to the file `seen`, describing the script's own process. The line includes
+/// the number of event-loop descriptors, to check that the shim leaks none. When the script is installed
+/// under the name `map`, it runs at every logon. In that case it leaves out the details for which it would
+/// have to start other programs.
 const SCRIPT: &str = r#"
 name=${0##*/}
 if test $name = map; then echo "map $BEFORE_EXEC" >>${0%/*}/seen; exit; fi

@@ -74,7 +74,7 @@ async fn run_other_programs(mut cluster: Cluster) {
 }
 
 /// A second `smbd` with its own `smb.conf` runs as plain Samba, even if it preloads the shim. Holdfast
-/// reports it only if it serves the files of a protected share.
+/// reports that `smbd` only if it serves files that belong to a protected share.
 #[test(EverySamba, Ci)]
 async fn another_smbd_of_a_protected_share_is_found_and_ends_nothing() {
     let mut cluster = start_cluster().await;
@@ -120,8 +120,8 @@ async fn over_a_thousand_handles_fail_over_with_blocked_logs() {
     fail_over_with_blocked_logs(1500).await;
 }
 
-/// Fails over while nobody reads the sidecars' log pipes, to which a line is written for each orphan. In the
-/// control, the pipes are read.
+/// Runs a failover while nobody reads the pipes to which the sidecars write their logs. A sidecar logs one
+/// line for each orphan. In the control run, the pipes are read.
 async fn fail_over_with_blocked_logs(opens: usize) {
     for is_blocked in [false, true] {
         let mut cluster = Cluster::start(ClusterOptions { log_pipes: true, ..separate() }).await.unwrap();

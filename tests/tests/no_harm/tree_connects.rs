@@ -87,9 +87,10 @@ async fn a_failing_hook_runs_seldom_and_keeps_no_other_node_from_the_share() {
     );
 }
 
-/// Windows retries after `STATUS_SHARE_UNAVAILABLE`, so a new client is refused with that status. macOS
-/// unmounts a volume after any error status during a reconnect, so a reconnecting client is disconnected
-/// instead, unless it already uses another share on the node.
+/// Tests how a node refuses a share that another node serves. A new client gets `STATUS_SHARE_UNAVAILABLE`,
+/// because Windows retries after that status. A reconnecting client is disconnected instead, because macOS
+/// unmounts a volume after any error status during a reconnect. However, a client that already uses another
+/// share on this node is not disconnected.
 #[test(EverySamba, Ci)]
 async fn a_node_that_does_not_serve_a_share_refuses_in_a_way_that_clients_retry() {
     for options in with_share_apart("other").plain_and_protected() {
@@ -147,8 +148,9 @@ async fn an_smbd_whose_sidecar_hangs_resets_connections_at_once() {
     }
 }
 
-/// A new sidecar registers `smbd` only after the previous service lease has expired, which takes seconds. If
-/// clients were refused meanwhile, Windows would use up its three retries.
+/// After a node restarts, its new sidecar registers `smbd` only once the previous service lease has expired,
+/// which takes seconds. Clients must be kept waiting during that time. If they were refused instead, Windows
+/// would use up its three retries.
 #[test(Samba, Long)]
 async fn an_smbd_that_is_being_registered_holds_its_clients() {
     let options = ClusterOptions { nodes: 1, ..separate() };
@@ -241,8 +243,8 @@ fn thousands_of_tree_connects_need_no_space_in_a_full_run_directory() {
     });
 }
 
-/// Wraps the `testparm` of node 0, with effect from the node's next start. While the returned file exists,
-/// any call that reads the registry's shares hangs.
+/// Replaces the `testparm` of node 0 with a wrapper script, from the node's next start. Returns the path of a
+/// file. While that file exists, the wrapper hangs in every call that reads the shares in Samba's registry.
 fn slow_testparm(cluster: &Cluster) -> PathBuf {
     let slow = cluster.site().dir().join("testparm");
     let real = configured(cluster, 0, "testparm");
@@ -294,8 +296,8 @@ async fn a_restarted_sidecar_serves_its_smbd_while_all_programs_of_samba_hang() 
             reconfigure(&cluster, 0, name, &programs.join(name));
         }
 
-        // Restart twice, so that the second restart follows a sidecar that never got a result from Samba's
-        // programs.
+        // Restart the sidecar twice. Samba's programs hang, so the first new sidecar never gets a result from
+        // them. The second restart checks that the next sidecar still works after that.
         for path in ["first", "second"] {
             restart_sidecar(&mut cluster, 0);
 
@@ -316,8 +318,9 @@ async fn a_restarted_sidecar_serves_its_smbd_while_all_programs_of_samba_hang() 
     }
 }
 
-/// `testparm` hangs, so the sidecar never reads the new shares' configuration. It must protect them anyway,
-/// and must not mistake their unknown names for home shares, which are unprotected in this test.
+/// The test adds shares while `testparm` hangs, so the sidecar never reads their configuration. The sidecar
+/// must protect these shares anyway. In particular, it must not assume that a share with an unknown name is a
+/// home share. Home shares are unprotected in this test.
 #[test(Samba, Ci)]
 async fn a_new_share_is_protected_at_once_however_long_testparm_takes() {
     let smbd = SmbdOptions { more_lines: "[homes]\n".to_owned(), ..SmbdOptions::default() };

@@ -20,13 +20,14 @@ const PAUSE: Duration = Duration::from_millis(300);
 /// The status that a client gets when it uses a tree connect that the server has closed.
 const NETWORK_NAME_DELETED: NtStatus = NtStatus(0xC000_00C9);
 
-/// What a client has seen. In one round it writes to each of its files, and reads all of it back.
+/// The results that a client has observed so far. The client works in rounds. In each round, it appends to
+/// each of its files, and reads the whole file back.
 #[derive(Debug, Default)]
 pub(super) struct Observations {
     pub(super) harms: Vec<HarmKind>,
     pub(super) longest_round: Duration,
     pub(super) last_error: Option<SmbError>,
-    /// When the newest round without an error began.
+    /// The start time of the most recent round that had no error.
     served_at: Option<Instant>,
 }
 

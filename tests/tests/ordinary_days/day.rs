@@ -20,7 +20,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// In a staggered event, the delay before the event reaches the next node.
 const STAGGER: Duration = Duration::from_secs(2);
 
-/// In an event with [`Flag::Prompt`], it counts as harm if one round of a client takes this long.
+/// During an event with [`Flag::Prompt`], a client counts as harmed if one of its rounds of writes and reads
+/// takes this long.
 const LONG_WAIT: Duration = Duration::from_secs(5);
 
 /// How soon after an event the clients must be served again and the status must be green.
@@ -70,8 +71,8 @@ pub(super) struct Day {
     site: Site,
     serving_node: usize,
     has_clusterd: bool,
-    /// The PIDs of the processes that serve each node's mount, indexed by role. `None` unless the storage is
-    /// real.
+    /// For each node, indexed by role, the PIDs of the processes that serve its mount of the storage. `None`
+    /// unless the event runs on a real cluster file system (`Flag::RealStorage`).
     mounts: Option<[Vec<i32>; 3]>,
     outcome: Outcome,
 }
@@ -177,9 +178,9 @@ impl Day {
         self.serving_node = holders[0];
     }
 
-    /// Enables CTDB's event script that monitors Samba, but only in the control run without Holdfast. The
-    /// script notices a short fault only by chance, so in a run with Holdfast its reaction could wrongly be
-    /// blamed on Holdfast.
+    /// Enables CTDB's event script that monitors Samba, but only in the control run without Holdfast. Whether
+    /// the script notices a short fault is a matter of chance. If the script also ran with Holdfast, it might
+    /// react in that run only, and the resulting harm would wrongly be blamed on Holdfast.
     fn let_ctdb_monitor(&self, role: Role) {
         if !self.cluster().has_holdfast() {
             self.sh(role, "monitor_samba");
@@ -268,12 +269,13 @@ impl Day {
         if cluster.smbd_mut(node).has_ended() {
             self.outcome.note(role, HarmKind::SmbdEnded);
         }
-        // Do not wait for the old `smbd`'s children: they may hang in the storage until the event ends.
+        // Do not wait for the children of the old `smbd` to exit. They may be blocked on storage I/O until
+        // the event ends.
         if !cluster.smbd_mut(node).is_running()
             && (self.mounts.is_none() || cluster.smbd_mut(node).try_kill())
         {
-            // Limit the wait and ignore errors. `smbd` may wait for its `clusterd` or exit again, and neither
-            // may prolong the event.
+            // Limit the wait and ignore errors. The new `smbd` may block while it waits for its `clusterd`,
+            // or may exit again at once. Neither case should make the event last longer.
             let _ = timeout(POLL_INTERVAL, cluster.smbd_mut(node).start()).await;
         }
     }

@@ -30,8 +30,9 @@ pub(super) enum HarmKind {
 }
 
 impl Harm {
-    /// Whether this harm is acceptable because the event breaks a node for its clients, who therefore have to
-    /// be moved.
+    /// Returns whether this harm is an acceptable side effect of `event`. Some events make a node unable to
+    /// serve its clients (`Flag::FailsClients`). Holdfast then has to move these clients, which causes
+    /// certain kinds of harm on that node.
     pub(super) fn is_allowed_by(self, event: &Event) -> bool {
         use HarmKind::{AddressLeft, Disconnect, Fenced, LostPlainHandle, MountEnded, SmbdEnded};
 

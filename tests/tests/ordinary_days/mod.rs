@@ -20,8 +20,10 @@ use self::{
 };
 use crate::prelude::*;
 
-/// Returns a key that is equal for events that can share a cluster. Events that move clients are kept apart,
-/// because a handle cannot be reclaimed if its sync failed in an earlier event.
+/// Returns a key that is equal for events that can run on the same cluster. Events with `Flag::FailsClients`
+/// move clients to another node, so these clients have to reclaim their handles. Such events do not share a
+/// cluster with the others, because an earlier event may have made a handle's sync fail, and that handle
+/// could then not be reclaimed.
 fn group(event: &Event) -> (bool, bool) {
     (event.has(Flag::Domain), event.has(Flag::FailsClients))
 }
@@ -36,8 +38,9 @@ fn run_on_one_cluster(options: ClusterOptions, fence: Fence, events: &[Event]) -
             let mut day = Day::start(options, fence, first).await;
             for event in events.iter().take_while(|event| group(event) == group(first)) {
                 let outcome = day.run(event).await;
-                // Do not reuse a cluster in which a node has been marked unhealthy. The remedy would last
-                // longer the second time, and the next event would be blamed for that.
+                // Do not reuse a cluster in which a node has been marked unhealthy. If the node became
+                // unhealthy a second time, Holdfast's remediation would last longer, and the test would blame
+                // the next event for that.
                 let is_as_new = outcome.is_harmless() && !outcome.logs.contains("this node is unhealthy");
                 outcomes.push(Some(outcome));
                 if !is_as_new {

@@ -270,7 +270,8 @@ impl Domain {
 }
 
 /// Denies the clients' group access to the share on `spare`, and waits for the warning. Then restores the
-/// access and waits for a healthy status, which proves that a rehearsal has succeeded with that group.
+/// access, and waits for a healthy status. The healthy status proves that a rehearsal has entered the share
+/// as a member of that group.
 fn a_denied_group_is_named(spare: &Machine) {
     let file = spare.path("/etc/samba/smb.conf");
     let right = fs::read_to_string(&file).unwrap();

@@ -175,8 +175,9 @@ impl Pair {
         self.survives(file, "a blocked port", running(BLOCK_PORT)).await.run("nft delete table inet fault");
     }
 
-    /// The control: without the readiness check, the address stays on a node that refuses all clients.
-    /// Afterwards, the steps in `check` install the readiness check again.
+    /// The control: removes Holdfast's readiness check from the cluster manager, and shows that the address
+    /// then stays on a node that refuses all clients. Afterwards, follows the guide's steps in `check` to
+    /// install the readiness check again.
     async fn needs_the_check(&mut self, file: &mut File, check: &[Step]) {
         self.wait_for_protection();
         let active = self.active();

@@ -10,9 +10,9 @@ use crate::common::start_cluster;
 const RULES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/monitoring/prometheus-alerts.yml");
 const DASHBOARD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/monitoring/grafana-dashboard.json");
 
-/// Each line names an alert and its input series. A series has a name, labels, its values in an unhealthy
-/// cluster, and its values in a healthy cluster.
-/// Values are in the notation of promtool, one for each of 30 minutes.
+/// Each line has the name of an alert, followed by its input series, separated by `|`. A series has four
+/// fields, separated by `;`: its name, its labels, its values in an unhealthy cluster, and its values in a
+/// healthy cluster. The values use promtool's notation, with one value per minute for 30 minutes.
 const CASES: &str = r#"
 NoQuorum           | has_quorum;; 0x30; 1x30
 NotMeasured        | build_info;; 1x5; 1x30
@@ -41,7 +41,8 @@ Stalled            | log_sync_pending_seconds;; 11x30; 1x30
 Stalled            | canary_pending_seconds;; 11x30; 1x30 | has_quorum;; 1x30; 1x30
 "#;
 
-/// A test for promtool: with these series, only this alert fires.
+/// Builds a promtool test case, which asserts that `alert` is the only alert that fires for the input
+/// `series`.
 fn only_alert(alert: &str, cluster: &str, series: &[Value]) -> Value {
     let label = if cluster.is_empty() { String::new() } else { format!(r#"cluster="{cluster}""#) };
     let firing = json!({

@@ -52,8 +52,9 @@ fn outlive_the_certificates() {
     wait::blocking_until!(are_valid() == [false; 3], "all have expired");
     files1.until_status_warns(&["A FAILOVER WOULD FAIL", "has expired"]);
 
-    // Bring the CA back on another node. Existing connections still work, so the expired certificates can be
-    // renewed, except for the one that is revoked here.
+    // Revoke the certificate of node 3, and restore the CA's key on another node. The nodes' existing
+    // connections still work although their certificates have expired. The nodes can therefore renew their
+    // certificates, except for node 3.
     files1.run("mv /etc/holdfast/pki . && mv ca.key pki && holdfast pki revoke --dir pki node-3");
     machines[1].run("mv pki /etc/holdfast");
     files1.until_status_warns(&["node 2 (files2) does not sign: this certificate of node-3 is revoked"]);

@@ -9,8 +9,9 @@ use crate::command_line::Page;
 use crate::moved_addresses::at_all_addresses;
 use crate::prelude::*;
 
-/// A file name that the page must escape. SMB forbids `<` in names, so an HTML entity is used to reveal
-/// whether the name is parsed as HTML. U+202E would reverse the text.
+/// A file name that the page must escape. SMB forbids `<` in names, so the name contains HTML entities
+/// instead of a tag. They reveal whether the page parses the name as HTML. The name also contains U+202E,
+/// which would reverse the following text if it were not escaped.
 const HOSTILE: &str = "&lt;b&gt; ' invoice\u{202e}fdp.exe";
 const HOSTILE_ESCAPED: &str = r"&lt;b&gt; ' invoice\u{202e}fdp.exe";
 
@@ -110,8 +111,8 @@ async fn follow(machines: &[Arc<Machine>]) {
     browser.shows(NEWEST, &["1 reclaimed, 1 lost", "Outage: "]).await;
     browser.shows("#events", &["its SMB service is down", HOSTILE_ESCAPED]).await;
 
-    // The page must report that its server has gone. Then restart the dead node, which must show the same
-    // history.
+    // Stop the web server of the UI. The page in the browser must then report that its data is stale. Then
+    // restart the dead node, and check that its page shows the same history.
     drop(page);
     browser.shows("#live", &["data is stale"]).await;
     cluster.start_node(0).await.unwrap();

@@ -1,5 +1,5 @@
-//! Checks that Holdfast discards no buffered data that could have been written. Samba with CTDB is the
-//! control.
+//! Checks that Holdfast never discards buffered data while the storage could still accept that data. Samba
+//! with CTDB is the control.
 
 use harness::cluster_fs::FsKind::{self, Cephfs, CephfsModule, Glusterfs, GlusterfsModule};
 use harness::samba::DurabilityMode;
@@ -109,9 +109,9 @@ fn a_mount_point_without_its_mount_refuses_root_and_stray_files_do_not_block_the
     });
 }
 
-/// Checks that a `strict` share answers several kinds of changes, and keeps them through a failover. `smbd`
-/// syncs some of these changes synchronously and others asynchronously. The test mixes both, and begins with
-/// a synchronous sync.
+/// Checks that a `strict` share completes several kinds of changes, and that these changes survive a
+/// failover. For some changes, `smbd` blocks while it syncs the file. For others, it syncs asynchronously.
+/// The test mixes both kinds, and begins with a blocking sync.
 fn strict_answers_and_keeps_each_change(kind: FsKind) {
     on(kind, separate(), async |cluster| {
         let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();

@@ -11,8 +11,8 @@ use crate::data_safety::scene::LONG_AGO;
 fn a_node_that_is_cut_off_is_fenced_and_comes_back_by_itself() {
     on(Cephfs, all_active(), async |cluster| {
         a_node_is_cut_off_and_returns(cluster).await;
-        // The dead node's blocklist entry must outlast any outage. The entry of the node that has returned is
-        // removed.
+        // Ceph's blocklist entry for the dead node must be so long-lived that it outlasts any outage. The
+        // node that was cut off has returned, so its entry must have been removed.
         let dead = cluster.fs().machines[1].address().to_string();
         wait::until!(wait::is(lasting_entries(cluster), |listed| *listed == dead), "one entry");
     });
@@ -49,8 +49,9 @@ fn with_ctdb_alone_a_death_blocks_the_files_until_the_session_times_out() {
     });
 }
 
-/// No fence is configured, as after an upgrade from 0.1.0. The first reclaim waits for the MDS, for longer
-/// than the handles' timeout.
+/// No fence is configured, as after an upgrade from 0.1.0. The first reclaim therefore has to wait for Ceph's
+/// metadata server (MDS). This wait lasts longer than the timeout of the handle `short`, which must not
+/// expire meanwhile.
 #[test(Samba, Ceph, Manual)]
 fn without_a_fence_the_status_says_what_to_add_and_no_handle_expires_while_its_client_waits() {
     on(FsOptions { is_declared: false, ..Cephfs.into() }, separate(), async |cluster| {
@@ -88,8 +89,8 @@ fn a_write_time_that_was_set_survives_the_death_of_the_node_and_of_the_mds() {
 }
 
 /// When Ceph's metadata server (MDS) trims its journal, it writes each file's path into the file's first
-/// RADOS object. After a Ceph client is evicted, the file takes on that object's newer timestamp. This must
-/// not be mistaken for a change to the file.
+/// RADOS object. This gives the object a newer timestamp than the file. If a Ceph client is then evicted,
+/// Ceph copies the object's timestamp to the file. Holdfast must not mistake this for a change to the file.
 #[test(Samba, Ceph, Manual)]
 fn handles_survive_an_eviction_after_the_mds_has_trimmed_its_journal() {
     on(CephfsModule, separate(), async |cluster| {
@@ -143,8 +144,8 @@ fn a_drain_or_a_restart_lets_sambas_module_write_back_its_buffers() {
     });
 }
 
-/// A paused `smbd` imitates a process that is blocked in the storage. The test performs the late write on its
-/// behalf.
+/// The test pauses an `smbd` process, to imitate one that is blocked in a write to the storage. The test
+/// itself then writes to the file, as if that blocked write had completed late.
 #[test(Samba, Ceph, Manual)]
 fn a_write_may_arrive_until_its_killed_process_has_exited() {
     on(Cephfs, separate(), async |cluster| {
@@ -166,8 +167,9 @@ fn a_write_may_arrive_until_its_killed_process_has_exited() {
     });
 }
 
-/// A rebooted node's old CephFS session must be removed. Otherwise it would delay the start of a new metadata
-/// server, and any client that needs the session's capabilities.
+/// After a node has rebooted, its old CephFS session must be removed. A leftover session would delay the
+/// start of a new metadata server. It would also delay any Ceph client that needs capabilities which the old
+/// session still holds.
 #[test(Samba, Ceph, Manual)]
 fn a_node_that_boots_after_or_before_its_fence_leaves_no_session_behind() {
     on(Cephfs, separate(), async |cluster| {

@@ -38,9 +38,9 @@ async fn only_a_foreign_change_costs_a_handle_if_the_storage_has_its_own_clock()
     }
 }
 
-/// Gives each node a different clock, which it uses for the timestamps of files. The handles then fail over
-/// from the node whose clock is ahead to the correct one, on to the one that is behind, and back to the
-/// first.
+/// Gives each node a different clock, which the node uses for the timestamps of files. Node 0 is ahead, node
+/// 1 has the correct time, and node 2 is behind. The handles then fail over from node 0 to node 1, then to
+/// node 2, and back to node 0.
 async fn nodes_differ(cluster: &mut Cluster) {
     for (node, seconds) in [(0, 300), (2, -300)] {
         cluster.smbd_mut(node).stop().await.unwrap();
@@ -86,9 +86,9 @@ fn clock_skew_between_nodes_costs_no_handle_on_glusterfs() {
     on(FsKind::Glusterfs, separate(), nodes_differ);
 }
 
-/// A file is written at a node whose clock is ahead, and then truncated at another node, which moves its
-/// change time back. When Ceph evicts that second node's session, the change time jumps forward to the time
-/// of the write again.
+/// A file is written at a node whose clock is ahead. It is then truncated at a second node, which sets the
+/// file's change time to an earlier value. When Ceph evicts the second node's session, the change time jumps
+/// forward again, to the time of the write.
 #[test(Samba, Ceph, Manual)]
 fn with_clock_skew_an_eviction_after_a_truncation_costs_no_handle() {
     on(FsKind::CephfsModule, separate(), async |cluster| {
@@ -107,9 +107,9 @@ fn with_clock_skew_an_eviction_after_a_truncation_costs_no_handle() {
     });
 }
 
-/// A file is written and closed at a node whose clock is ahead, and then written and opened durably at
-/// another node. Only Ceph's metadata server still has the first, later change time, which the durable handle
-/// has never seen.
+/// A file is written and closed at a node whose clock is ahead, which gives the file a change time in the
+/// future. At a second node, the file is written again, and then opened with a durable handle. The durable
+/// handle never sees the future change time. Only Ceph's metadata server still has it.
 #[test(Samba, Ceph, Manual)]
 fn with_clock_skew_an_eviction_after_the_write_of_an_earlier_open_costs_no_handle() {
     on(FsKind::Cephfs, separate(), async |cluster| {
@@ -134,8 +134,9 @@ fn with_clock_skew_an_eviction_after_the_write_of_an_earlier_open_costs_no_handl
     });
 }
 
-/// The durable handle starts out dirty because of another handle's writes. It is later reported as clean
-/// without ever having changed the file itself.
+/// The file has unsynced writes from another handle when the durable handle is opened, so the durable handle
+/// counts as dirty from the start. After the background sync, it is reported as clean. The durable handle
+/// itself never changes the file.
 #[test(Samba, Ceph, Manual)]
 fn a_handle_that_inherits_unsynced_writes_keeps_the_later_time() {
     on(FsKind::Cephfs, separate().with_share_option("holdfast:durability", "relaxed"), async |cluster| {
@@ -160,9 +161,10 @@ fn a_handle_that_inherits_unsynced_writes_keeps_the_later_time() {
     });
 }
 
-/// A client sets one file's write time far into the future. If Holdfast mistook that time for the storage's
-/// clock, its announcements of changes would stay valid for years, and would hide outside changes to other
-/// files.
+/// A client sets one file's write time far into the future. Holdfast must not mistake that time for the
+/// current time of the storage's clock. Otherwise, when `smbd` announces that it is about to change some
+/// other file, the announcement would stay valid for years. Changes to that file by other programs would then
+/// go unnoticed.
 #[test(Samba, Ceph, Manual)]
 fn a_write_time_in_the_future_hides_no_change_of_another_file() {
     on(FsKind::CephfsModule, separate(), async |cluster| {

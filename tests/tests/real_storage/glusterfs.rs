@@ -87,7 +87,8 @@ fn sambas_module_finds_a_file_that_was_being_renamed() {
         let (_session, share) = cluster.connect(&client, 0).await.unwrap();
         let open = share.create(CreateRequest::durable_v2_with_batch(r"old\file")).await.unwrap();
         cluster.kill_smbd(0).unwrap();
-        // Rename the directory, because renaming the file itself would count as an unannounced change.
+        // Rename the directory instead of the file. `smbd` has not announced a change to the file, so
+        // Holdfast would treat a rename of the file itself as a change by another program.
         fs::rename(dir.join("old"), dir.join("new")).unwrap();
         reclaim_at(cluster, &client, 1, [&open]).await;
     });
@@ -116,8 +117,8 @@ fn the_fence_alone_stops_a_late_write() {
     });
 }
 
-/// The control for the tests of late writes. It shows that they do corrupt the file if no fence is
-/// configured.
+/// The control for the tests of late writes. It shows that if no fence is configured, a late write from the
+/// cut-off node does corrupt the file.
 #[test(Samba, Gluster, Manual)]
 fn without_a_fence_the_late_write_overwrites_newer_data_and_the_status_says_so() {
     on(FsOptions { is_declared: false, ..distributed() }, separate(), async |cluster| {
@@ -208,9 +209,9 @@ fn no_file_is_opened_elsewhere_while_the_socket_of_a_killed_module_has_a_write()
     another_node_opens_a_file_with_a_write_in_flight(FsOptions { kind: GlusterfsModule, ..distributed() });
 }
 
-/// Freezes a node's processes as `docker pause` does, while its kernel keeps their TCP connections alive. The
-/// freeze lasts longer than both the fence's timeout and the time that the fence waits for these connections
-/// to time out.
+/// Freezes a node's processes as `docker pause` does. The node's kernel keeps their TCP connections alive.
+/// The fence waits a certain time for these connections to time out. The freeze lasts longer than that wait,
+/// and also longer than the fence's own timeout.
 #[test(Samba, Gluster, Manual)]
 fn no_handle_moves_while_the_kernel_of_a_frozen_machine_keeps_its_connections() {
     on(distributed(), separate(), async |cluster| {

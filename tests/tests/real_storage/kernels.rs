@@ -29,7 +29,8 @@ struct Guests<'a> {
     processes: Vec<ProcessGroup>,
 }
 
-/// The best status that is possible while the standby has no access to the volume and has never taken over.
+/// The status summary that the tests expect. No better status is possible, because the standby has no access
+/// to the volume and has never taken over.
 const ONLY_A_DRILL_IS_MISSING: &str = "Serving, but a failover is unverified.";
 
 /// Runs a script in a guest. If the script fails, the error contains its output.
@@ -104,7 +105,8 @@ impl<'a> Guests<'a> {
         self.processes.push(ProcessGroup::spawn(Self::command(&format!("exec {command}"))).unwrap());
     }
 
-    /// Forms the cluster. The first guest must have the storage, which `holdfast init` has to recognise.
+    /// Forms the cluster. The storage must be available on the first guest, because `holdfast init` runs
+    /// there and has to recognise the kind of storage.
     fn start(&mut self, kind: &str) {
         let dir = self.site.dir().display();
         let [one, two] = ADDRESSES;
@@ -183,7 +185,8 @@ fn on_drbd_an_outdated_standby_is_found_and_all_handles_survive_a_power_cut() {
         let site = SambaSite::new(samba()).unwrap();
         let [one, two] = ADDRESSES;
         let mut guests = Guests::boot(&site, ["disk1", "disk2"], "/dev/drbd0 /srv/data ext4 noauto");
-        // The handler stands in for a power switch. Its exit code 7 tells DRBD that the peer is off.
+        // DRBD's `fence-peer` handler would normally switch the peer off. Here it only exits with code 7,
+        // which tells DRBD that the peer is off.
         on_both(&format!(
             "echo 'global {{ usage-count no; }} resource r0 {{
                  device /dev/drbd0; disk /dev/vda; meta-disk internal; net {{ protocol C; ping-timeout 50; }}

@@ -101,8 +101,9 @@ async fn fail_over(cluster: &mut Cluster, files: &mut TenFiles, node: usize, ste
 const LATE: &[u8] = b"late";
 const NEWER: &[u8] = b"next";
 
-/// Node 0 loses its link to the storage during a WRITE, and then all links. Its client writes newer data
-/// through node 1, and node 0 is connected again. Returns the files, and how many handles were reclaimed.
+/// Provokes a late write. Node 0 loses its link to the storage during a WRITE, and then loses all its other
+/// links. The client moves to node 1, and writes newer data there. Finally, the links of node 0 are restored.
+/// Returns the files, and the number of handles that were reclaimed.
 async fn cut_off_during_a_write(cluster: &mut Cluster, meanwhile: fn(&mut Cluster)) -> (TenFiles, usize) {
     let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
     wait::let_pass("Samba's update of the write times, which would block the WRITE", Duration::from_secs(4))
@@ -124,8 +125,9 @@ fn written_last(cluster: &Cluster) -> Vec<u8> {
     fs::read(cluster.site().share_dir().join("file0")).unwrap().split_off(5)
 }
 
-/// Checks that the late write is discarded, and that node 0 recovers by itself. To prove the recovery, node 0
-/// takes over the handles when node 1 dies.
+/// Cuts off node 0 during a WRITE, and later reconnects it. Checks that its delayed write is discarded, and
+/// that node 0 recovers by itself. To prove the recovery, the test kills node 1, and node 0 has to take over
+/// the handles.
 async fn a_node_is_cut_off_and_returns(cluster: &mut Cluster) {
     let (mut files, reclaimed) = cut_off_during_a_write(cluster, |_| ()).await;
     assert_eq!(reclaimed, 10);
@@ -135,8 +137,8 @@ async fn a_node_is_cut_off_and_returns(cluster: &mut Cluster) {
     assert_eq!(written_last(cluster), NEWER);
 }
 
-/// Only the mount of the serving node fails, in three different ways. Each time, the SMB client fails over
-/// without an error status, and the mount is replaced.
+/// Makes the serving node's mount of the storage fail, in three different ways. Nothing else fails. Each
+/// time, the SMB client must fail over without seeing an error status, and the mount must be replaced.
 async fn mounts_fail(cluster: &mut Cluster) {
     let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
     for (node, signal) in [(0, None), (1, Some(Signal::SIGSTOP)), (2, Some(Signal::SIGKILL))] {
@@ -175,8 +177,9 @@ async fn smbds_end(cluster: &mut Cluster) {
     assert_eq!(clients(cluster), before);
 }
 
-/// Checks that a reclaim sees a file's current state although the surviving node has cached an older one. A
-/// write by the handle's own client must be visible, and a write by another program must cause a refusal.
+/// The surviving node has cached an outdated state of two files. Checks that a reclaim on that node sees the
+/// current state anyway. If the handle's own client wrote to the file, that write must be visible. If another
+/// program wrote to the file, the reclaim must be refused.
 async fn the_survivor_has_old_caches(cluster: &mut Cluster) {
     let (client, _session, share) = new_client(cluster, 0).await;
     let [own, foreign] = ["own", "foreign"].map(CreateRequest::durable_v2_with_lease);

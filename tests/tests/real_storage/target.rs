@@ -10,8 +10,9 @@ fn keep_sessions(cluster: &Cluster) {
     cluster.fs().server.sh("ceph fs set cephfs session_timeout 300");
 }
 
-/// Runs `smbd` as in a container, with its own host name and its own CephFS mount. The machine also has an
-/// unrelated mount, which must not be fenced although it uses the sidecar's host name and the same Ceph user.
+/// Runs `smbd` as in a container, with its own host name and its own CephFS mount. The machine also has a
+/// second CephFS mount, which `smbd` does not use. The second mount must not be fenced, although it has the
+/// same host name as the sidecar, and uses the same Ceph user.
 #[test(Samba, Ceph, Manual)]
 fn a_mount_that_only_smbd_sees_is_fenced_and_another_mount_of_its_machine_is_not() {
     on(Cephfs, separate(), async |cluster| {

@@ -1,13 +1,15 @@
-//! Imports point one way: sibling modules form no cycle, and layers use only the layers below them.
+//! Checks the direction of imports. Sibling modules must not import each other in a cycle, and a layer may
+//! use only the layers below it.
 //!
-//! A module may use its ancestors, but a name that an ancestor re-exports counts for the module that defines
-//! it. Code under `#[cfg(test)]` is exempt.
+//! A module may import from its ancestors. However, if an ancestor only re-exports a name, importing that
+//! name counts as an import from the module that defines it. Code under `#[cfg(test)]` is exempt.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{LAYERS as CRATES, files, is_comment};
 
-/// The crates whose top-level modules form layers, each with its modules from the highest to the lowest.
+/// The crates whose top-level modules form layers. Each entry has the path of a crate, and its modules from
+/// the highest layer to the lowest.
 const LAYERS: [(&str, &[&str]); 2] = [
     (
         "node/smb-service",

@@ -59,8 +59,9 @@ macro_rules! poll {
     (|$pause:ident| $sleep:expr, $condition:expr, $($what:tt)+) => {{
         let began = ::std::time::Instant::now();
         loop {
-            // Check the time first, so that the condition is evaluated once more even if this process was not
-            // scheduled for a long time.
+            // Read the clock before evaluating the condition. If this process is not scheduled for a long
+            // time and misses the deadline, the condition is then still evaluated once more before the wait
+            // fails.
             let pause = $crate::next_pause(began);
             let outcome = $crate::Condition::outcome($condition);
             match (outcome, pause) {

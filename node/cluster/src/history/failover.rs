@@ -18,15 +18,15 @@ const PATH_BYTES_MAX: usize = 512;
 /// How many bytes of a share name, SID or client address are retained.
 const NAME_BYTES_MAX: usize = 96;
 
-/// What has become of an open in a failover. [`Failover`] has a count for each.
+/// The outcome for one open in a failover. [`Failover`] has a counter for each variant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum OpenResult {
     /// The client has reclaimed the open.
     Reclaimed,
     /// The open was not reclaimed in time.
     Expired,
-    /// The open was closed early: another client wanted the file, no node could place it, or an operator
-    /// closed it.
+    /// The open was closed early, for one of three reasons: another client wanted the file, no node could
+    /// place the open in Samba's databases, or an operator closed the open.
     Purged,
     /// The open was dirty, or its reclaim was refused ([`CloseReason::is_refusal`]).
     Refused,
@@ -72,8 +72,10 @@ pub(super) fn is_drain(cause: FailoverCause) -> bool {
     matches!(cause, FailoverCause::Drained | FailoverCause::Sick)
 }
 
-/// Whether all opens are reclaimed or closed. Opens are added to a failover in batches, so this also checks
-/// that the old SMB service has no opens left.
+/// Whether all opens of `failover` have been reclaimed or closed. `failover.waiting == 0` is not enough,
+/// because opens are added to a failover in batches and more may follow. So this also checks that the old SMB
+/// service has no opens left. That check is skipped if a drain caused the failover and the node is no longer
+/// drained.
 pub(super) fn is_complete(failover: &Failover, state: &State) -> bool {
     let died = Owner::from(failover.died.unwrap_or_default());
     let is_undrained =
@@ -115,7 +117,8 @@ pub(super) fn note_step(
     failover.steps.truncate(STEPS_MAX);
 }
 
-/// Records a transition of one of the failover's opens. Returns `None` if the open waits for its client now.
+/// Records `transition`, a state change of one of the failover's opens, and returns the outcome for that
+/// open. Returns `None` if the open is waiting for its client after the transition.
 pub(super) fn note_transition(
     failover: &mut Failover,
     transition: &Transition,
@@ -174,7 +177,7 @@ pub(super) fn add_open(failover: &mut Failover, open: FailoverOpen) {
     }
 }
 
-/// The record of an open that was reclaimed or closed.
+/// Builds the history record for an open that was reclaimed or closed.
 pub(super) fn described(Transition { open, kind, subject }: &Transition, unix_ms: u64) -> FailoverOpen {
     let subject = events::Subject {
         share: end_of(subject.share.as_str(), NAME_BYTES_MAX),

@@ -1,13 +1,14 @@
 //! The failure detector, with which the leader decides which nodes are down.
 //!
-//! This module reads no clock: callers pass the time. The rules guarantee: *when [`Detector::overdue`]
-//! returns an incarnation, all its leases have expired.* Therefore
+//! This module reads no clock: callers pass the time. It guarantees that *when [`Detector::overdue`] returns
+//! an incarnation, all leases of that incarnation have expired.* The guarantee rests on three rules:
 //!
-//! - an incarnation that is being declared down gets no more leases ([`Detector::heard`]), and each lease
-//!   starts before the leader's response;
-//! - a new leader assumes that its predecessor answered each node at the last possible moment
-//!   (`Timing::node_down_after_election`);
-//! - a node is judged at an instant at which it had no [interim lease](super::interim).
+//! - an incarnation that is being declared down gets no more leases ([`Detector::heard`]), and the period of
+//!   every lease is counted from a time before the leader's response;
+//! - a new leader assumes that the previous leader answered each node's lease request at the last possible
+//!   moment, and waits for those leases to expire (`Timing::node_down_after_election`);
+//! - a node's deadline is compared with an instant at which the node is known to have had no [interim
+//!   lease](super::interim).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,7 +22,8 @@ use crate::service_lease::LeaseInstant;
 pub(super) struct Detector {
     /// The deadline for each node's next heartbeat.
     overdue_at: BTreeMap<NodeId, LeaseInstant>,
-    /// Incarnations that are being declared down. They get no more leases, even if the proposal fails.
+    /// The incarnations that the leader has decided to declare down. They get no more leases, even if the
+    /// proposal of their `NodeDown` command fails.
     being_declared_down: BTreeMap<NodeId, Owner>,
     /// The deadline for nodes that have sent no heartbeat since this leader was elected.
     first_overdue_at: LeaseInstant,
@@ -41,8 +43,8 @@ impl Detector {
         }
     }
 
-    /// Records a heartbeat, which postpones the node's deadline to `node_down_after` from now. Returns false
-    /// if the incarnation must not get a lease.
+    /// Records a heartbeat from the incarnation `owner`, and postpones the deadline of `owner.node` to `now +
+    /// node_down_after`. Returns false if `owner` is being declared down, and so must not get a lease.
     #[must_use]
     pub(super) fn heard(&mut self, owner: Owner, now: LeaseInstant, node_down_after: Duration) -> bool {
         if self.being_declared_down.get(&owner.node) == Some(&owner) {
@@ -60,9 +62,9 @@ impl Detector {
     }
 
     /// Returns the incarnations in `up` that have been silent for too long, and denies them any further
-    /// lease. A newly registered incarnation gets a deadline of `node_down_after` from now. Each node's
-    /// deadline is compared with `as_of(node)` instead of `now`: this is the latest time at which the node is
-    /// known to have had no interim lease.
+    /// lease. A newly registered incarnation gets the deadline `now + node_down_after`. A node is overdue if
+    /// `as_of(node)`, not `now`, has reached its deadline. `as_of(node)` is the latest time at which the node
+    /// is known to have had no interim lease (a lease prolonged without a leader).
     pub(super) fn overdue(
         &mut self,
         up: impl IntoIterator<Item = Owner>,
@@ -73,8 +75,9 @@ impl Detector {
         let up: BTreeMap<NodeId, Incarnation> =
             up.into_iter().map(|owner| (owner.node, owner.incarnation)).collect();
         if let Some(before) = &self.up_at_last_check {
-            // Treat the registration of a new incarnation as a heartbeat from its node. This does not apply
-            // to the first check, because the incarnations found then registered with an earlier leader.
+            // Treat the registration of a new incarnation as a heartbeat from its node. Skip this in the
+            // detector's first check, because any incarnation that is already up at that point was registered
+            // under an earlier leader.
             let registered = up.iter().filter(|&(node, incarnation)| before.get(node) != Some(incarnation));
             let registered: Vec<NodeId> = registered.map(|(&node, _)| node).collect();
             registered.into_iter().for_each(|node| self.give_time(node, now + node_down_after));

@@ -45,8 +45,8 @@ struct Sent {
     at: LeaseInstant,
     leads_in: Option<u64>,
     service: Option<Owner>,
-    /// The timeouts that were in effect when the heartbeat was sent. Set only if it requests an interim
-    /// lease.
+    /// If this heartbeat asks the peer to endorse an interim lease, the timeouts that were in effect when it
+    /// was sent. Otherwise `None`.
     interim: Option<Timeouts>,
     /// Where to send the response, if this heartbeat forwards another node's lease request.
     forwarded: Option<oneshot::Sender<LeaseResponse>>,
@@ -198,9 +198,9 @@ async fn respond_to_heartbeats(
             let refusal_reason = Some(refused.to_string());
             let generation = match refused {
                 RefusedSender::OtherGeneration { theirs, own } => {
-                    // Adopting the caller's generation discards this node's state, so do it only if the
-                    // caller has a node certificate. Without TLS, this node instead learns of a new
-                    // generation when it connects to the peer itself.
+                    // Adopt the caller's generation only if the caller has a node certificate, because
+                    // adopting it discards this node's state. Without TLS, no caller has a certificate. This
+                    // node then learns of a new generation through its own outgoing connection to the peer.
                     if caller.is_node() {
                         shared.end_generation(theirs, Entry::Follows);
                     }
@@ -249,8 +249,9 @@ impl Shared {
         Sent { at, leads_in: self.leads_in(), service, interim: asks.then_some(timeouts), forwarded: None }
     }
 
-    /// Reports, for each node, how long ago this node's last endorsement of its lease expired. The leader
-    /// needs these reports to rule out an interim lease before it declares a node down.
+    /// For each node, reports the time since this node's last endorsement of that node expired. Endorsements
+    /// from a majority prolong a node's service lease without a leader (an interim lease). The leader needs
+    /// these reports to rule out such a lease before it declares a node down.
     fn unendorsed(&self) -> Vec<pb::Unendorsed> {
         let now = LeaseInstant::now();
         let timeouts = self.identity.timeouts.now();
@@ -261,8 +262,8 @@ impl Shared {
         ended.map(|(node_id, end)| pb::Unendorsed { node_id, for_us: micros(now.since(end)) }).collect()
     }
 
-    /// Returns the response to a heartbeat, and the SMB service whose lease request must be forwarded to the
-    /// leader, if any.
+    /// Processes a heartbeat from node `from`, and returns the response. If the heartbeat contains a lease
+    /// request that must be forwarded to the leader, also returns the SMB service that made the request.
     fn heartbeat_received(&self, from: u64, beat: pb::Heartbeat) -> (pb::HeartbeatResponse, Option<Owner>) {
         // Do not follow any leader while this node's Raft state may be incomplete. The node may have
         // forgotten a vote that has already helped to elect a newer leader.
@@ -279,9 +280,9 @@ impl Shared {
                 // Wake the thread, so that it requests a service lease from the new leader at once.
                 self.wake.notify_one();
             }
-            // Tell the leader that we follow it only once we have received the cluster's timeouts. Following
-            // is a promise not to vote during the leader lease, and to keep that promise across a restart we
-            // must know how long the lease is.
+            // Tell the leader that we follow it only after we have received the cluster's timeouts. By
+            // following, we promise not to vote until the leader lease expires. To keep that promise across a
+            // restart, we must know the length of the lease, which is one of those timeouts.
             follows && self.identity.timeouts.are_agreed()
         });
         self.update_peer_state(from, beat.state.unwrap_or_default());
@@ -332,8 +333,8 @@ pub(super) fn micros(length: Duration) -> u64 {
     u64::try_from(length.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// Converts the length of a lease or an endorsement that a peer has sent. Returns `None` if it is longer than
-/// any configuration allows.
+/// Converts `us`, a length in microseconds received from a peer, into the duration of a lease or an
+/// endorsement. Returns `None` if the duration is longer than any configuration allows.
 fn lease(us: u64) -> Option<Duration> {
     Some(Duration::from_micros(us)).filter(|lease| *lease <= NODE_DOWN_AFTER_MAX)
 }

@@ -4,24 +4,28 @@
 //! disk, and can take seconds on a machine that is busy with the clients of a dead node. An interim lease
 //! needs only the liveness threads. This module reads no clock: callers pass the time.
 //!
-//! If the leader's response is late, a node asks all nodes, including itself, to *endorse* its lease for
-//! `node_down_after`. If a majority does, the lease lasts for `self_fence_after` from the request. Each
-//! follower tells the leader when its last endorsement for each node expired.
+//! If the leader's response to a lease request is late, a node asks all nodes, including itself, to *endorse*
+//! its service lease. An endorsement is valid for `node_down_after`. If a majority endorses the lease, the
+//! lease lasts for `self_fence_after`, counted from the request. Each follower tells the leader when the
+//! follower's last endorsement of each node expired.
 //!
 //! # Why that is safe
 //!
-//! An interim lease only prolongs a lease that is still valid. The leader declares a node down only if two
-//! conditions held at the same instant. First, all leases that leaders had granted to the node had expired.
-//! Second, a majority of the nodes had no valid endorsement for the node. Any two majorities intersect, so
-//! the node had no lease at this instant. Later endorsements cannot restore the lease.
+//! An interim lease only prolongs a lease that is still valid. The leader declares a node down only if there
+//! was an instant at which two conditions both held. First, all leases that leaders had granted to the node
+//! had expired. Second, a majority of the nodes were not endorsing the node's lease. Any two majorities
+//! intersect, so no majority was endorsing the lease, and the node had no lease at that instant. Later
+//! endorsements cannot restore the lease, because it has already expired.
 //!
 //! # Changes of the membership
 //!
-//! Each node counts these majorities among the *endorsers*: the regular nodes in its log, whether or not
-//! they vote now. The endorsers change by one node at a time, so the majorities before and after a change
-//! intersect. A node endorses only requests that name its own endorsers. So once a change is committed, the
-//! earlier endorsers form no new majority. The leader then waits for `node_down_after` before the next
-//! change, until all their endorsements have expired.
+//! A majority here means a majority of the *endorsers*. Each node takes its set of endorsers from its own
+//! log: they are the regular nodes (neither joining nor retiring), whether or not they currently vote. The
+//! set changes by one node at a time, so a majority of the old set always intersects a majority of the new
+//! set. A request for endorsements lists the requester's set, and a node endorses the request only if its own
+//! set is the same. So once a change is committed, no further request can win a majority of the old set. The
+//! leader then waits for `node_down_after` before the next change, so that all endorsements given under the
+//! old set have expired.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -31,9 +35,9 @@ use crate::service_lease::LeaseInstant;
 use crate::settings::Timeouts;
 use crate::voters::Voters;
 
-/// The maximum time by which a service lease can be prolonged without a leader. Nothing commits during this
-/// time, so clients' requests have to wait. The limit therefore equals the request timeout of Samba's own
-/// clients.
+/// The maximum time by which a service lease can be prolonged without a leader. Nothing commits without a
+/// leader, so clients' requests have to wait. The limit is therefore set to the time that Samba's own clients
+/// wait for a response to a request.
 const INTERIM_MAX: Duration = Duration::from_secs(20);
 
 /// [`INTERIM_MAX`] plus 10% for clock drift. Use this value when judging the lease of another node.
@@ -43,20 +47,24 @@ const INTERIM_MAX_ELSEWHERE: Duration = Duration::from_secs(22);
 /// this many heartbeat intervals. Normally a renewal arrives within two intervals.
 const ASK_AFTER_HEARTBEATS: u32 = 4;
 
-/// The endorsements that this node has given and received, and those that its peers have reported.
+/// The state of the interim leases on this node: the endorsements that this node has given, those that it has
+/// received, and the peers' reports of when their own endorsements expired.
 #[derive(Debug)]
 pub(super) struct Interim {
     id: u64,
-    /// When this process started. An earlier process of this node may have given endorsements before then.
+    /// The start time of this process. Before a restart, the previous process may have given endorsements
+    /// that this process does not know about.
     started_at: LeaseInstant,
     /// The end of the newest lease that a leader has granted to this node.
     granted_until: Option<LeaseInstant>,
     /// The nodes whose endorsements count. `endorsers_since` is when this set last changed.
     endorsers: Voters,
     endorsers_since: LeaseInstant,
-    /// When the newest endorsement that this node has given to each node (including itself) expires.
+    /// For each node, including this one, the expiry time of the last endorsement that this node has given to
+    /// it.
     given: BTreeMap<u64, LeaseInstant>,
-    /// The time until which each peer's endorsement allows this node's SMB service to serve.
+    /// For each peer that has endorsed this node's lease, the time until which that endorsement allows this
+    /// node's SMB service to serve.
     received: BTreeMap<u64, LeaseInstant>,
     /// The peers' reports. `reports[peer][node]` is a period during which `peer` did not endorse `node`.
     reports: BTreeMap<u64, BTreeMap<u64, RangeInclusive<LeaseInstant>>>,
@@ -94,8 +102,8 @@ impl Interim {
         self.granted_until = self.granted_until.max(Some(until));
     }
 
-    /// Whether a heartbeat that is sent now requests endorsements. If so, this node also endorses its own
-    /// lease.
+    /// Whether a heartbeat sent at `now` should ask the peer to endorse this node's service lease. If so,
+    /// this call also records this node's own endorsement of that lease.
     pub(super) fn asks(&mut self, now: LeaseInstant, timeouts: &Timeouts) -> bool {
         let late_by = ASK_AFTER_HEARTBEATS * timeouts.heartbeat_interval();
         let asks = self.granted_until.is_some_and(|until| {
@@ -107,8 +115,9 @@ impl Interim {
         asks
     }
 
-    /// Endorses the lease of a node. Refuses and returns false if the node's list of `endorsers` differs from
-    /// this node's list.
+    /// Endorses the lease of `node` until `until`, and returns true. `endorsers` is the list of endorsers
+    /// that `node` has sent with its request. If that list differs from this node's own list, refuses and
+    /// returns false.
     pub(super) fn endorse(&mut self, node: u64, endorsers: &[u64], until: LeaseInstant) -> bool {
         let endorses = !endorsers.is_empty() && endorsers == self.endorsers();
         if endorses {
@@ -130,15 +139,17 @@ impl Interim {
         Some((self.granted_until? + INTERIM_MAX).min(end))
     }
 
-    /// When this node's last endorsement of the lease of `node` expired. Returns `None` if an endorsement may
-    /// still be valid, including one that was given before this process restarted.
+    /// Returns the expiry time of the last endorsement that this node gave to `node`. Returns `None` if an
+    /// endorsement may still be valid at `now`. That includes any endorsement that this node may have given
+    /// before this process restarted.
     pub(super) fn ended(&self, node: u64, now: LeaseInstant, timeouts: &Timeouts) -> Option<LeaseInstant> {
         let forgotten = self.started_at + timeouts.node_down_after();
         Some(self.given.get(&node).map_or(forgotten, |until| forgotten.max(*until))).filter(|end| *end <= now)
     }
 
-    /// Records a peer's report of how long ago its endorsements expired. The report is the response to a
-    /// heartbeat that was sent at `asked_at`.
+    /// Records a report from peer `by`. For each node, `ended_ago` says how long ago the peer's last
+    /// endorsement of that node expired. The report came in the response to a heartbeat that this node sent
+    /// at `asked_at`.
     pub(super) fn reported(
         &mut self,
         by: u64,
@@ -150,8 +161,8 @@ impl Interim {
         self.reports.insert(by, periods);
     }
 
-    /// The latest instant at which `node` is known to have had no interim lease. The result is valid only if
-    /// every lease that a leader granted to the node had expired by that instant.
+    /// Returns the latest instant at which `node` is known to have had no interim lease. The caller may rely
+    /// on the result only if all leases that leaders had granted to `node` had also expired by that instant.
     pub(super) fn unendorsed_at(&self, node: u64, now: LeaseInstant, timeouts: &Timeouts) -> LeaseInstant {
         let period = |by: u64| match by == self.id {
             true => Some(self.ended(node, now, timeouts)?..=now),

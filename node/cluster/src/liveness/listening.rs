@@ -1,9 +1,10 @@
 //! After a time without a quorum, a node first *listens*: it tries to reach every peer before it acts.
 //!
-//! During the outage, an administrator may have forced a peer to serve alone. The returning nodes may be a
-//! majority, and may reach each other a moment before they reach the forced node. If they served or ran hooks
-//! then, they would cause split brain. So until a node has listened, it does not campaign, propose, or
-//! request a service lease. It still votes and follows. This module reads no clock: callers pass the time.
+//! While there was no quorum, an administrator may have forced a peer to serve alone. The nodes that come
+//! back may form a majority, and may reach each other a moment before they reach that peer. If they served
+//! clients or ran hooks in that moment, they would cause split brain. So until a node has tried to reach
+//! every peer, it does not campaign, propose entries, or request a service lease. It still votes, and follows
+//! a leader. This module reads no clock: callers pass the time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,14 +22,15 @@ pub(super) const LISTEN_MAX: Duration = OPEN_TIMEOUT.saturating_mul(2);
 /// Tracks whether this node has tried to reach every peer since it was last without a quorum.
 #[derive(Debug, Default)]
 pub(super) struct Listening {
-    /// Whether every peer has been tried, so that the node may resume work. This starts as true if the SMB
-    /// service still has a lease when the sidecar starts, because there was no outage in that case.
+    /// Whether this node has tried to reach every peer, and so may resume work. The initial value is true if
+    /// the SMB service still has a valid lease when the sidecar starts, because that shows that there was no
+    /// outage.
     pub(super) is_done: bool,
     /// When a quorum became reachable.
     since: Option<LeaseInstant>,
     /// When a quorum was last reachable. Initially the time of the first update.
     reached_at: Option<LeaseInstant>,
-    /// When the newest failed attempt to connect to each peer began.
+    /// For each peer, the start time of the last connection attempt that failed.
     failed_attempts: BTreeMap<u64, LeaseInstant>,
 }
 
@@ -38,10 +40,11 @@ impl Listening {
         self.failed_attempts.insert(peer, began_at);
     }
 
-    /// Updates `is_done`; call this once per heartbeat. `silent` lists the unreachable peers. If no quorum
-    /// was reachable for longer than `outage`, all leases have expired, and every peer must be tried again. A
-    /// failed connection attempt counts only if it began after the quorum returned, because the network may
-    /// have been down before.
+    /// Updates `is_done`. Call this once per heartbeat. `silent` lists the unreachable peers. If this node
+    /// has been without a reachable quorum for longer than `outage`, all leases have expired, so `is_done` is
+    /// reset and every peer must be tried again. A failed connection attempt counts as a try only if it began
+    /// after the quorum became reachable again. An earlier attempt may have failed only because the network
+    /// was down.
     pub(super) fn update(
         &mut self,
         reaches_quorum: bool,

@@ -25,8 +25,9 @@ const SILENT_AFTER_HEARTBEATS: u32 = 5;
 /// clients. With a shorter timeout, the next candidate would interrupt such an election.
 const ELECTION_LEASES: u32 = 2;
 
-/// The maximum number of times that the election timeout doubles. It doubles only after every second failed
-/// election, so that the retry after a single split vote still ends before SMB services self-fence.
+/// The maximum number of times that the election timeout doubles. The timeout doubles after every second
+/// failed election, not after each one. This way, if there is a single split vote, the retry still finishes
+/// before the SMB services self-fence.
 const DOUBLINGS_MAX: u32 = 3;
 
 /// How long a problem must persist before the leader steps down because of it, as a multiple of the leader
@@ -37,18 +38,18 @@ const STEP_DOWN_AFTER_LEASES: u32 = 3;
 /// This gives another node time to be elected.
 const ASIDE_FOR_LEASES: u32 = 15;
 
-/// How long elections favour the successor named by the outgoing leader, as a multiple of the leader lease.
-/// The period must outlast the outgoing leader's lease, but leave time to complete an election before SMB
-/// services self-fence.
+/// How long elections favour the successor that the outgoing leader has named, as a multiple of the leader
+/// lease. The period must last longer than the outgoing leader's lease. It must also end early enough for an
+/// election to complete before the SMB services self-fence.
 const SUCCESSOR_PREFERRED_LEASES: u32 = 2;
 
-/// How long a node counts as a failed leader after it has stepped down for being unable to commit. A
-/// successful commit ends this period early. The next leader does not step down in favour of a failed leader,
-/// so if no node can commit, the leadership changes at most twice in this period.
+/// If a leader steps down because it cannot commit, it counts as a failed leader for this long, or until it
+/// commits successfully. A later leader does not step down in favour of a failed leader. So if no node can
+/// commit, the leadership changes at most twice in this period.
 const FAILED_FOR: Duration = Duration::from_secs(30);
 
-/// How long this node may be unable to commit, while its peers can, before it gives up its service lease. The
-/// time is long enough for a lagging node to catch up, and shorter than the clients' timeouts.
+/// If this node cannot commit for this long although its peers can, it gives up its service lease. The time
+/// is long enough for a lagging node to catch up, and shorter than the clients' timeouts.
 const LEFT_BEHIND_AFTER: Duration = Duration::from_secs(5);
 
 /// Why a leader steps down.
@@ -67,7 +68,8 @@ pub(super) enum StepDown {
 pub(super) struct Peer {
     /// When the peer's last heartbeat or response arrived.
     pub(super) heard_at: Option<LeaseInstant>,
-    /// The term and the send time of this leader's newest heartbeat that the peer has accepted.
+    /// The newest heartbeat that this node sent as the leader and that the peer accepted, identified by its
+    /// term and its send time.
     followed: Option<AcceptedHeartbeat>,
     /// What the peer said about itself in its last heartbeat.
     pub(super) state: PeerState,
@@ -95,7 +97,8 @@ struct PreferredSuccessor {
     until: LeaseInstant,
 }
 
-/// How good a candidate a node is. The fields are compared in order, and the greatest rank campaigns first.
+/// The rank of a node as a candidate in an election. Ranks are compared field by field, and the node with the
+/// greatest rank campaigns first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     last: Option<LogId>,
@@ -106,14 +109,15 @@ struct Rank {
     id: Reverse<u64>,
 }
 
-/// The promise to vote for no node but `leader` during the leader lease, which began at `since`.
+/// This node's promise not to vote for any node other than `leader` until the leader lease expires. The lease
+/// began at `since`.
 #[derive(Clone, Copy, Debug)]
 struct Promise {
     leader: u64,
     since: LeaseInstant,
 }
 
-/// The elections since this node last had a leader.
+/// Tracks the elections that have taken place since this node last had a leader.
 #[derive(Debug, Default)]
 struct Candidacy {
     /// When a quorum became ready to vote.
@@ -151,8 +155,8 @@ pub(super) struct Table {
     /// of the first check.
     pub(super) quorum_seen_at: Option<LeaseInstant>,
     promise: Option<Promise>,
-    /// The newest term in which this node has followed a leader or may have voted. The node follows no leader
-    /// of an earlier term. The value is `None` until the node has loaded its vote.
+    /// The lowest term whose leader this node may still follow. It is the newest term in which this node has
+    /// followed a leader or may have voted. The value is `None` until the node has loaded its stored vote.
     term_min: Option<u64>,
     candidacy: Candidacy,
     /// The source of the election jitter. It is seeded with the node's id, because the jitter only has to
@@ -160,11 +164,11 @@ pub(super) struct Table {
     random: StdRng,
     /// The stalled operations of this node.
     pub(super) stalls: Stalls,
-    /// When this leader's current reason to step down first appeared.
+    /// The time since which this leader has had a reason to step down, or `None` if it currently has none.
     unfit_since: Option<LeaseInstant>,
     /// When this node stepped down because nothing committed. Reset to `None` after [`FAILED_FOR`].
     failed_at: Option<LeaseInstant>,
-    /// When this node's commits began to be stalled while the other nodes kept committing.
+    /// The time since which this node's commits have been stalled while the other nodes keep committing.
     left_behind_since: Option<LeaseInstant>,
     /// The time until which this node neither leads nor campaigns, because it has stepped down.
     pub(super) aside_until: Option<LeaseInstant>,
@@ -172,7 +176,8 @@ pub(super) struct Table {
     has_handed_over: bool,
     /// A requested transfer of the leadership: the successor, if one is named, and the time of the request.
     hands_over: Option<HandOverRequest>,
-    /// The successor that the leader of this node has named, and until when it is preferred.
+    /// The successor that the outgoing leader has named, and the time until which elections prefer that
+    /// successor.
     preferred: Option<PreferredSuccessor>,
 }
 
@@ -214,9 +219,9 @@ impl Table {
         !self.voters.is_quorum(|node| node != self.id)
     }
 
-    /// Lets a node that has stepped down campaign again before `aside_until`. This happens if no quorum is
-    /// possible without the node, or if it has transferred the leadership and now follows a new leader.
-    /// Returns true if the wait was cut short.
+    /// After this node has stepped down, it normally may not campaign until `aside_until`. This method ends
+    /// that wait early in two cases: no quorum is possible without this node, or this node has handed over
+    /// the leadership and now follows a new leader. Returns true if it has ended the wait.
     pub(super) fn return_if_needed(&mut self, now: LeaseInstant) -> bool {
         let has_successor = self.has_handed_over && self.leader(now).is_some();
         (self.is_needed() || has_successor) && self.aside_until.take().is_some()
@@ -284,8 +289,9 @@ impl Table {
         self.failed_at.is_some()
     }
 
-    /// Whether the clients of this node should fail over. Returns true if this node's commits have been
-    /// stalled for some time, while a quorum of peers commits and one of these peers has an SMB service.
+    /// Whether the clients of this node should fail over to another node. Returns true if three conditions
+    /// have held for some time: this node's commits are stalled, a quorum of peers still commits, and one of
+    /// those peers has an SMB service.
     pub(super) fn is_left_behind(&mut self, now: LeaseInstant) -> bool {
         let working = || self.able_peers(now).filter(|(_, state)| !state.commit_is_stalled);
         let is_behind = self.stalls.commit
@@ -302,11 +308,12 @@ impl Table {
         heard.map(|(id, _)| *id).collect()
     }
 
-    /// Follows a leader whose heartbeat has arrived. Returns false if this node must not follow it.
-    /// Otherwise this node votes for no other node until the leader lease expires.
+    /// Handles a heartbeat from `leader`. Returns false if this node must not follow that leader. Otherwise
+    /// this node follows it, and promises to vote for no other node until the leader lease expires.
     pub(super) fn follow(&mut self, leader: u64, term: u64, now: LeaseInstant) -> bool {
-        // Refuse to follow while this node is campaigning as the only voter. `may_vote` normally shuts out
-        // the old leader by raising `term_min`, but a sole voter elects itself without calling it.
+        // Refuse to follow while this node is campaigning as the only voter. Normally a candidate calls
+        // `may_vote`, which raises `term_min`, so the old leader's heartbeats fail the term check below. A
+        // sole voter elects itself without calling `may_vote`, so it needs this extra check.
         let elects_itself = self.candidacy.campaigns && self.voters.is_quorum(|node| node == self.id);
         if elects_itself || self.term_min.is_none_or(|term_min| term < term_min) {
             return false;
@@ -370,7 +377,8 @@ impl Table {
         self.candidacy = Candidacy::default();
     }
 
-    /// The send time of this leader's newest heartbeat in `term` that a quorum has accepted.
+    /// Returns the time at which this leader sent the newest heartbeat that a quorum has accepted. Only
+    /// heartbeats of `term` count.
     pub(super) fn quorum_followed_at(&self, term: u64, now: LeaseInstant) -> Option<LeaseInstant> {
         self.voters.reached_by_quorum(|node| match self.peers.get(&node) {
             Some(peer) => peer.followed.filter(|beat| beat.term == term).map(|beat| beat.sent_at),
@@ -380,15 +388,16 @@ impl Table {
     }
 
     /// Whether this node should start an election now. `last` is its newest log entry. Once a quorum is ready
-    /// to vote, the nodes take turns: if one is not elected in time, the next one campaigns. The node with
-    /// the most up-to-date log (by term, then by index) goes first, because Raft might reject any other
-    /// candidate. Ties go first to a node with a working disk and no recent failure as the leader, then to
-    /// the successor that the old leader has named, then to the node that reaches the most peers, and finally
-    /// to the lowest id.
+    /// to vote, the nodes campaign one after another: if a candidate is not elected in time, the next one
+    /// campaigns. The node with the most up-to-date log (by term, then by index) goes first, because Raft
+    /// might reject any other candidate. Among nodes with equal logs, four criteria apply in order. First,
+    /// prefer a node whose disk works and that has not recently failed as the leader. Second, prefer the
+    /// successor that the old leader has named. Third, prefer the node that reaches the most peers. Finally,
+    /// prefer the lowest id.
     ///
-    /// Nodes with different links or memberships may disagree about this order. So after three failed
-    /// elections the timeout is random (Raft, 5.2): any node can be first, but a better candidate is more
-    /// likely to be.
+    /// Nodes may disagree about the order of the candidates, if they reach different peers or know different
+    /// memberships. So after three failed elections, each node waits for a random time before it campaigns
+    /// (Raft, 5.2). Any node can then be first, but a better candidate is more likely to be first.
     pub(super) fn should_campaign(&mut self, last: Option<LogId>, now: LeaseInstant) -> bool {
         let preferred =
             self.preferred.filter(|successor| now < successor.until).map(|successor| successor.node);
@@ -401,9 +410,10 @@ impl Table {
         };
         let is_unfit = self.stalls.sync || self.has_failed_as_leader();
         let own_rank = rank(last, is_unfit, self.reachable_nodes(now).len(), self.id);
-        // A peer counts as ready if it is reachable and free to vote. The exception is a peer whose log is
-        // newer than ours and says that only some nodes vote. That peer would never vote for this node, and
-        // would not win the election itself either.
+        // A peer counts as ready if it is reachable and free to vote. There is one exception: the peer's log
+        // is newer than ours, and the membership in that log has a reduced set of voters
+        // (`has_fewer_voters`). Such a peer would never vote for this node, and would not win the election
+        // itself either.
         let is_ready = |peer: &Peer| {
             peer.state.votes
                 && self.hears(peer, now)
@@ -432,7 +442,8 @@ impl Table {
         is_due
     }
 
-    /// When this node may campaign, given that `better` candidates rank above it.
+    /// Returns the earliest time at which this node may campaign. `better` is the number of candidates that
+    /// rank above this node.
     fn turn_to_campaign(&mut self, better: u32, now: LeaseInstant) -> LeaseInstant {
         let timeout = ELECTION_LEASES * self.timeouts.leader_lease();
         match self.candidacy.newest_election_at {
@@ -447,7 +458,8 @@ impl Table {
         }
     }
 
-    /// Lets this leader step down once a heartbeat has announced its successor to the peers.
+    /// Requests a transfer of the leadership, to node `to` if it is given. This leader steps down later, once
+    /// a heartbeat has announced the successor to the peers.
     pub(super) fn hand_over(&mut self, to: Option<u64>, now: LeaseInstant) {
         self.hands_over = Some(HandOverRequest { to, at: now });
     }
@@ -494,8 +506,8 @@ impl Table {
         Some(reason)
     }
 
-    /// Whether another leader would do better. Returns true if a quorum of peers has stalled commits,
-    /// although their disks and the links between them seem to work.
+    /// Whether another leader would do better than this one. Returns true if a quorum of peers cannot commit,
+    /// although their disks and the network links between them seem to work.
     fn has_replacement(&self, now: LeaseInstant) -> bool {
         let waiting = || {
             self.able_peers(now).filter(|(_, state)| state.commit_is_stalled && !state.has_failed_as_leader)
@@ -661,8 +673,9 @@ mod tests {
     #[test]
     fn each_node_gets_an_undisturbed_election_whatever_the_nodes_know_of_each_other() {
         const LATENCY_MS: u64 = 150;
-        // The logs of nodes 1 and 2 both end at index 7. `assumed` holds the index at which each node
-        // believes the other node's log to end, so the nodes may disagree about who should campaign first.
+        // The logs of nodes 1 and 2 both end at index 7. `assumed` gives each node's belief about the last
+        // index in the other node's log. If these beliefs are wrong, the nodes disagree about which of them
+        // should campaign first.
         for (assumed, what) in [([7, 7], "same order"), ([6, 6], "each is first"), ([8, 8], "each is last")] {
             let (first, start) = table(1, 3);
             let (second, _) = table(2, 3);

@@ -27,7 +27,7 @@ use tonic::Status;
 pub enum Role {
     /// Another node of the cluster.
     Node,
-    /// An SMB server beside this node that uses gRPC.
+    /// An SMB server that runs on this node's machine and talks to the sidecar over gRPC.
     SmbServer,
     /// A person or program that administers the cluster.
     Operator,
@@ -229,8 +229,8 @@ impl Caller {
         }
     }
 
-    /// Whether this caller is an operator, a viewer, or an SMB server on another machine. These callers need
-    /// only a few calls at a time.
+    /// Whether this caller has the role operator or viewer, or is an SMB server that runs on another machine.
+    /// These callers need only a few calls at a time.
     #[must_use]
     pub fn is_outsider(&self) -> bool {
         match self.role() {

@@ -1,7 +1,7 @@
 //! The audit log: refused callers, and calls that change something.
 //!
-//! Its lines have the target `audit`, and are written whatever `[node] log` says. Anyone who reaches the port
-//! can cause refusals, so these lines are rate-limited.
+//! Audit messages have the `tracing` target `audit`, and are written regardless of the `[node] log` setting.
+//! Anyone who can reach the port can cause refusals, so the messages about refusals are rate-limited.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -14,8 +14,9 @@ use tracing::{info, warn};
 /// The `tracing` target of all audit messages.
 pub const TARGET: &str = "audit";
 
-/// How many refusals of one caller are logged in each [`PERIOD`]. A node with an expired certificate
-/// reconnects many times a second, and must not crowd out other callers.
+/// The maximum number of refusals that are logged for one caller in each [`PERIOD`]. A node with an expired
+/// certificate reconnects many times a second, and the messages about it must not crowd out those about other
+/// callers.
 const OF_CALLER_MAX: u32 = 3;
 
 /// The maximum number of callers whose refusals are logged in one [`PERIOD`]. The limit applies separately to
@@ -47,8 +48,9 @@ struct Refusals {
 impl Refusals {
     const NONE: Self = Self { since: None, of_callers: BTreeMap::new(), missed: 0 };
 
-    /// Counts a refusal. Returns whether to log it, and how many lines were suppressed in the previous
-    /// period.
+    /// Counts a refusal of the caller `who`. The first result says whether to log this refusal. If this call
+    /// starts a new period, the second result is the number of refusals that were not logged in the previous
+    /// period. Otherwise it is 0.
     fn count(&mut self, who: String, now: Instant) -> (bool, u64) {
         let is_over = self.since.is_none_or(|since| now.duration_since(since) >= PERIOD);
         let missed = if is_over {

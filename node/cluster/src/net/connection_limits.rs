@@ -1,10 +1,11 @@
 //! How many connections a port accepts.
 //!
-//! A connection is *unauthenticated* until its certificate is checked. There are at most
-//! `UNAUTHENTICATED_MAX` of these, and `UNAUTHENTICATED_OF_HOST_MAX` of them for one host. A new connection
-//! is always admitted: at the limit, the oldest unauthenticated one is closed. So a flood of connections from
-//! one host cannot keep a peer out, because a peer is authenticated after one round trip. During a flood from
-//! many hosts, a peer may have to retry.
+//! A connection is *unauthenticated* until its certificate has been checked. There can be at most
+//! `UNAUTHENTICATED_MAX` unauthenticated connections in total, and at most `UNAUTHENTICATED_OF_HOST_MAX` from
+//! one host. A new connection is always admitted. If a limit has been reached, the oldest unauthenticated
+//! connection that counts against that limit is closed to make room. A peer is authenticated after one round
+//! trip, so a flood of connections from one host cannot keep it out. During a flood from many hosts, a peer
+//! may have to retry.
 //!
 //! After authentication, each certificate has its own connection limit, so that one caller cannot use up the
 //! memory or the connections.
@@ -37,8 +38,8 @@ const KNOWN_MAX: usize = 1024;
 /// command needs one connection.
 const OF_CERTIFICATE_MAX: usize = 16;
 
-/// The limit on connections for each node's certificate. A node needs seven, but connections from before its
-/// restarts stay open until TCP times out.
+/// The maximum number of connections that may use the same node certificate. A node needs only seven, but
+/// after it restarts, its old connections stay open here until TCP times out.
 const OF_NODE_MAX: usize = 128;
 
 /// The length in bits of the prefix that all addresses of one IPv6 host share (RFC 4291, 2.5.1).
@@ -103,7 +104,7 @@ impl ConnectionLimits {
     }
 }
 
-/// Counts one connection against the limits, until it is dropped.
+/// A permit for one connection. The connection counts against the limits until the permit is dropped.
 #[derive(Debug)]
 pub struct Permit {
     limits: ConnectionLimits,
@@ -124,7 +125,8 @@ impl Permit {
     ///
     /// # Errors
     ///
-    /// Fails if a connection limit is reached. Nodes are exempt from the limit for all callers together.
+    /// Fails if a connection limit is reached. The overall limit, `KNOWN_MAX`, does not apply to connections
+    /// from nodes.
     pub fn keep(mut self, certificate: Option<&CertificateName>) -> io::Result<Self> {
         let is_node = |name: Option<&CertificateName>| name.is_some_and(|name| name.role == Role::Node);
         let mut taken = self.limits.0.lock();
@@ -144,8 +146,9 @@ impl Permit {
         taken.unauthenticated.remove(&self.number);
         taken.known.insert(self.number, certificate.cloned());
         drop(taken);
-        // An authenticated connection must not be closed to make room for another. `admit` may have cancelled
-        // the token for that purpose just after the handshake, so replace it with a fresh token.
+        // Replace the `displaced` token with a fresh one, because an authenticated connection must not be
+        // closed to make room for another. `admit` may have cancelled the old token between the end of the
+        // handshake and this call.
         self.displaced = CancellationToken::new();
         Ok(self)
     }
@@ -159,9 +162,9 @@ impl Drop for Permit {
     }
 }
 
-/// Checks that a newly accepted socket leaves this process some file descriptors for its own work, such as
-/// renewing its public addresses. The kernel always assigns the lowest free descriptor, so a high number
-/// shows that few are left.
+/// Checks that this process still has some file descriptors left after accepting `socket`. The process needs
+/// them for its own work, such as renewing its public addresses. The kernel always assigns the lowest free
+/// descriptor, so if the descriptor of `socket` is a high number, few are left.
 ///
 /// # Errors
 ///

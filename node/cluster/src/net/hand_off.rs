@@ -1,7 +1,9 @@
-//! The connections between `clusterd`s. They use the port and the certificate of their node.
+//! Hands incoming connections from other nodes' `clusterd` processes to this node's `clusterd`. These
+//! connections use the node's port and the node's certificate.
 //!
-//! A caller sends [`MARK`] before the TLS handshake. The sidecar then passes the socket to its `clusterd`, so
-//! the connection costs the sidecar nothing, and survives its restart.
+//! The connecting `clusterd` sends the byte [`MARK`] before the TLS handshake. When the sidecar sees that
+//! byte, it passes the socket to the local `clusterd`. The connection therefore costs the sidecar nothing,
+//! and survives a restart of the sidecar.
 
 use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, AsRawFd};

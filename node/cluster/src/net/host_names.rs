@@ -1,8 +1,8 @@
 //! Resolves the host names in the addresses of the nodes.
 //!
-//! If the first DNS server does not respond, the resolver of the system asks the second one after 5 s. A node
-//! that cannot connect to the others for that long is declared down. Its connections therefore use the last
-//! known addresses while a name is being resolved.
+//! If the first DNS server does not respond, the system's resolver waits 5 s before it asks the second one. A
+//! node that cannot connect to the other nodes for that long is declared down. So while a name is being
+//! resolved, connections use the last known addresses for that name.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,8 +18,9 @@ use tokio::time::Instant;
 /// How long a connection waits for a DNS lookup before it uses the last known addresses.
 const RESOLVE_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// A DNS lookup that was started longer ago than this is discarded and repeated. Otherwise, if all callers
-/// had stopped waiting for a lookup, a connection could pick up its stale result months later.
+/// The maximum age of a DNS lookup, counted from its start. An older lookup is discarded and repeated. A
+/// lookup is kept even after all callers have stopped waiting for it, so without this limit a connection
+/// could pick up its stale result months later.
 const ANSWER_COUNTS_FOR: Duration = Duration::from_secs(30);
 
 /// The cache of resolved host names, which all connections of this process share.
@@ -58,7 +59,8 @@ pub(crate) async fn addresses_of(host_and_port: &str) -> io::Result<Addresses> {
 }
 
 impl HostNames {
-    /// The addresses of a name. `resolve` is only used if the name is not being resolved already.
+    /// Returns the addresses of `name`. The future `resolve` performs the DNS lookup, and is used only if no
+    /// lookup of `name` is already in progress.
     async fn addresses_of(
         &self,
         name: &str,

@@ -1,9 +1,11 @@
-//! The connection of a machine that has a join token, and no certificate yet. It uses the node's port.
+//! The protocol by which a new machine joins the cluster. The machine has a join token but no certificate
+//! yet, and connects to the port of an existing node.
 //!
-//! The machine sends [`MARK`], and begins TLS. The server presents the certificate of the CA itself, whose
-//! fingerprint is in the token. So the machine reveals its token only to the holder of the CA's key, and no
-//! node's certificate can pose as the server. One request and one response follow, each prefixed with its
-//! length.
+//! The joining machine sends the byte [`MARK`], and then starts the TLS handshake. The server presents the
+//! CA's own certificate, and the machine checks it against the fingerprint in the join token. So the machine
+//! reveals its token only to a server that holds the CA's private key. A node's certificate is not enough to
+//! pose as that server. After the handshake, one request and one response are exchanged, each prefixed with
+//! its length.
 
 use std::io;
 use std::path::Path;
@@ -219,8 +221,8 @@ mod tests {
     use super::*;
     use crate::net::pki::DAY;
 
-    /// Whether a joining machine, whose token names the CA in `dir`, reveals the token to a server with these
-    /// credentials.
+    /// Whether a joining machine reveals its token to a server that presents `chain` and `key`. The token
+    /// names the CA in `dir`.
     async fn learns_the_token(
         dir: &Path,
         chain: Vec<CertificateDer<'static>>,

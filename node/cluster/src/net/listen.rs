@@ -61,14 +61,15 @@ const PING_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout for a ping response. Long enough for a machine that is busy or swapping.
 const PONG_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The HTTP/2 flow-control window of a stream, in bytes. With this window, sending the largest messages takes
-/// a few round trips.
+/// The HTTP/2 flow-control window of a stream, in bytes. At this size, even the largest messages need only a
+/// few round trips.
 const STREAM_WINDOW: u32 = 128 * 1024;
 
-/// The HTTP/2 flow-control window of a connection, in bytes. The h2 crate counts `256 - len` bytes of
-/// overhead for each small unread frame, and closes the connection if the total exceeds half of this window.
-/// A stream window full of the smallest messages (5 bytes) has an overhead of 51 times its size. This window
-/// is more than twice that, so a fast sender is blocked by its stream window instead of being disconnected.
+/// The HTTP/2 flow-control window of a connection, in bytes. It is this large because of a check in the h2
+/// crate. h2 counts `256 - len` bytes of overhead for each small unread frame, and closes the connection if
+/// the total exceeds half of the connection window. If a sender fills `STREAM_WINDOW` with the smallest
+/// messages (5 bytes), the overhead is 51 times `STREAM_WINDOW`. Half of the connection window is more than
+/// that. So a fast sender is blocked by its stream window before h2 would disconnect it.
 const CONNECTION_WINDOW: u32 = 128 * STREAM_WINDOW;
 
 /// Capacity of each queue that passes accepted connections to their server. If a queue is full, the task that
@@ -96,15 +97,17 @@ pub fn server() -> Server<Stack<Authorize, Identity>> {
         .layer(Authorize)
 }
 
-/// Like [`server`], but with a low stream limit for [outsiders](Caller::is_outsider). The limit must be
-/// enforced at the HTTP/2 level. If the service refused the excess calls, each error response would stay in
-/// memory until the caller reads it.
+/// Like [`server`], but with a low limit on concurrent streams. It serves the
+/// [outsiders](Caller::is_outsider): operators, viewers, and SMB servers on other machines. The limit must be
+/// enforced by HTTP/2, not by the gRPC service. If the service refused the excess calls, each error response
+/// would stay in memory until the caller read it.
 #[must_use]
 pub fn server_for_outsiders() -> Server<Stack<Authorize, Identity>> {
     server().max_concurrent_streams(u32::from(CALLS_MAX))
 }
 
-/// Connection limit of a unix socket, so that file descriptors remain for peers. Further connections wait.
+/// The maximum number of connections to one unix socket. The limit keeps file descriptors free for
+/// connections from peers. Connections beyond the limit have to wait.
 const AT_SOCKET_MAX: usize = 256;
 
 /// The endless stream of connections to a unix socket, for a gRPC server. All callers get `role`.
@@ -156,9 +159,10 @@ pub fn calls(
     ReceiverStream::new(sorted).map(|(stream, caller)| Ok(Connection::new(stream.resume()?, caller)))
 }
 
-/// Accepts connections to the node's port until [`Sorted::calls`] is dropped. Runs on its own thread, so that
-/// a peer can open a heartbeat stream even while this node is busy. `clusterd` is the socket through which
-/// connections are passed to this node's `clusterd`, if it has one.
+/// Accepts connections to the node's port until [`Sorted::calls`] is dropped. The accept loop runs on its own
+/// thread, so that a peer can open a heartbeat stream even while this node is busy. If this node runs a
+/// `clusterd` process, the parameter `clusterd` is the path of the unix socket through which connections are
+/// passed to that process.
 ///
 /// # Errors
 ///
@@ -299,9 +303,11 @@ async fn within_handshake<T>(step: impl Future<Output = io::Result<T>>) -> io::R
     tokio::time::timeout(HANDSHAKE_TIMEOUT, step).await.unwrap_or(Err(io::ErrorKind::TimedOut.into()))
 }
 
-/// The connections that a listener has accepted. `of_whom` describes the callers in log messages.
+/// Returns the stream of connections that `listener` accepts. `of_whom` is the description of the callers to
+/// use in log messages.
 ///
-/// Logs `accept` errors and backs off. Otherwise tonic would spin silently when file descriptors run out.
+/// If `accept` fails, logs the error and pauses before the next attempt. Otherwise tonic would retry in a
+/// busy loop, without any message, when file descriptors run out.
 fn accepted<S: Send>(
     listener: impl Stream<Item = io::Result<S>> + Send,
     of_whom: &'static str,
@@ -416,8 +422,8 @@ pub fn for_operators(path: &Path) -> anyhow::Result<UnixListener> {
     let listener = at_socket("operator_socket", path)?;
     match Group::from_name(OPERATORS) {
         Ok(Some(group)) => {
-            // A failure is only a warning, because an unprivileged user can chown only to one of its own
-            // groups.
+            // A failure of `chown` is only a warning, because an unprivileged user can assign a file only to
+            // one of that user's own groups.
             if let Err(error) = std::os::unix::fs::chown(path, None, Some(group.gid.as_raw())) {
                 warn!(%error, path = %path.display(), "failed to give group {OPERATORS} access to the operator socket");
             }
@@ -441,7 +447,8 @@ pub fn at_socket(setting: &str, path: &Path) -> anyhow::Result<UnixListener> {
     remove_stale(setting, path)?;
     let socket =
         socket2::Socket::new(socket2::Domain::UNIX, socket2::Type::STREAM, None).with_context(creating)?;
-    // Set the mode before `bind`, so that no other user can connect in between.
+    // Set the mode before `bind` creates the socket file. Otherwise another user could connect before the
+    // mode is set.
     let mode = Mode::from_bits_truncate(SOCKET_MODE);
     fchmod(socket.as_fd(), mode).with_context(creating)?;
     let address = socket2::SockAddr::unix(path).with_context(creating)?;
@@ -533,8 +540,8 @@ mod tests {
         call.read_exact(&mut beginning).await.expect("bytes");
         assert_eq!(&beginning, b"PRI");
 
-        // The connection that has sent nothing so far did not hold up the other connections. Check that it
-        // still reaches the right queue once it sends its first byte.
+        // The connection `silent` has sent nothing so far, and did not hold up the other connections. Check
+        // that it still reaches the right queue once it sends its first byte.
         silent.write_all(b"H").await.expect("sent");
         peer_streams.recv().await.expect("a peer stream");
     }

@@ -1,10 +1,10 @@
-//! Peer streams: connections between nodes for log entries and forwarded proposals, which are sent thousands
-//! of times a second.
+//! Peer streams are the connections that carry log entries and forwarded proposals between nodes. Such
+//! messages are sent thousands of times a second.
 //!
-//! The heartbeats of the liveness thread ([`crate::liveness`]) have separate peer streams. All other
-//! messages between nodes use gRPC on the same port. A change of an open crosses the network several times.
-//! On a peer stream, each message needs one write and wakes one task at each end. HTTP/2 has additional tasks
-//! in between.
+//! The liveness thread ([`crate::liveness`]) sends its heartbeats on separate peer streams. All other
+//! messages between nodes use gRPC on the same port. Peer streams are faster than gRPC, which matters because
+//! each change to an open crosses the network several times. On a peer stream, a message needs one write and
+//! wakes one task at each end. With HTTP/2, the message would pass through additional tasks.
 //!
 //! ```text
 //!  caller ──► PREFACE, Hello                    by the first byte the listener tells a peer stream from gRPC
@@ -18,12 +18,13 @@
 //!
 //! # What must stay true
 //!
-//! - No message is processed before the hello. If it comes from another cluster, or is meant for another
-//!   node, the caller gets the reason, and the connection is closed.
+//! - No message is processed before the caller's `Hello`. If the `Hello` comes from another cluster or is
+//!   addressed to another node, this node sends the caller the reason for refusing it, and closes the
+//!   connection.
 //! - A frame that is longer than [`MESSAGE_LEN_MAX`] is not read into memory. It ends the connection, as does
 //!   an invalid message.
-//! - TCP notices when a peer is partitioned. A late response does not end the connection, because it may only
-//!   mean a slow disk.
+//! - Detecting a partitioned peer is left to TCP. A late response does not end the connection, because the
+//!   peer may only have a slow disk.
 
 use std::io;
 use std::marker::PhantomData;
@@ -39,9 +40,9 @@ use tokio_util::codec::{Decoder, Encoder, Framed};
 
 use super::transport::{Stream, Transport, has_left};
 
-/// The limit on the length of a message between nodes, in bytes. The longest message is a batch of entries,
-/// which has up to 1 MiB plus one more entry of at most 1 MiB, plus the framing. Messages of a snapshot have
-/// the same limit.
+/// The maximum length of a message between nodes, in bytes. The longest message is a batch of log entries. A
+/// batch holds up to 1 MiB of entries, plus one further entry of at most 1 MiB, plus the framing. The same
+/// maximum applies to the messages that transfer a snapshot.
 pub(crate) const MESSAGE_LEN_MAX: usize = 8 * 1024 * 1024;
 
 /// The first bytes of a peer stream. The listener distinguishes peer streams from HTTP/2 by the first byte.
@@ -63,8 +64,9 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// megabytes.
 const HELLO_LEN_MAX: usize = 1024;
 
-/// Padding that makes a message longer than a jumbo frame. The message is then sent in full-size packets,
-/// like the log entry for an open, so it reveals a link that drops such packets.
+/// Returns padding that makes a message longer than a jumbo frame. A padded message is sent in full-size
+/// packets, as is the log entry for an open. It can therefore be used to detect a network link that drops
+/// full-size packets.
 pub(crate) fn padding() -> Vec<u8> {
     vec![0; 10_000]
 }
@@ -84,7 +86,7 @@ pub(crate) enum PeerStreamError {
     /// The other end refuses, with this reason.
     #[error("refused: {0}")]
     Refused(String),
-    /// The other end is of another generation of the cluster.
+    /// The other end belongs to a different generation of the cluster, and therefore refuses the stream.
     #[error("refused: {0}")]
     OtherGeneration(String, pb::Generation),
     /// The connection does not begin with the expected preface.

@@ -1,4 +1,5 @@
-//! The certificate authority (CA) of a cluster, which is a directory. `holdfast pki` uses it.
+//! The certificate authority (CA) of a cluster. The CA is stored as a directory of files, on which the
+//! command `holdfast pki` operates.
 //!
 //! ```text
 //!  ca.pem, ca.key       the CA. The key is only needed to issue, renew and revoke.
@@ -177,13 +178,15 @@ impl Authority {
         Ok(dir)
     }
 
-    /// Makes a certificate for a [`public_key`] whose private key stays with its owner. Returns it in PEM.
+    /// Issues a certificate for `key`, which is a result of [`public_key`], and returns the certificate in
+    /// PEM format. The matching private key stays with its owner.
     ///
     /// # Errors
     ///
     /// Fails if the authority cannot be read or written.
     pub fn certify(&self, name: &CertificateName, key: [u8; 97]) -> anyhow::Result<String> {
-        // Record the key before signing, so that the owner is recognised if it retries after a failure.
+        // Record `key` before signing. If this call then fails and the owner of the key retries, `holder`
+        // recognises it as the same owner.
         write(&self.newest_key(name), &hex(&key), PUBLIC)?;
         let now = SystemTime::now();
         self.sign(name, &PublicKey(key), now..now + VALID_FOR)
@@ -221,8 +224,9 @@ impl Authority {
     /// Renews an unrevoked certificate of `name`, and returns the new certificate in PEM format. It has the
     /// same lifetime as the old certificate, counted from now.
     ///
-    /// The new certificate has the same key and the same serial number, because rcgen derives that number
-    /// from the key. So every copy of the CA can revoke the result, even a backup from before this call.
+    /// The renewed certificate has the same key as the old one. It also has the same serial number, because
+    /// rcgen derives the serial number from the key. So any copy of the CA can revoke the renewed
+    /// certificate, even a copy restored from a backup that was made before this call.
     pub(crate) fn extend(&self, name: &CertificateName, serial: &[u8]) -> anyhow::Result<String> {
         let [record, revoked] = [ISSUED_DIR, REVOKED_DIR].map(|dir| self.record(dir, name, serial));
         ensure!(!revoked.exists(), "this certificate of {name} is revoked");
@@ -276,8 +280,8 @@ impl Authority {
         let mut certificates = BTreeSet::new();
         for name in names {
             let of_name = self.certificates(ISSUED_DIR, Some(name))?;
-            // Also accept a name whose certificates are already revoked, because an interrupted call may not
-            // have added them to the CRL.
+            // Also accept a name whose certificates are already in `REVOKED_DIR`. An earlier call may have
+            // moved them there, and then been interrupted before it added them to the CRL.
             let has_any = !of_name.is_empty() || !self.certificates(REVOKED_DIR, Some(name))?.is_empty();
             ensure!(has_any, "{name} has no certificate to revoke");
             certificates.extend(of_name.into_iter().map(|(_, path)| path));
@@ -307,7 +311,8 @@ impl Authority {
         Ok(list)
     }
 
-    /// The certificates in `dir` (`issued` or `revoked`), sorted by name, and their files.
+    /// Returns the name and the file path of each certificate in `dir` (`issued` or `revoked`), sorted by
+    /// name.
     fn certificates(
         &self,
         dir: &str,
@@ -396,7 +401,8 @@ pub fn public_key(private_key: &str) -> anyhow::Result<[u8; 97]> {
     Ok(KeyPair::from_pem(private_key)?.der_bytes().try_into()?)
 }
 
-/// The public key of a certificate that [`Authority::issue`] has made: an uncompressed point of P-384.
+/// An uncompressed P-384 point. This is the form of the public key in every certificate that
+/// [`Authority::issue`] makes.
 struct PublicKey([u8; 97]);
 
 impl PublicKey {
@@ -419,7 +425,7 @@ impl PublicKeyData for PublicKey {
 
 /// Derives a key from a seed. The algorithm is Ed25519, because any 32 bytes are a valid Ed25519 private key.
 fn key_from_seed(seed: &[u8; 32]) -> anyhow::Result<KeyPair> {
-    /// What precedes the key in PKCS #8 (RFC 8410, section 7).
+    /// The fixed bytes that precede an Ed25519 private key in its PKCS #8 encoding (RFC 8410, section 7).
     const HEADER: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 
     Ok(KeyPair::try_from([HEADER, seed].concat())?)

@@ -17,8 +17,8 @@
 //!
 //! - Both ends of a connection have a valid certificate that is not revoked.
 //! - A connection to a node succeeds only if the node's certificate has the expected id.
-//! - Revoking a certificate closes its connections. Expiry does not: a forgotten renewal must not close all
-//!   connections of a cluster at the same moment.
+//! - When a certificate is revoked, the connections that use it are closed. When a certificate expires, they
+//!   stay open. Otherwise a forgotten renewal could close all connections of a cluster at the same moment.
 
 use std::fs;
 use std::io::{self, Write};
@@ -82,7 +82,7 @@ const INTERMEDIATES_MAX: usize = 2;
 /// How often the files are checked for a change.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long before a certificate expires `holdfast status` begins to warn.
+/// `holdfast status` begins to warn this long before a certificate expires.
 const WARN_BEFORE: Duration = Duration::from_secs(45 * 24 * 60 * 60);
 
 /// New certificates are backdated by this much, in case the clock of another machine is behind.
@@ -185,7 +185,8 @@ impl Tls {
         &self.dir
     }
 
-    /// The serial number of the certificate, if it is in the last third of its lifetime.
+    /// Returns the serial number of this process's certificate if the certificate is due for renewal. It is
+    /// due in the last third of its lifetime.
     pub(crate) fn serial_to_renew(&self) -> Option<Vec<u8>> {
         let current = self.current();
         let is_due = self.valid_for() <= current.validity.lifetime / 3;
@@ -213,8 +214,9 @@ impl Tls {
         let problem = self.problem.lock().clone();
         let left = self.valid_for();
         let failure = self.serial_to_renew().and(self.renewal_failure.get().pop());
-        // Automatic renewal begins in the last third of a certificate's lifetime. Never warn before the last
-        // quarter, so that even a short-lived certificate has time to be renewed first.
+        // Do not warn about the expiry before the last quarter of the certificate's lifetime. Automatic
+        // renewal begins earlier, in the last third, so even a short-lived certificate has time to be renewed
+        // before the warning appears.
         let is_urgent = left <= WARN_BEFORE.min(self.current().validity.lifetime / 4);
         let ending = (is_urgent || failure.is_some()).then(|| {
             let when = match left.as_secs() / (24 * 60 * 60) {
@@ -228,7 +230,8 @@ impl Tls {
                 failure.map(|failure| failure + "; ").unwrap_or_default()
             );
             let cost = match is_urgent {
-                // An expired certificate endangers the handles, because a failover may need new connections.
+                // An expired certificate puts the clients' durable handles at risk. A failover may need new
+                // connections, and these cannot be opened with an expired certificate.
                 _ if left.is_zero() => Cost::Protection,
                 true => Cost::Attention,
                 // While the expiry is still far off, a failed renewal is only informational, because the CA
@@ -331,12 +334,13 @@ fn secured<S>(stream: TlsStream<S>, current: watch::Receiver<Arc<Credentials>>) 
 }
 
 impl Presented {
-    /// Resolves when reloaded files reject this certificate, because it is revoked or its CA was removed.
+    /// Resolves when the certificate files have been reloaded and this certificate is no longer accepted,
+    /// because it has been revoked or its CA has been removed.
     pub(crate) async fn revoked(mut self) {
         while self.current.changed().await.is_ok() {
             let verifier = Arc::clone(&self.current.borrow_and_update().verifier);
-            // Verify the chain as of the time of the handshake, so that a certificate that has expired since
-            // is still accepted.
+            // Verify the chain as of `verified_at`, the time of the handshake. A certificate that has expired
+            // since then must still be accepted.
             if verify(&*verifier, &self.chain, self.verified_at).is_err() {
                 return;
             }
@@ -378,7 +382,8 @@ pub(crate) fn name_in(certificate: &CertificateDer<'_>) -> Option<CertificateNam
 #[derive(Debug)]
 pub(super) struct Validity {
     pub(super) ends: SystemTime,
-    /// The period for which the certificate was issued, without the time by which it was backdated.
+    /// The lifetime with which the certificate was issued. It excludes the period by which the start date was
+    /// backdated.
     pub(super) lifetime: Duration,
 }
 

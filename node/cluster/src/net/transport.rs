@@ -4,8 +4,8 @@
 //! proposals, and the heartbeats of the liveness thread. Each message costs one write, and is not delayed by
 //! Nagle's algorithm.
 //!
-//! A connection is accepted on one thread and served on another, with another tokio runtime. In between it is
-//! [`Parked`].
+//! A connection is accepted on one thread, and then served on another thread that has a different tokio
+//! runtime. While it moves between the two, it is held as a [`Parked`] value.
 
 use std::fmt;
 use std::io::{self, IoSlice};
@@ -66,7 +66,8 @@ impl Transport {
         })
     }
 
-    /// A gRPC connection to a node, which is opened when it is needed. See `Self::connect`.
+    /// Returns a gRPC channel to a node. The channel connects lazily, when it is first needed. See
+    /// `Self::connect`.
     pub fn channel(&self, endpoint: &Endpoint, address: &str, id: Option<u64>) -> Channel {
         endpoint.connect_with_connector_lazy(self.connector(address, id))
     }
@@ -106,9 +107,10 @@ impl Transport {
     }
 }
 
-/// Opens a TCP connection. Until an attempt completes, another is started in parallel every 100 ms, up to ten
-/// in all. The kernel would retransmit a lost SYN only after a second, which may be too late to renew a
-/// service lease after a network outage.
+/// Opens a TCP connection. Starts a new connection attempt every 100 ms, in parallel with the earlier ones,
+/// until an attempt completes or ten have been started. A single attempt is not enough, because the kernel
+/// retransmits a lost SYN only after a second. After a network outage, that may be too late to renew a
+/// service lease.
 async fn connect_tcp(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
     const ATTEMPTS: u32 = 10;
     const INTERVAL: Duration = Duration::from_millis(100);
@@ -187,7 +189,8 @@ impl Stream {
         }
     }
 
-    /// Closes this connection if the other end does not acknowledge data within `timeout`, or is gone.
+    /// Sets socket options so that the kernel closes this connection if the other end is gone, or does not
+    /// acknowledge sent data within `timeout`.
     ///
     /// # Errors
     ///

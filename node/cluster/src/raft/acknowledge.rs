@@ -1,22 +1,24 @@
 //! Decides when this node may acknowledge log entries: after they are synced, or earlier.
 //!
-//! A durable open has to survive the loss of its node, but not the loss of a whole quorum. So a request of an
-//! SMB server is acknowledged as soon as it is in this machine's memory ([`statedb::store::tail`]), and is
-//! synced shortly after. Clients therefore rarely wait for a disk, even while a node is down.
+//! A durable open has to survive the loss of its node, but need not survive the loss of a whole quorum. So
+//! this node acknowledges the log entry for an SMB server's request as soon as the entry is in this machine's
+//! memory ([`statedb::store::tail`]). It syncs the entry shortly afterwards. Clients therefore rarely wait
+//! for a disk, even while a node is down.
 //!
-//! Every entry waits for the disk
+//! In each of the following cases, an entry must be synced to disk before it is acknowledged:
 //!
-//! - if this node has no quorum. It may be the only one that still has the newest entries.
+//! - if this node has no quorum, because it may then be the only node that still has the newest entries.
 //! - if not all nodes are voters, because one machine may then be the whole quorum.
 //! - if there are persistent opens, which have to survive the loss of all nodes.
 //! - if it is neither a request of an SMB server nor a canary. Such entries are rare, and some must never be
 //!   lost: an incarnation number, for example, must not be reused.
 //!
-//! After an entry that revokes caching, responses wait for the disks ([`super::revocations`]).
+//! After an entry has revoked a client's right to cache a file, requests about that file get no response
+//! until a quorum has synced the entry (see `revocations.rs`).
 //!
-//! Before this node begins to acknowledge early, it sets a flag on disk. If the machine crashes while the
-//! flag is set, the node may have lost entries, and recovers from its peers before it participates again
-//! ([`super::recovery`]).
+//! Before this node begins to acknowledge entries that are not synced yet, it sets a flag on disk. If the
+//! machine crashes while the flag is set, the node may have lost entries that it has acknowledged. It then
+//! recovers from its peers before it takes part in Raft again ([`super::recovery`]).
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,12 +32,14 @@ use tokio::sync::watch;
 
 use super::types::{Payload, TypeConfig};
 
-/// How many bytes may be acknowledged but not synced, and for how long. Beyond either limit, clients wait for
-/// the disk.
+/// The limits on entries that are acknowledged but not yet synced: their total size in bytes, and how long
+/// they may stay unsynced. If either limit is exceeded, new entries are acknowledged only after their sync,
+/// so clients wait for the disk.
 const UNSYNCED_LEN_MAX: usize = 32 * 1024 * 1024;
 const UNSYNCED_FOR_MAX: Duration = Duration::from_secs(1);
 
-/// Whether an entry is acknowledged only when it is synced, whatever the state of the cluster is.
+/// Whether an entry with this `payload` must always be synced before it is acknowledged, regardless of the
+/// state of the cluster.
 pub(super) fn always_waits_for_disk(payload: &Payload) -> bool {
     // Requests of SMB servers need not wait for the disk, and neither do the periodic test entries
     // (canaries). Entries are acknowledged in order, so a canary that waited would delay the requests behind
@@ -131,9 +135,9 @@ impl Acknowledgements {
         }
     }
 
-    /// Registers an upcoming append of `len` bytes that ends before index `next`. `callback` is called when
-    /// its entries may be acknowledged. Returns the number of the append, and whether its acknowledgement
-    /// waits for the disk.
+    /// Registers an append that is about to be written. It has `len` bytes, and `next` is the index after its
+    /// last entry. `callback` is called when the entries may be acknowledged. Returns the sequence number of
+    /// the append, and a flag that is true if the acknowledgement has to wait for a sync.
     pub(super) fn append(
         &self,
         next: u64,
@@ -160,8 +164,9 @@ impl Acknowledgements {
         (number, !(may_be_early && waiting.is_early))
     }
 
-    /// Whether a new append could be acknowledged without any sync. This requires that acknowledging before
-    /// the sync is enabled, and that all earlier appends are both acknowledged and synced.
+    /// Whether a new append could be acknowledged without requesting a sync for it. Two conditions must hold:
+    /// early acknowledgement (before the sync) is enabled, and all earlier appends are both acknowledged and
+    /// synced.
     pub(super) fn is_at_rest(&self) -> bool {
         let waiting = self.waiting.lock();
         waiting.is_early && waiting.appends.is_empty() && waiting.unsynced.is_empty()
@@ -181,7 +186,7 @@ impl Acknowledgements {
         self.release(&mut waiting);
     }
 
-    /// Notes that an append is synced, and with it all earlier ones.
+    /// Records that the append with this `number` and all earlier appends have been synced.
     pub(super) fn synced(&self, number: u64) {
         let mut waiting = self.waiting.lock();
         let synced = waiting.appends.iter_mut().take_while(|append| append.number <= number);
@@ -200,7 +205,8 @@ impl Acknowledgements {
         waiting.appends.drain(..).for_each(|append| append.callback.io_completed(Err(error())));
     }
 
-    /// Notes that the log was truncated to end before `next`. All earlier appends are synced.
+    /// Records that the entries from index `next` on were removed from the log. When this is called, all
+    /// earlier appends are already synced.
     pub(super) fn truncated(&self, next: u64) {
         self.next.send_if_modified(|known| std::mem::replace(known, next.min(*known)) > next);
     }

@@ -1,8 +1,8 @@
 //! Tracks whether the cluster is idle. Health checks then put less load on the disk and the network.
 //!
-//! An idle node still commits a canary every second. But it syncs its log and sends full-size packets only
-//! every [`IDLE_CHECK_INTERVAL`]. A request of an SMB server or an overdue check restores the full checks at
-//! once.
+//! An idle node still commits a canary (a test entry) every second. But it syncs its log and sends full-size
+//! packets only every [`IDLE_CHECK_INTERVAL`]. The node returns to the full checks as soon as an SMB server
+//! sends a request, or a check becomes overdue.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,8 +20,8 @@ const IDLE_AFTER: Duration = Duration::from_secs(10);
 /// delays the detection of a hung disk or a wrong MTU by at most this interval.
 pub(super) const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(20);
 
-/// When this node last saw a request or a sign of a fault. The initial value is the start of the node. Clones
-/// share the value.
+/// The time at which this node last saw a request or a sign of a fault. Initially it is the time at which the
+/// node started. Clones share the value.
 #[derive(Clone, Debug)]
 pub(super) struct Activity(Arc<Mutex<Instant>>);
 

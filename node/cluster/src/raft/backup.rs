@@ -1,10 +1,12 @@
 //! The part of the data directory that belongs in a backup: the membership and the settings.
 //!
-//! With these files and without a log, a node knows the id of its cluster, so it never forms a new one. It
-//! does not vote until a leader has rebuilt it. If all nodes are lost, an administrator forces one restored
-//! node to serve alone, and the new generation inherits the settings.
+//! A node that is restored from these files has no log, but it knows the id of its cluster, so it never forms
+//! a new cluster. It does not vote until a leader has rebuilt it. If all nodes are lost, an administrator
+//! forces one restored node to serve alone. That starts a new generation of the cluster (a new history of the
+//! log), which inherits the settings from the backup.
 //!
-//! The files name no log position and no generation. So they cannot override what a running cluster knows.
+//! The files contain neither a log position nor a generation. So they cannot override the state of a running
+//! cluster.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -32,8 +34,8 @@ pub(super) fn of_running_node(applied: &AppliedState, members: &Members) -> anyh
     Ok(files)
 }
 
-/// Reads the files directly from the data directory, for a node whose sidecar does not respond. The result
-/// does not include the settings.
+/// Builds the backup files by reading the data directory directly. Use this when the node's sidecar does not
+/// respond. The result does not include the settings.
 ///
 /// # Errors
 ///
@@ -53,7 +55,7 @@ fn of_members(members: &Members) -> anyhow::Result<Files> {
 ///
 /// # Errors
 ///
-/// Fails if a node with these files could form a cluster, vote, or serve alone.
+/// Fails if restoring these files would allow a node to form a cluster, to vote, or to serve alone.
 pub fn check(mut files: Files) -> anyhow::Result<u64> {
     let members = files.remove(known_members::FILE).unwrap_or_default();
     let members = known_members::decode(&members, Generation::default());

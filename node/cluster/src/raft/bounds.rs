@@ -5,8 +5,8 @@
 //! so no leader can be elected again. A number is therefore accepted only if it is plausibly close to the
 //! value that this node knows.
 //!
-//! The bounds are generous, because a node may have been switched off for years. A new node, which has
-//! nothing to compare with, accepts every number up to half of the range.
+//! The bounds are generous, because a node may have been switched off for years. A new node has no value of
+//! its own to compare with, so it accepts every number up to `u64::MAX / 2`.
 
 use proto::WireError;
 use statedb::{Millis, State, Timestamp};
@@ -53,8 +53,8 @@ impl Known {
         check(message, field, "term", term, self.term, TERMS_AHEAD_MAX)
     }
 
-    /// Rejects a log index that is implausibly far ahead. This is for indexes that need not directly follow
-    /// this node's log, such as that of a snapshot.
+    /// Rejects a log index that is implausibly far ahead. Use this for an index that may legitimately lie
+    /// well beyond the end of this node's log, such as the index of a snapshot.
     pub(super) fn check_index(
         &self,
         message: &'static str,

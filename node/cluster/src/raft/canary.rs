@@ -4,10 +4,10 @@
 //! a disk hangs, or a task is stuck. So every second each node
 //!
 //! - proposes a *canary*, an entry that changes nothing, and waits until it has applied that entry. The
-//!   canary is padded on the network, but takes only a few bytes in the log. Its sync is timed like any
-//!   other;
-//! - sends a padded *probe* to each peer, because a link between two followers carries no entries until one
-//!   of them leads.
+//!   canary is padded on the network, but takes only a few bytes in the log. The node measures how long the
+//!   canary takes to sync to disk, as it does for any entry;
+//! - sends a padded message, a *probe*, to each peer. This tests the links between followers, which carry no
+//!   entries until one of the two followers becomes the leader.
 //!
 //! A canary, sync or probe that is still pending after `stalled_after` is reported in the node's `Stalls`.
 //! While the cluster is idle, canaries are not padded, and probes and syncs are rare (`activity.rs`).
@@ -57,9 +57,9 @@ pub struct Canaries {
     proposals: Arc<Proposals>,
     /// Tracks how long this node has been waiting for its current test entry (canary) to be applied.
     commit: Pending,
-    /// When this node last applied one of its own canaries.
+    /// The time at which this node last applied one of its own canaries.
     applied_at: Mutex<Option<Instant>>,
-    /// The unanswered probe to each peer.
+    /// For each peer, tracks how long the current probe has been waiting for its response.
     probes: Mutex<BTreeMap<u64, Pending>>,
 }
 
@@ -91,15 +91,16 @@ impl Canaries {
         future::join3(self.commit_canaries(), probes, self.note_late_checks()).await;
     }
 
-    /// Whether, for some seconds, no SMB server has sent a request and no health check has been overdue.
+    /// Whether the cluster is idle. That is the case after some seconds in which no SMB server has sent a
+    /// request and no health check has been overdue.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.peers.activity().is_idle()
     }
 
-    /// Marks this node as active whenever one of its checks is late or a peer reports a stall, so that health
-    /// checks run at their full rate. All nodes must do so, because they locate a fault by comparing which of
-    /// their checks are stalled.
+    /// Marks this node as active (not idle) whenever one of its checks is late or a peer reports a stall. Its
+    /// health checks then run at their full rate. Every node must switch to the full rate, because the nodes
+    /// locate a fault by comparing which of their checks are stalled.
     async fn note_late_checks(&self) {
         loop {
             sleep(INTERVAL).await;

@@ -1,4 +1,5 @@
-//! Writes the whole applied state to disk, so that the log can be purged. Entries are applied meanwhile.
+//! Writes the whole applied state to disk as a checkpoint, so that the log can be purged. The node continues
+//! to apply entries during the write.
 
 use std::io;
 use std::sync::Arc;
@@ -102,9 +103,10 @@ pub(super) fn len_of(state: &State) -> u64 {
     state.held_bytes() + state.databases().bytes()
 }
 
-/// Encodes a record for the checkpoint. Returns `None` for the meta record, which is stored separately. Table
-/// numbers and keys are part of the disk format, and tables 4 and 5 are reserved because release 0.1.0 used
-/// them. Numbers are big-endian, so that the keys sort in the same order as the state.
+/// Encodes a record for the checkpoint. Returns `None` for `Record::Meta`, which is stored separately. The
+/// table numbers and the keys are part of the disk format. Tables 4 and 5 are reserved, because release 0.1.0
+/// used them. Numbers in keys are big-endian, so that the keys sort in the same order as the records in the
+/// state.
 fn stored_record(record: Record) -> Option<StoredRecord> {
     let (table, key) = match &record {
         Record::Meta { .. } => return None,

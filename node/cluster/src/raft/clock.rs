@@ -1,19 +1,20 @@
 //! Cluster time at the leader.
 //!
-//! A leader starts from the cluster time of the newest applied entry. It adds the time that has passed on its
-//! monotonic clock since it applied that entry, even if it was still a follower then. So cluster time never
-//! runs faster than real time, even after many leader changes.
+//! To compute cluster time, a leader takes the timestamp of the newest applied entry, and adds the time that
+//! has passed on its monotonic clock since it applied that entry. The leader counts from that moment even if
+//! it was still a follower then. So cluster time never runs faster than real time, even after many leader
+//! changes.
 //!
-//! The clock pauses while no client could reclaim its open, which only postpones deadlines. The two cases
-//! are:
+//! The clock pauses while no client would be able to reclaim its open. The only effect of a pause is that
+//! deadlines are postponed. There are two cases:
 //!
-//! - While nothing commits, whatever the reason, time stands still after [`STEP_MAX`].
-//! - While no SMB service can take clients, or clients wait for one, time stands still, for at most
-//!   [`WITHOUT_SERVICE_MAX`].
+//! - If no entry commits, for whatever reason, the clock runs for another [`STEP_MAX`] and then pauses.
+//! - The clock pauses while no SMB service can accept clients, or while clients are waiting to be served.
+//!   Such a pause lasts at most [`WITHOUT_SERVICE_MAX`].
 //!
-//! The timestamps are in the log, so all replicas agree on them. A timestamp is only valid in the term in
-//! which it was made. If another leader came in between, the timestamp could be ahead of cluster time. So
-//! proposals are bound to their term.
+//! The timestamps are in the log, so all replicas agree on them. A timestamp is valid only in the term in
+//! which it was made: if another node has been the leader since then, the timestamp could be ahead of cluster
+//! time. So a proposal may be appended only in the term in which it got its timestamp.
 
 use std::time::{Duration, Instant};
 

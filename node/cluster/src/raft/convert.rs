@@ -178,8 +178,8 @@ pub(super) fn append_request_to_pb(
 }
 
 /// Decodes an append request from a leader, and rejects terms and timestamps that are implausibly far ahead
-/// of `known`. `known` starts with this node's own values when the connection opens, and this function
-/// advances it to the values that it accepts.
+/// of `known`. When a connection opens, the caller initialises `known` with this node's own values. Each call
+/// then advances `known` to the values in the request that it has accepted.
 pub(super) fn append_request_from_pb(
     request: pb::AppendRequest,
     from: u64,
@@ -258,7 +258,7 @@ pub(super) fn append_result_to_pb(result: &StreamAppendResult<TypeConfig>) -> pb
     pb::AppendResponse { result: Some(result) }
 }
 
-/// What is needed to check the response to an [`AppendEntriesRequest`].
+/// The parts of a sent [`AppendEntriesRequest`] against which its response is checked.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Asked {
     vote: Vote,
@@ -273,8 +273,8 @@ impl Asked {
     }
 }
 
-/// Decodes the response to a request. Refuses a response that acknowledges entries that were never sent,
-/// because Raft would commit those entries.
+/// Decodes the response to the append request that `asked` describes. Rejects the response if it acknowledges
+/// entries that were never sent, because Raft would otherwise commit those entries.
 pub(super) fn append_result_from_pb(
     response: pb::AppendResponse,
     asked: &Asked,

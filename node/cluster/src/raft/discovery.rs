@@ -55,7 +55,8 @@ impl Discovery {
         }
     }
 
-    /// Exchanges memberships with all peers. `configured` is `[cluster] nodes`. Never returns.
+    /// Exchanges memberships with all peers. `configured` lists the nodes from `[cluster] nodes` in the
+    /// configuration file. Never returns.
     pub(super) async fn discover(self: Arc<Self>, configured: Vec<Peer>) {
         let with_peer = |peer, address: String| {
             // Also try the configured address. If all nodes have moved at once, only the configuration knows
@@ -125,9 +126,9 @@ impl Discovery {
         }
         let members = &self.identity.members;
         let sender = theirs.entries().find(|node| node.id == from);
-        // If this node was forced to serve alone, it may not know the nodes that joined while it was down.
-        // Raise `last_node_id` to the peer's value. Those nodes then count as removed, because their ids are
-        // within the used range but missing from our membership.
+        // If this node was forced to serve alone, it may not know of nodes that joined while it was down.
+        // Raise our `last_node_id` to the peer's value, so that those nodes count as removed. A node counts
+        // as removed if its id is at most `last_node_id` but is missing from our membership.
         if self.membership.is_forced() && !self.membership.is_learner() && theirs.cluster_id != 0 {
             members.change(|known| {
                 known.inherit_id(&theirs);
@@ -142,8 +143,8 @@ impl Discovery {
             // that this node stops.
             members.change(|known| *known = theirs);
         }
-        // Accept a new address from the sender, unless a node with the same id is still reachable at the old
-        // address. In that case the sender must be a clone of that node.
+        // Accept the sender's new address. The exception is when a node with the same id is still reachable
+        // at the old address, because the sender must then be a clone of that node.
         let may_be_copy = !is_at_known_address && self.liveness.reachable_peers().any(|peer| peer.0 == from);
         members.change(|known| {
             let has_moved =

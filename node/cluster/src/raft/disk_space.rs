@@ -1,7 +1,8 @@
 //! Detects when the disk has too little space for new opens.
 //!
-//! While space is short, new opens are refused, so the state does not grow. Disconnects, reclaims, closes and
-//! expiry still work, until the log cannot be written. New opens are accepted once there is space.
+//! While space is short, new opens are refused, so the state does not grow. Existing opens can still be
+//! disconnected, reclaimed and closed, and can expire, as long as the log can be written. New opens are
+//! accepted again once there is space.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -42,8 +42,8 @@ impl ForcedQuorum {
     ///
     /// # Errors
     ///
-    /// Fails if this node or a reachable peer has a quorum, or lost it so recently that a lease may still be
-    /// valid.
+    /// Fails if this node or a reachable peer has a quorum. Also fails if one of them lost its quorum so
+    /// recently that a lease may still be valid.
     pub fn check(&self) -> Result<(), Status> {
         match self.liveness.is_quorum_lost() {
             _ if self.liveness.sees_quorum() => Err(Status::failed_precondition(
@@ -69,9 +69,10 @@ impl ForcedQuorum {
         Ok(())
     }
 
-    /// Waits until this node is forced to serve alone, or meets a peer from a later generation of the
-    /// cluster, and then writes the new generation to disk. The SMB service has already been stopped by then.
-    /// The sidecar must restart afterwards, which discards the replicated state.
+    /// Waits until this node must enter a new generation of the cluster, and then writes that generation to
+    /// disk. This happens when this node is forced to serve alone, or when it meets a peer from a later
+    /// generation. The SMB service has already been stopped by then. The sidecar must restart afterwards, and
+    /// the restart discards the replicated state.
     ///
     /// # Errors
     ///
@@ -86,11 +87,11 @@ impl ForcedQuorum {
         let data_dir = self.store.data_dir.clone();
         let members = self.membership.newest_known();
         let old = self.identity.generation;
-        // Save the list of members before the new generation. Once the generation is saved, the next start
+        // Save `members` first, and the new generation second. Once the generation is saved, the next start
         // discards the log, including the membership entries in it.
         os::run_blocking(move || {
-            // If the replicated state has no settings yet, keep the settings in the generation file, which
-            // came from an earlier generation or from a backup.
+            // If the replicated state has no settings yet, reuse the settings that are already in the
+            // generation file. Those settings came from an earlier generation or from a backup.
             let inherited = inherited.map_or_else(|| StoredGeneration::open(&data_dir), Ok)?;
             let stored = StoredGeneration { pending: Some(entry), generation, ..inherited };
             known_members::save(&data_dir, &members, old).and_then(|()| stored.save(&data_dir))

@@ -18,8 +18,8 @@ use crate::net::transport::Transport;
 /// How many proposals may wait to be sent. Further callers get backpressure.
 const QUEUE_LEN: usize = 256;
 
-/// When this many proposals are in flight, those whose callers have given up are removed. The value is twice
-/// the default limit on the outstanding requests of an SMB service.
+/// When this many proposals are in flight, the forwarder removes every proposal whose caller has stopped
+/// waiting. The value is twice the number of requests that an SMB service may have outstanding by default.
 const IN_FLIGHT_LEN: usize = 8192;
 
 /// Why a forwarded proposal has no response.

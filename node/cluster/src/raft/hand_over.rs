@@ -1,7 +1,7 @@
 //! Transfers the leadership to another node.
 //!
-//! The leader names its successor in its heartbeats, and steps down one heartbeat later. When the leader
-//! lease is over, the successor campaigns before all others ([`crate::liveness`]).
+//! The leader names its successor in its heartbeats, and steps down one heartbeat later. Once the leader
+//! lease has expired, the successor is the first node to campaign ([`crate::liveness`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,7 +57,7 @@ impl HandOver {
     }
 
     /// Chooses the best successor for this leader among the nodes that `is_wanted` accepts. The successor
-    /// must be a reachable voter that is neither drained nor stalled, and has nearly the whole log.
+    /// must be a reachable voter, must have nearly the whole log, and must not be drained or stalled.
     pub(crate) fn successor(&self, is_wanted: impl Fn(NodeId) -> bool) -> Option<NodeId> {
         let newest = self.applied.read(State::applied)?.index;
         let heard = self.liveness.peers().into_iter().filter(|peer| peer.is_reachable && !peer.is_stalled);
@@ -123,8 +123,9 @@ impl HandOver {
     }
 }
 
-/// The node whose log lags least behind `newest`. `nodes` gives the newest entry that each node has
-/// acknowledged. Returns `None` if every node lags by more than [`ENTRIES_LACKED_MAX`].
+/// Returns the node whose log is closest to the index `newest`. For each node, `nodes` gives the index of the
+/// newest entry that it has acknowledged. Returns `None` if every node lags by more than
+/// [`ENTRIES_LACKED_MAX`].
 fn best_successor(nodes: impl Iterator<Item = (NodeId, Option<u64>)>, newest: u64) -> Option<NodeId> {
     let lacks = |acknowledged: Option<u64>| Some(newest.saturating_sub(acknowledged?));
     let lacking = nodes.filter_map(|(node, acknowledged)| Some((lacks(acknowledged)?, node)));

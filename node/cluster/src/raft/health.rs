@@ -112,7 +112,8 @@ impl Health {
         Some((digest, state_digest::compare(digest, &peers, self.identity.nodes().len())))
     }
 
-    /// A one-sentence warning if the states of the nodes differ and no quorum has the same state.
+    /// Returns a one-sentence warning if the replicated state differs between nodes, and no version of it is
+    /// shared by a quorum.
     #[must_use]
     pub(super) fn contradicting_states(&self) -> Option<String> {
         let Some((digest, Comparison::Undecided(others))) = self.compare_states() else { return None };

@@ -1,4 +1,5 @@
-//! Whether this node is the leader, and the cluster time that it assigns to new entries.
+//! Tracks whether this node is the leader, and provides the cluster time with which a leader stamps new
+//! entries.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -71,8 +72,8 @@ impl Leadership {
         Some(Leading { term, since, caught_up })
     }
 
-    /// When this node, as the leader, sent the newest heartbeat that a quorum has accepted. Returns `None` if
-    /// it does not lead, or if there is no such heartbeat yet.
+    /// Returns the time at which this leader sent the newest heartbeat that a quorum has accepted. Returns
+    /// `None` if this node is not the leader, or if there is no such heartbeat yet.
     #[must_use]
     pub(crate) fn last_quorum_acked(&self) -> Option<LeaseInstant> {
         self.liveness.quorum_followed_at(self.leading()?.term)

@@ -48,8 +48,9 @@ use crate::settings::{CurrentTimeouts, Timeouts};
 use crate::state_digest;
 use crate::voters::Voters;
 
-/// How long a peer may take to respond to a vote request, unless `disk_sync_max` calls for a longer time. If
-/// an election stalls, another node campaigns without waiting for this timeout.
+/// How long a peer may take to respond to a vote request. A longer timeout is used if the setting
+/// `disk_sync_max` requires it. If an election stalls, another node campaigns without waiting for this
+/// timeout.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a peer may take to open a connection, or to acknowledge data. This allows for a busy peer. A dead
@@ -138,9 +139,9 @@ impl RaftNodeConfig {
         Ok(stored)
     }
 
-    /// Completes the switch to a new generation of the cluster, if one is pending. The stores are empty in
-    /// that case. If this is the node that was forced to serve alone, it writes the first log entry: a
-    /// membership that lists all nodes, with itself as the only voter.
+    /// Completes the switch to a new generation of the cluster, if `stored` says that a switch is pending.
+    /// During such a switch the stores are empty. If this node was forced to serve alone, it writes the first
+    /// log entry. That entry is a membership that lists all nodes, with this node as the only voter.
     async fn enter(
         &self,
         stored: StoredGeneration,
@@ -172,8 +173,8 @@ fn cannot(operation: &str, data_dir: &Path) -> String {
 }
 
 impl RaftNode {
-    /// Opens the stores and starts Raft. Peers can reach this node when a gRPC server serves
-    /// [`RaftService`](super::RaftService).
+    /// Opens the stores and starts Raft. Peers cannot reach this node until the caller serves
+    /// [`RaftService`](super::RaftService) on a gRPC server.
     ///
     /// # Errors
     ///
@@ -188,9 +189,9 @@ impl RaftNode {
         let stored = config.open_generation().await?;
         let remediation = stored.remediation.and_then(RemediationLimit::at).unwrap_or_default();
         let identity = config.identity(stored.generation).await?;
-        // Start the liveness thread, which renews the service lease, before loading the state. Loading can be
-        // slow, and an SMB service that kept running while the sidecar restarted could otherwise lose its
-        // lease.
+        // Start the liveness thread before loading the state, because that thread renews the service lease
+        // and loading can be slow. The SMB service may have kept running while the sidecar restarted, and
+        // could otherwise lose its lease during the load.
         let liveness = Liveness::start(identity.clone(), &config.transport, Arc::clone(&config.lease));
         let liveness = Arc::new(liveness.context("cannot start the liveness thread")?);
         let OpenedStores { log, state_machine, voting, tail } = {
@@ -283,7 +284,8 @@ impl RaftNode {
         spawn_until(&self.stop, "disk-space", Arc::clone(&self.disk_space).watch());
     }
 
-    /// Whether no quorum was ever forced in this cluster, as far as this node knows.
+    /// Whether the cluster is still in its first generation, which means that no node was ever forced to
+    /// serve alone, as far as this node knows.
     pub fn is_of_first_generation(&self) -> bool {
         self.base.identity.generation == Generation::default()
     }
@@ -409,9 +411,9 @@ fn openraft_config(timeouts: &Timeouts) -> openraft::Config {
         // openraft's heartbeats serve to make a follower notice missing entries. The leases depend on the
         // separate heartbeats of the liveness thread.
         heartbeat_interval: Millis::from(HEARTBEAT_INTERVAL).0,
-        // openraft uses the election timeout both for vote requests and for its own leader lease. Only the
-        // first use matters to us: `vote_request` bypasses openraft's lease, because our liveness thread
-        // decides when a node may vote.
+        // openraft uses the election timeout for two purposes: as the timeout of vote requests, and as the
+        // length of its own leader lease. Only the timeout of vote requests matters to us. Our liveness
+        // thread decides when a node may vote, so `vote_request` bypasses openraft's lease.
         election_timeout_min: Millis::from(vote_timeout).0,
         election_timeout_max: Millis::from(vote_timeout).0 + 1,
         max_payload_entries: REPLICATE_ENTRIES_MAX,

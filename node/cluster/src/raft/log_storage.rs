@@ -1,14 +1,15 @@
-//! Raft's log and vote, on [`statedb::store::log`].
+//! Stores Raft's log and vote, using [`statedb::store::log`].
 //!
 //! When a method returns, the data is written but may not be synced. [`Acknowledgements`] decides when
-//! entries are acknowledged. A vote is sent when it is written, and is synced shortly after
-//! ([`statedb::store::election`] explains why that is safe). But openraft assumes that saving a vote also
-//! syncs all earlier entries. So each acknowledgement to a leader must first wait for
-//! [`Acknowledgements::reach`].
+//! entries are acknowledged. A node sends its vote as soon as the vote is written, and syncs it shortly
+//! afterwards ([`statedb::store::election`] explains why that is safe). openraft assumes that saving a vote
+//! also syncs all earlier entries, but here it does not. So before this node acknowledges entries to a
+//! leader, it must wait for [`Acknowledgements::reach`].
 //!
-//! The store is called directly on the async task: a call holds the store's lock for microseconds, and reads
-//! old entries from the page cache. New entries are read several times soon after they were written: for each
-//! follower, and to be applied. [`Recent`] keeps them in decoded form.
+//! The store is called directly from the async task. That is acceptable because a call holds the store's lock
+//! for only microseconds, and old entries are read from the page cache. A new entry is read several times
+//! soon after it was written: once for each follower, and once to apply it. [`Recent`] therefore caches new
+//! entries in decoded form.
 
 use std::fmt::Debug;
 use std::io;
@@ -165,9 +166,10 @@ impl LogStorage {
             let election = Arc::clone(&self.election);
             os::run_blocking(move || election.acknowledge_early(false)).await?;
         }
-        // Clear the in-memory early-acknowledgement flag only after the flag on disk. Otherwise
-        // `EarlyAcknowledgement::run` could see the flag on disk and set the in-memory flag again. This order
-        // is safe, because no entry has been appended since the sync above.
+        // Clear the early-acknowledgement flag in memory only after the flag on disk has been cleared.
+        // Otherwise `EarlyAcknowledgement::run` could see that the flag on disk is still set, and set the
+        // flag in memory again. Clearing the flag on disk first is safe, because no entry has been appended
+        // since the sync above.
         self.acknowledgements.set_early(false);
         Ok(())
     }
@@ -181,8 +183,8 @@ impl LogStorage {
             && self.acknowledgements.is_at_rest()
     }
 
-    /// Builds the callback that runs when the append with the number `append` is synced. `kept` is the number
-    /// that [`Self::keep`] returned for the same entries.
+    /// Builds the callback that runs once an append to the log has been synced. `append` is the number of
+    /// that append. `kept` is the number that [`Self::keep`] returned for the same entries.
     fn on_append_synced(&self, append: u64, kept: Option<u64>, waits_for_disk: bool) -> OnSynced {
         let stores = self.applied.status();
         let acknowledgements = Arc::clone(&self.acknowledgements);
@@ -277,9 +279,9 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
             let _ = result.map_err(|error| stores.fail(error));
         });
         self.store.save_vote(vote, on_synced).map_err(|error| self.failed(error))?;
-        // A node may vote without a sync only in terms that it has reserved on disk, so reserve more terms in
-        // the background. Errors can be ignored: a later vote that needs the terms retries the reservation
-        // and reports the error.
+        // A node may vote without waiting for a sync only in Raft terms that it has reserved on disk
+        // beforehand. So reserve more terms now, in the background. An error can be ignored here: if a later
+        // vote needs those terms, it retries the reservation and reports the error.
         let election = Arc::clone(&self.election);
         tasks::spawn("reserve-terms", os::run_blocking(move || election.reserve_terms()));
         Ok(())

@@ -57,15 +57,16 @@ impl LoggedMembership {
         !self.voters().ids().contains(&self.identity.id)
     }
 
-    /// Whether this node may stand for election. A voter that is being removed may still do so until the
-    /// removal is committed. Otherwise elections could stall: if only this node has the removal entry, it
-    /// refuses to vote for any other candidate, because their logs are older.
+    /// Whether this node may stand for election. A voter that is being removed may still stand until its
+    /// removal is committed. Otherwise elections could stall. Suppose that only this node has the log entry
+    /// that removes it. Every other candidate then has an older log, so this node refuses to vote for any of
+    /// them.
     pub(super) fn may_campaign(&self) -> bool {
         !self.is_learner() || self.committed().voter_ids().any(|node| node == self.identity.id)
     }
 
-    /// Whether a node was forced to serve alone and still does. In that case the newest membership is the
-    /// first entry of the log, and has only one voter.
+    /// Whether a node was forced to serve alone and is still serving alone. In that case the newest
+    /// membership is the first entry of the log, and has only one voter.
     pub(crate) fn is_forced(&self) -> bool {
         self.newest().log_id().is_some_and(|log_id| log_id.index == 0) && !self.members().has_regular_voters()
     }
@@ -76,8 +77,8 @@ impl LoggedMembership {
         self.identity.members.now()
     }
 
-    /// A warning for operators if not all regular nodes vote. A learner reports the warning only while there
-    /// is no quorum.
+    /// Returns a warning for operators if the voters differ from the regular nodes (the nodes that are
+    /// neither joining nor retiring). A learner reports the warning only while there is no quorum.
     #[must_use]
     pub(super) fn reduced_quorum(&self, has_quorum: bool) -> Option<String> {
         let members = self.members();

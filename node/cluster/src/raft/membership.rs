@@ -31,8 +31,8 @@ use crate::service_lease::LeaseInstant;
 use crate::settings::CurrentTimeouts;
 use crate::voters::{Presence, Voters};
 
-/// How long a shutdown waits for the voters to change, in addition to the leader lease that must expire
-/// before an election.
+/// How long a stopping node waits for the set of voters to change. The length of the leader lease is added to
+/// this time, because that lease must expire before an election.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long the leader waits for a membership entry to be committed before it gives up on that attempt.
@@ -56,8 +56,9 @@ pub struct MembershipChanges {
     leadership: Arc<Leadership>,
     membership: LoggedMembership,
     presences: Presences,
-    /// The current voters, and since when they have been unchanged. It is set only while this node leads and
-    /// the committed voters are exactly the regular nodes.
+    /// The current voters, and the time since which they have not changed. The value is `Some` only while
+    /// this node is the leader and the committed voters are exactly the regular nodes (those that are neither
+    /// joining nor retiring).
     stable_voters: Mutex<Option<StableVoters>>,
 }
 
@@ -76,8 +77,10 @@ impl MembershipChanges {
         }
     }
 
-    /// Announces that this sidecar is stopping. If the other nodes would lose their quorum, waits until they
-    /// can continue without this node, for some seconds at most. Call this before `RaftNode::shutdown`.
+    /// Announces that this sidecar is stopping, and then waits while any membership change is due or not yet
+    /// committed. Such a change may be needed for the other nodes to keep their quorum without this node. The
+    /// wait lasts a few seconds at most, and ends early if too many voters are absent to form a quorum. Call
+    /// this before `RaftNode::shutdown`.
     pub async fn leave(&self) {
         self.liveness.leave();
         let left = async {
@@ -135,8 +138,8 @@ impl MembershipChanges {
         }
     }
 
-    /// Returns a copy of `members` that has a cluster id, and the names and addresses that the nodes have
-    /// announced.
+    /// Returns an updated copy of `members`. The copy always has a cluster id, and it uses the names and
+    /// addresses that the nodes have announced.
     fn updated(&self, members: &Members) -> Members {
         let mut members = members.clone();
         let known = self.membership.newest_known();
@@ -151,10 +154,10 @@ impl MembershipChanges {
         members
     }
 
-    /// Whether the membership has been stable for long enough that a node may be added or removed. This
-    /// requires that exactly the regular nodes are the committed voters, and that this leader has seen no
-    /// change of voters for `node_down_after`. By then, all interim leases granted by an earlier set of nodes
-    /// have expired (see `interim.rs`).
+    /// Whether the membership has been stable for long enough that a node may be added or removed. There are
+    /// two conditions. The committed voters must be exactly the regular nodes (those that are neither joining
+    /// nor retiring). And this leader must have seen the same voters for `node_down_after`. After that time,
+    /// all interim leases that an earlier set of nodes has granted have expired (see `interim.rs`).
     fn is_settled(&self, members: &Members) -> bool {
         let leading = self.leadership.leading().filter(|leading| leading.caught_up);
         let are_committed = *self.membership.committed().membership().get_joint_config() == members.voters.0;
@@ -261,9 +264,10 @@ impl MembershipChanges {
             .leading()
             .filter(|leading| leading.caught_up && !self.liveness.has_stepped_down())?;
         // Before changing the membership, wait until a quorum of the current voters has accepted a fresh
-        // heartbeat from this leader. Service leases are measured from the last accepted heartbeat, and are
-        // safe only if electing another leader requires the vote of a node that accepted it. Without this
-        // wait, a series of changes could produce a quorum in which no node has seen that heartbeat.
+        // heartbeat from this leader. Service leases are measured from the last accepted heartbeat. They are
+        // safe only if every quorum that could elect another leader includes a node that accepted that
+        // heartbeat. Without this wait, a series of membership changes could produce a quorum in which no
+        // node has seen the heartbeat.
         let asked_at = LeaseInstant::now();
         self.liveness.wake();
         while self.liveness.quorum_followed_at(leading.term) < Some(asked_at) {
@@ -286,11 +290,12 @@ impl MembershipChanges {
         Some(())
     }
 
-    /// Ends the forced quorum of this node, so that all nodes vote and serve again.
+    /// Ends the period in which this node is forced to serve alone, so that all nodes vote and serve again.
     ///
     /// # Errors
     ///
-    /// Fails if this node was not forced, or if too few nodes have returned to form a majority.
+    /// Fails if this node was not forced to serve alone, or if the nodes that have returned are too few for a
+    /// majority.
     pub async fn restore_quorum(&self) -> Result<(), Status> {
         if !self.membership.is_forced() || self.membership.is_learner() {
             let why = "this node does not serve alone by force: run the command on the node that was forced";
@@ -329,7 +334,7 @@ impl MembershipChanges {
     }
 }
 
-/// A committed set of voters, and when the leader of `term` first saw it.
+/// A committed set of voters, and the time at which the leader of `term` first saw that set.
 struct StableVoters {
     term: u64,
     voters: Voters,

@@ -23,9 +23,9 @@ pub(super) struct MessageChecks {
 }
 
 impl MessageChecks {
-    /// Returns the sender of a message. Refuses a message that is from another cluster or an unknown node, is
-    /// meant for another node, or has a forged sender. Also fails if the sender or this node has a stale data
-    /// directory.
+    /// Returns the node id of a message's sender. Refuses the message if it comes from another cluster or an
+    /// unknown node, if it is meant for another node, or if its sender is forged. Also fails if the sender or
+    /// this node has a stale data directory.
     pub(super) fn sender(
         &self,
         caller: &Caller,
@@ -38,9 +38,9 @@ impl MessageChecks {
         let own_start = self.voting.store().start();
         let known = self.voting.store().start_of(from);
         let is_outdated = own_start.is_superseded_by(known_start);
-        // The envelope suggests that the sender has restarted, or that our data directory is stale. We do not
-        // store its start numbers, because an envelope can be forged if TLS is off. Instead, schedule a query
-        // to the peer's configured address.
+        // The start numbers in the envelope suggest that the sender has restarted, or that our data directory
+        // is stale. We do not store these numbers, because an envelope can be forged if TLS is off. Instead,
+        // schedule a query that asks the peer itself, at its configured address.
         if is_outdated || (start != Start::default() && start != known) {
             self.voting.unknown_starts.send_if_modified(|unknown| unknown.insert(from));
         }

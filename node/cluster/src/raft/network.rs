@@ -92,9 +92,9 @@ struct Connections {
     forwarder: Forwarder,
 }
 
-/// Builds the envelope (header) of each request to a peer. An envelope names the sender and the receiver. It
-/// also carries the newest start number that the sender knows for each of them, which identifies one run of a
-/// sidecar.
+/// Builds the envelope (header) of each request to a peer. An envelope names the sender and the receiver. For
+/// each of the two nodes, it also carries the newest start number that the sender knows. A start number
+/// identifies one run of a sidecar.
 #[derive(Clone, Debug)]
 struct Envelopes {
     identity: Identity,
@@ -111,7 +111,8 @@ impl Envelopes {
     }
 }
 
-/// The newest entry that a peer has acknowledged to this node as the leader, and the term in which it did so.
+/// The newest entry that a peer has acknowledged while this node was the leader, and the term in which the
+/// peer acknowledged it.
 #[derive(Clone, Debug, Default)]
 struct Acknowledged(Arc<Mutex<Acknowledgement>>);
 
@@ -131,9 +132,10 @@ impl Acknowledged {
         *self.0.lock() = Acknowledgement::default();
     }
 
-    /// Records a follower's response to the leader of `term`. Fails if the follower has lost an entry that it
-    /// acknowledged in the same term. openraft has only a debug assertion for this case, so a release build
-    /// would still count the follower towards the quorum.
+    /// Records the response that the follower `peer` gave to this node as the leader of `term`. Fails if the
+    /// response shows that the follower has lost an entry that it acknowledged in the same term. openraft has
+    /// only a debug assertion for this case, so a release build would still count the follower towards the
+    /// quorum.
     fn check(
         &self,
         peer: u64,
@@ -285,8 +287,8 @@ impl Peers {
         self.shared.acknowledged.lock().get(&peer)?.newest().upto.map(|newest| newest.index.min(applied))
     }
 
-    /// Forgets which entries the peers acknowledged while this node was the leader. Called when this node has
-    /// to be rebuilt, because the cluster may have replaced those entries since.
+    /// Forgets which entries the peers acknowledged while this node was the leader, because the cluster may
+    /// have replaced those entries since. Called when this node has to be rebuilt.
     pub(super) fn forget_acknowledged(&self) {
         self.shared.acknowledged.lock().values().for_each(Acknowledged::forget);
     }
@@ -343,8 +345,8 @@ pub(super) struct PeerConnection {
     peers: Peers,
     peer_stream: ReplicationStream,
     acknowledged: Acknowledged,
-    /// How long a peer may take to open a peer stream. openraft's own timeout is shorter, and would cause
-    /// endless reconnects on a busy machine.
+    /// How long a peer may take to open a peer stream. We do not use openraft's own timeout, because it is
+    /// shorter and would cause endless reconnects on a busy machine.
     silence_max: Duration,
     /// Whether the last attempt reached the peer. Used to log only changes of reachability.
     is_reached: bool,
@@ -449,8 +451,8 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
     {
         Box::pin(async move {
             // Wait for the first request before connecting. After a failure, openraft backs off by delaying
-            // that request, so connecting earlier would bypass the backoff. `input` is fused because it must
-            // not be polled after it has ended.
+            // that request, so connecting earlier would bypass the backoff. `fuse` is needed because the
+            // original `input` stream must not be polled again after it has ended.
             let mut input = input.fuse();
             let Some(first) = input.next().await else { return Ok(futures::stream::empty().boxed()) };
             let target = self.target;
@@ -534,9 +536,10 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         let mut peer = self.peer()?;
         let chunks =
             send_snapshot(peer.envelope, &vote, snapshot).map_err(|error| NetworkError::new(&error))?;
-        // The call has no timeout, because the peer responds only after it has stored all opens. If the peer
-        // dies, the connection ends. If its disk hangs, a retry would hang too. Waiting does not let the log
-        // grow without bound, because it is still purged at its size limit.
+        // The call has no timeout, because the peer responds only after it has stored all opens. A timeout
+        // would not help: if the peer dies, the connection ends anyway, and if its disk hangs, a retry would
+        // hang too. The log cannot grow without bound during the wait, because it is still purged when it
+        // reaches its size limit.
         let response = tokio::select! {
             response = peer.client.install_snapshot(chunks) => {
                 response.map_err(|status| failed(&status))?.into_inner()
@@ -549,8 +552,9 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
     }
 }
 
-/// Encodes a snapshot as messages. With many opens this takes long, so it runs on blocking threads. No thread
-/// is held while waiting for a slow peer. Stops when the stream is dropped.
+/// Encodes a snapshot as a stream of messages. The encoding runs on blocking threads, because it takes a long
+/// time if there are many opens. It does not occupy a thread while it waits for a slow peer. It stops when
+/// the returned stream is dropped.
 pub(super) fn send_snapshot(
     envelope: pb::Envelope,
     vote: &Vote,
@@ -581,7 +585,8 @@ pub(super) fn send_snapshot(
     Ok(ReceiverStream::new(receiver))
 }
 
-/// The messages of a snapshot, with as many records in each as fit.
+/// Splits a snapshot into messages: the head, then the history, then the records of the state, and finally an
+/// end marker. `next_chunk` decides how many records go into each message.
 fn snapshot_chunks(
     head: pb::SnapshotHead,
     history: ReplicatedHistory,
@@ -609,7 +614,8 @@ fn snapshot_chunks(
     })
 }
 
-/// As many records as fit into one message of a snapshot.
+/// Takes the records for one message of a snapshot. Stops when their total size has reached
+/// `SNAPSHOT_CHUNK_LEN`, so the last record may take the total over that size.
 fn next_chunk<M: Message>(records: &mut impl Iterator<Item = M>) -> Vec<M> {
     let mut chunk = Vec::new();
     let mut len = 0;
@@ -663,7 +669,7 @@ mod tests {
         assert_eq!(answers.unwrap().count().await, 0);
     }
 
-    /// A connection of the leader to a follower, both of which have the entry `newest`.
+    /// A test connection from the leader to a follower. Both nodes have the log entry `newest`.
     struct ToFollower<'a> {
         leader: &'a RaftNode,
         follower: &'a RaftNode,

@@ -43,8 +43,8 @@ use crate::service_lease::LeaseInstant;
 use crate::settings::CurrentTimeouts;
 use crate::voters::Voters;
 
-/// One node of the Raft group. It connects the parts that do the work, and offers their most common queries
-/// to the rest of the sidecar. The parts do not refer back to the node.
+/// One node of the Raft group. This struct connects the components that do the work, and exposes their most
+/// common queries to the rest of the sidecar. The components hold no reference back to this struct.
 pub struct RaftNode {
     /// The replicated state, with its history and events.
     pub applied: Arc<AppliedState>,
@@ -115,8 +115,8 @@ impl RaftNode {
         }
     }
 
-    /// Reads the replicated state as far as this node has applied it. `read` must be short, because no entry
-    /// is applied meanwhile.
+    /// Calls `read` with the replicated state, as far as this node has applied the log. `read` must return
+    /// quickly, because no entry can be applied while it runs.
     pub fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {
         self.applied.read(read)
     }
@@ -133,7 +133,8 @@ impl RaftNode {
         NodeId(self.base.identity.id)
     }
 
-    /// The timeouts in effect, as far as this node has applied its log. Does not take the lock of the state.
+    /// The cluster's timeouts, as set by the log entries that this node has applied. Does not take the lock
+    /// of the state.
     #[must_use]
     pub fn timeouts(&self) -> &CurrentTimeouts {
         &self.base.identity.timeouts
@@ -150,7 +151,7 @@ impl RaftNode {
         self.applied.wait_for(index).await;
     }
 
-    /// The client for requests to other nodes that do not concern Raft.
+    /// The client with which this node sends non-Raft requests to other nodes.
     pub fn peer_client(&self) -> &PeerClient {
         &self.peer_client
     }
@@ -176,7 +177,8 @@ impl RaftNode {
         self.base.leadership.leading()
     }
 
-    /// When this leader sent the newest heartbeat that a quorum has accepted. Returns `None` on a follower.
+    /// Returns the time at which this leader sent the newest heartbeat that a quorum has accepted. Returns
+    /// `None` on a follower.
     pub fn last_quorum_acked(&self) -> Option<LeaseInstant> {
         self.base.leadership.last_quorum_acked()
     }

@@ -10,14 +10,14 @@ use parking_lot::Mutex;
 use statedb::{Command, LogId, Outcome, Owner};
 use tokio::sync::oneshot;
 
-/// An incarnation, and the sequence number of its request.
+/// Identifies a request: the incarnation (run) of the SMB service that sent it, and its sequence number.
 type Key = (Owner, u64);
 
 /// The channel that returns the entry's position and outcome to the waiting request.
 pub(super) type Responder = oneshot::Sender<(LogId, Outcome)>;
 
-/// The requests that this node has forwarded to the leader, and whose callers are waiting for the resulting
-/// log entries to be applied here.
+/// The requests that this node has forwarded to the leader and that still have a waiting caller. Each caller
+/// waits until this node has applied the log entry for its request.
 #[derive(Debug, Default)]
 pub(super) struct OwnRequests(Mutex<BTreeMap<Key, Responder>>);
 
@@ -43,7 +43,8 @@ impl OwnRequests {
     }
 }
 
-/// Whether the node that forwards this command learns its outcome by applying its entry.
+/// Whether a node that forwards `command` to the leader can learn the outcome by itself, when it applies the
+/// command's log entry.
 pub(super) fn is_decided_by_sender(command: &Command) -> bool {
     key(command).is_some()
 }

@@ -1,5 +1,5 @@
-//! Requests to other nodes that do not concern Raft. [`PeerRequestHandler`](super::PeerRequestHandler)
-//! handles them on the receiving node.
+//! Sends non-Raft requests to other nodes. [`PeerRequestHandler`](super::PeerRequestHandler) handles them on
+//! the receiving node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,14 +16,16 @@ use crate::liveness::Liveness;
 /// values.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The timeout of a report that lists non-durable opens, which are read from the databases of a busy `smbd`.
-/// It must be shorter than the 5 s for which the operator's command waits.
+/// How long a node may take to produce a report that lists its non-durable opens. It has to read those opens
+/// from the databases of `smbd`, which may be busy. The timeout must be shorter than the 5 s timeout of the
+/// operator's command.
 pub const REPORT_ON_OPENS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a peer may take to renew a certificate, which includes syncing the CA's record of it to disk.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What the SMB service, the storage fence and client steering may ask of the other nodes.
+/// The requests that this node can send to other nodes on behalf of the SMB service, the storage fence and
+/// client steering.
 #[tonic::async_trait]
 pub trait PeerRequests: Send + Sync {
     /// The peers that are reachable.
@@ -36,8 +38,8 @@ pub trait PeerRequests: Send + Sync {
     fn own_address(&self) -> String;
 
     /// Asks the sidecar at `address` whether it objects to `peer` being fenced from the storage. Returns
-    /// `None` if no sidecar responds within `timeout`. The address is not looked up in the membership,
-    /// because a malicious leader could forge it there.
+    /// `None` if no sidecar responds within `timeout`. The caller supplies `address` because the address in
+    /// the membership cannot be trusted: a malicious leader could forge it.
     ///
     /// The response must be authenticated by the certificate of `answerer`, or by any node's certificate if
     /// `answerer` is `None`. A refused request counts as an objection, because it proves that the machine is
@@ -50,14 +52,14 @@ pub trait PeerRequests: Send + Sync {
         timeout: Duration,
     ) -> Option<bool>;
 
-    /// Asks a peer whether Samba's records of `open` are ready to be read, because the peer either holds the
-    /// open or has restored its records after a failover. The peer first applies the log up to the index
-    /// `applied`. Returns false if there is no response within `timeout`.
+    /// Asks `peer` whether Samba's records for `open` are ready to be read. They are ready if the peer holds
+    /// the open, or if the peer has restored the records after a failover. Before it answers, the peer
+    /// applies the log up to the index `applied`. Returns false if there is no response within `timeout`.
     async fn is_settled_at(&self, peer: NodeId, open: DurableFileId, applied: u64, timeout: Duration)
     -> bool;
 
-    /// Asks a peer to confirm that none of the `smbd` processes in `writers` was killed with writes that
-    /// could still reach the storage. Returns false if there is no response within `timeout`.
+    /// Asks `peer` about the `smbd` processes in `writers`. Returns false if one of them was killed and its
+    /// writes may still reach the storage. Also returns false if there is no response within `timeout`.
     async fn are_writers_settled_at(&self, peer: NodeId, writers: Vec<u32>, timeout: Duration) -> bool;
 
     /// Tells a peer which clients are connected to the SMB service of this node.
@@ -99,7 +101,7 @@ impl PeerClient {
 
     /// Requests a peer's status report. Returns `None` if the peer does not respond in time. `facts_version`
     /// tells the peer which version of the report's `facts` this node already has. `key_proof` proves that
-    /// this node has the file servers' key, without which the report omits user accounts.
+    /// this node has the file servers' key. Without that proof, the peer omits user accounts from the report.
     pub async fn report_of(
         &self,
         peer: NodeId,

@@ -1,4 +1,5 @@
-//! Determines which nodes take part in the cluster right now. The leader bases changes of the voters on this.
+//! Determines which nodes take part in the cluster right now. The leader uses this information to decide how
+//! to change the set of voters.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use crate::liveness::Liveness;
 use crate::voters::Presence;
 
 /// How many applied entries a learner may lag behind and still count as caught up. The limit is small,
-/// because commits wait for the node once it votes.
+/// because once the learner has been promoted to a voter, commits wait for its acknowledgement.
 const ENTRIES_LACKED_MAX: u64 = 200;
 
 /// Combines the heartbeats, the replication progress and the state into a [`Presence`] for each node.

@@ -93,8 +93,9 @@ impl Proposals {
         }
     }
 
-    /// Proposes a command through the leader, and waits for its outcome. Waits for a leader at most two
-    /// seconds or two leader leases, whichever is longer. Waits two more seconds for the outcome.
+    /// Proposes a command through the leader, and waits for its outcome. First waits for a leader, for up to
+    /// two seconds or twice the leader lease, whichever is longer. Then waits up to two more seconds for the
+    /// outcome.
     ///
     /// # Errors
     ///
@@ -120,8 +121,8 @@ impl Proposals {
         self.propose_until(|| command.clone(), definite).await
     }
 
-    /// Retries a proposal, however long it takes, until `definite` returns a result for its response.
-    /// `command` is called for each attempt.
+    /// Retries a proposal without a time limit. Each attempt calls `command` to build the command, and passes
+    /// the response to `definite`. The retries end when `definite` returns `Some`.
     pub(crate) async fn propose_until<T>(
         &self,
         command: impl Fn() -> Command,
@@ -133,8 +134,8 @@ impl Proposals {
             if let Some(result) = definite(self.propose_to(leader, command()).await) {
                 return result;
             }
-            // Retry when the leader changes, or after `RETRY_INTERVAL` at the latest, because the same leader
-            // may only have been briefly unready, unreachable or slow.
+            // Retry when the leader changes, or after `RETRY_INTERVAL` at the latest. Retrying with the same
+            // leader makes sense, because it may have been unready, unreachable or slow for only a moment.
             let _ = tokio::time::timeout(RETRY_INTERVAL, newest_leader.changed()).await;
         }
     }
@@ -159,7 +160,8 @@ impl Proposals {
         }
     }
 
-    /// Whether a command must wait, to prevent split brain with a node that was forced to serve alone.
+    /// Whether this node must not propose `command` yet, because doing so could cause split brain with a node
+    /// that was forced to serve alone.
     fn holds_back(&self, command: &Command) -> bool {
         !self.liveness.has_listened()
             || (matches!(command, Command::RegisterNode { .. } | Command::ChangeDatabases(_))

@@ -1,14 +1,16 @@
 //! Decides when the log is purged. openraft's own policy ignores the size in bytes, and is disabled.
 //!
-//! Entries are purged only after a checkpoint has their effects. A short log makes a restart fast. But a
-//! purge waits in two cases:
+//! Entries are purged only after a checkpoint includes their effects. Purging keeps the log short, which
+//! makes a restart fast. But a purge is postponed in two cases:
 //!
-//! - The log is smaller than the state, so that a checkpoint would cost more than the entries did.
+//! - The log is smaller than the state. Writing a checkpoint would then cost more than writing the entries
+//!   did.
 //! - A reachable peer needs the entries, because it lags or is receiving a snapshot. After a purge it would
 //!   need another snapshot, and under load it might never catch up.
 //!
-//! openraft does not purge entries that it is sending to a follower. So a follower that falls behind by more
-//! than the limit has its replication stream closed, and gets a snapshot.
+//! openraft does not purge entries that it is sending to a follower. So if a follower falls behind by more
+//! than `LogLimits::len_for_peers`, the leader closes that follower's replication stream, and sends it a
+//! snapshot.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,23 +34,24 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long openraft may take for a step of a purge before the size is checked again.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A replicated state of up to this many bytes counts as small. Writing a checkpoint of it is cheap, so a
-/// purge of the log is never postponed because of its size.
+/// A replicated state of up to this many bytes counts as small. A large state can postpone a purge of the
+/// log, because the purge needs a checkpoint. A small state never does, because its checkpoint is cheap to
+/// write.
 const SMALL_STATE_LEN: u64 = 4 * 1024 * 1024;
 
 /// Once the log has this many entries, it is purged regardless of the size of the state, because a restart
 /// has to replay them all.
 const REPLAYED_MAX: u64 = 100_000;
 
-/// The size limits of the log, which apply while the state is small. The log can exceed a limit by the
-/// entries that are appended while the state is stored, plus one file of 16 MiB.
+/// The size limits of the log. They apply while the replicated state is small. The log can exceed a limit by
+/// the entries that are appended while a checkpoint is being written, plus one log file of 16 MiB.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogLimits {
-    /// How many entries stay after a purge, so that a follower needs no snapshot after a short outage.
-    /// A node purges when it has twice as many.
+    /// How many entries a purge leaves in the log, so that a follower needs no snapshot after a short outage.
+    /// A node purges its log when the log has twice this many entries.
     pub kept_entries: u64,
-    /// Above this size in bytes, the log is purged, unless a peer needs the entries. A quarter of this
-    /// size is kept.
+    /// When the log exceeds this size in bytes, it is purged down to a quarter of this size, unless a peer
+    /// still needs the entries.
     pub len: u64,
     /// Above this size in bytes, the log is purged even if a peer still needs its entries.
     pub len_for_peers: u64,
@@ -176,8 +179,9 @@ impl Purger {
         Ok(())
     }
 
-    /// The lowest index up to which a reachable follower has replicated. Returns `None` if there is no such
-    /// follower. A follower that needs purged entries is ignored, except while it is receiving a snapshot.
+    /// Returns the lowest match index among the reachable followers. They still need the entries after that
+    /// index. A follower that needs entries that are already purged is ignored, except while it is receiving
+    /// a snapshot. Returns `None` if no follower qualifies.
     fn needed_after(&self, purged: u64) -> Option<u64> {
         if self.peers.retention().is_sending_snapshot() {
             return Some(purged);

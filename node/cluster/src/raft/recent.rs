@@ -1,6 +1,7 @@
 //! A cache of the newest log entries in decoded form.
 //!
-//! All its entries are also in the log. The cache has no gaps, and ends where the log ends, or is empty.
+//! Every cached entry is also in the log. The cache has no gaps. Unless it is empty, its last entry is the
+//! last entry of the log.
 
 use std::collections::VecDeque;
 use std::ops::Range;

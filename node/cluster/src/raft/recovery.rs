@@ -42,7 +42,8 @@ use crate::liveness::Liveness;
 use crate::net::access::Caller;
 use crate::settings::CurrentTimeouts;
 
-/// How long a leader may take to commit a barrier: the timeout of a proposal, plus the time on the network.
+/// How long a leader may take to commit a barrier (a no-op log entry) for a recovering node. The value is the
+/// timeout of a proposal, plus an allowance for the network.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// Replaces [`CONFIRM_TIMEOUT`] at startup after a machine crash. It is shorter, because the node cannot
@@ -105,9 +106,9 @@ fn waiting(round: &Round) -> RecoveryStatus {
 }
 
 /// Handles votes that this node may have forgotten in a machine crash. Called before Raft starts. If a leader
-/// can commit an entry without this node, the forgotten votes are harmless. Otherwise the node skips every
-/// term in which it may have voted (its reserved terms). We avoid skipping terms while there is a leader,
-/// because a higher term would depose it.
+/// can commit an entry without this node, the forgotten votes are harmless. Otherwise this node advances its
+/// term past every term in which it may have voted, that is, past the terms that it had reserved on disk. We
+/// avoid that step while there is a leader, because the higher term would depose the leader.
 pub(super) async fn settle_votes(id: u64, voting: &Voting, peers: &Peers) -> Result<(), StoreError> {
     if voting.store().forgotten() != LostState::Votes {
         return Ok(());
@@ -265,10 +266,10 @@ impl Recoverer {
             let written = self.voting.write(move |store| store.exclude(peer)).await;
             written.map_err(|error| error.to_string())?;
         }
-        // Cast a vote in a term beyond any in which this node may have voted, so that it cannot vote in those
-        // terms again. The vote must be for this node itself. If it were for a peer, that peer would adopt
-        // the vote without having campaigned, and could then become the leader with the help of an older
-        // vote.
+        // Cast a vote in a new term, higher than every term in which this node may have voted. The node then
+        // cannot vote in those terms again. It must vote for itself. If it voted for a peer, that peer would
+        // adopt the vote without having campaigned, and could then become the leader with the help of an
+        // older vote.
         let beyond = self.voting.store().vote_beyond_forgotten(self.id.0);
         let term = beyond.term.saturating_add(TERMS_SKIPPED_AFTER_LOSS);
         let request = vote_request(Vote::new(term, beyond.voted_for), oldest_log.map(log_id));

@@ -1,10 +1,11 @@
 //! Sends entries from the leader to a follower over a peer stream.
 //!
-//! openraft passes a stream of requests and reads a stream of responses, then the next pair of streams, and
-//! so on. One peer stream carries all these streams, and the follower sees no boundary between them. openraft
-//! may also drop a stream early, for example if a heartbeat takes too long. The peer stream then stays open,
-//! and the missing responses are skipped. Reconnecting for each stream could time out forever on a busy
-//! machine.
+//! openraft passes us a stream of requests and reads a stream of responses. Then it does the same with a new
+//! pair of streams, and so on. We carry all of openraft's streams over one connection, the *peer stream*, and
+//! the follower sees no boundary between them. openraft may also drop one of its streams early, for example
+//! if a heartbeat takes too long. The peer stream then stays open, and we skip the responses to the dropped
+//! requests when they arrive. We do not reconnect for each of openraft's streams, because on a busy machine
+//! every attempt could time out.
 
 use std::collections::VecDeque;
 use std::task::{Context, Poll, ready};
@@ -47,8 +48,8 @@ impl ReplicationStream {
     ///
     /// # Errors
     ///
-    /// Fails if there is no peer stream, and `connect` fails. If this future is dropped earlier, the next
-    /// call continues the attempt.
+    /// Fails if no peer stream is open and `connect` fails. If this future is dropped while it is still
+    /// connecting, the next call continues the same connection attempt.
     pub(super) async fn append<S, F: Future<Output = Connected> + Send + 'static>(
         &mut self,
         connect: impl FnOnce() -> F,
@@ -86,8 +87,9 @@ impl ReplicationStream {
 }
 
 impl OpenPeerStream {
-    /// Sends the available requests, skips `stale` responses, and polls for the next response. Sets `input`
-    /// to `None` when it ends. Returns `None` once `input` has ended and every request has its response.
+    /// Sends the requests that are ready in `input`, and polls for the next response. `stale` is the number
+    /// of responses that belong to earlier calls and must be skipped first. Sets `input` to `None` when that
+    /// stream ends. Returns `None` once `input` has ended and every request has its response.
     fn poll_response<S>(
         &mut self,
         input: &mut Option<S>,

@@ -1,7 +1,7 @@
 //! Which log entries the peers still need.
 //!
-//! There is a known limit. If the log grows beyond both 256 MiB and the size of the state while a peer
-//! receives a snapshot, the peer needs a second snapshot.
+//! Known limitation: a peer needs a second snapshot if the log grows too large while the peer is receiving
+//! the first one. Too large means larger than both 256 MiB and the state.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -31,7 +31,8 @@ impl Retention {
         self.given_up.fetch_max(index, Ordering::Relaxed);
     }
 
-    /// Whether a follower whose log ends at `index` still needs entries that must be purged.
+    /// Whether a follower whose log ends at `index` is too far behind. That is the case if it still needs
+    /// entries that `give_up` has marked for purging.
     pub(super) fn is_too_far_behind(&self, index: u64) -> bool {
         index < self.given_up.load(Ordering::Relaxed)
     }

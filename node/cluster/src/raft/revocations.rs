@@ -1,13 +1,15 @@
-//! Keeps a power failure from undoing an entry that has revoked caching.
+//! Prevents a power failure from undoing a log entry that revoked a client's right to cache a file.
 //!
 //! An entry that revokes caching is acknowledged before it is synced, like any other request
-//! ([`super::acknowledge`]), because the revocation is known only once the entry is applied. Another client
-//! may then change the file. If a power failure of most machines loses the entry, the first client reclaims
-//! its oplock or lease, and trusts a stale cache.
+//! ([`super::acknowledge`]). It cannot be treated differently, because a node only finds out that an entry
+//! revokes caching when it applies the entry. After the revocation, another client may change the file.
+//! Suppose that most machines then lose power, and the entry is lost. The client whose caching was revoked
+//! would reclaim its oplock or lease, and trust its stale cache.
 //!
-//! So from that entry on, no request for the file is answered until a quorum has synced the entry. The commit
-//! of a barrier proves the sync, as does the commit of any later entry that always waits for the disks. The
-//! requests of other clients and nodes wait, too, because they rely on the same revocation.
+//! To prevent this, once such an entry is applied, no request for the file is answered until a quorum has
+//! synced the entry. A node knows that a quorum has synced it when a later barrier (a no-op entry) commits.
+//! Any other later entry serves as well, if it is of a kind that is always synced before it is acknowledged.
+//! Requests from other clients and nodes wait too, because they rely on the same revocation.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,8 +29,8 @@ const APPLY_TIMEOUT: Duration = Duration::from_millis(20);
 pub(crate) struct Revocations {
     applied: Arc<AppliedState>,
     proposals: Arc<Proposals>,
-    /// The index of this node's newest barrier. The lock is held while a barrier is proposed, so that
-    /// concurrent requests share one barrier.
+    /// The log index of the newest barrier (a no-op entry that forces a sync) that this node has committed.
+    /// The lock is held while a barrier is proposed, so that concurrent requests share one barrier.
     newest_barrier: tokio::sync::Mutex<u64>,
 }
 
@@ -41,9 +43,10 @@ impl Revocations {
         }
     }
 
-    /// Waits until a quorum has synced every entry up to `decided` that revoked a client's right to cache
-    /// `file`, or any file if `file` is `None`. Usually there is nothing to wait for. Returns false if this
-    /// node is shutting down.
+    /// Waits until a power failure can no longer undo a revocation of a client's right to cache `file`. That
+    /// is the case once a quorum has synced all log entries up to `decided` that contain such a revocation.
+    /// If `file` is `None`, revocations for all files count. Usually there is nothing to wait for. Returns
+    /// false if this node is shutting down.
     pub(crate) async fn synced(&self, decided: LogId, file: Option<FileKey>) -> bool {
         let unsynced = || self.applied.unsynced_revocation(decided.index, file);
         let sync = async || {

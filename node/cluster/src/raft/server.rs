@@ -20,11 +20,11 @@ use crate::net::RpcResult;
 use crate::net::access::Caller;
 use crate::net::peer_stream::MESSAGE_LEN_MAX;
 
-/// Handles the requests of peers that do not concern Raft.
+/// Handles the non-Raft requests that peers send.
 pub trait PeerRequestHandler: Send + Sync + 'static {
-    /// Whether Samba's records of `open` are ready to be read, because this node either holds the open or has
-    /// restored its records after a failover. The node first applies the log up to the index `applied`. See
-    /// `SettledResponse`.
+    /// Whether Samba's records for `open` are ready to be read. They are ready if this node holds the open,
+    /// or if it has restored the records after a failover. Before it answers, this node applies the log up to
+    /// the index `applied`. See `SettledResponse`.
     fn is_settled(&self, open: DurableFileId, applied: u64) -> impl Future<Output = bool> + Send;
 
     /// Returns false if one of these `smbd` processes was killed and its writes may still reach the storage.

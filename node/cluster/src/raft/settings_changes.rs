@@ -1,4 +1,5 @@
-//! The changes of the settings that the leader proposes by itself, including upgrades of the cluster version.
+//! Proposes the settings changes that the leader makes without an operator, including upgrades of the cluster
+//! version.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +15,8 @@ use super::state_machine::AppliedState;
 use crate::identity::Identity;
 use crate::liveness::Liveness;
 
-/// The poll interval while a change of the settings waits for a delay to pass, or for peers.
+/// The poll interval while a settings change cannot be proposed yet, because the leader is waiting for a
+/// delay to pass or for its peers.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Proposes the changes of the settings that need no operator.
@@ -37,9 +39,10 @@ impl SettingsChanges {
         }
     }
 
-    /// While this node leads, proposes three kinds of changes: the `first` settings of a new cluster, the
-    /// second step of a timeout change once the old timeouts no longer apply, and a higher cluster version
-    /// once every node supports it. Never returns.
+    /// While this node is the leader, proposes three kinds of settings changes. For a new cluster, it
+    /// proposes the initial settings, `first`. After the timeouts were changed, it proposes the second step
+    /// of that change (`SettingsChange::Settle`) once the old timeouts no longer apply. And it proposes a
+    /// higher cluster version once every node supports that version. Never returns.
     pub(super) async fn propose_settings(self: Arc<Self>, first: SettingsChange) {
         let mut unchanged: Option<Unchanged> = None;
         loop {
@@ -82,7 +85,8 @@ impl SettingsChanges {
         }
     }
 
-    /// The newest cluster version that each node supports. Returns `None` for a node that is not reachable.
+    /// For each node, the newest cluster version that it supports. The value is `None` for a node that is not
+    /// reachable.
     fn newest_versions(&self) -> BTreeMap<NodeId, Option<ClusterVersion>> {
         let own = (NodeId(self.identity.id), Some(self.identity.newest_version));
         let peers = self.liveness.peers().into_iter();

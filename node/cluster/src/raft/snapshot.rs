@@ -31,8 +31,8 @@ use crate::identity::Identity;
 use crate::net::access::Caller;
 use crate::os;
 
-/// The maximum number of records in a snapshot. It exceeds the sum of the largest limits on opens, shares
-/// and deletions.
+/// The maximum number of records in a snapshot. It is larger than the number of opens, shares and deletions
+/// that a state can hold together, even with each of their limits at its maximum.
 const SNAPSHOT_RECORDS_MAX: usize = 16 * 1024 * 1024;
 
 /// The maximum size in bytes of the failover history in a snapshot. It is enough to list
@@ -88,8 +88,8 @@ impl Snapshots {
         chunks.map_err(|error| Status::internal(error.to_string()))
     }
 
-    /// Receives a snapshot of the leader `caller`, with the leader's vote. Calls `progress` with the number
-    /// of received records.
+    /// Receives a snapshot from the leader, which is `caller`. Returns the leader's vote and the snapshot.
+    /// Calls `progress` with the number of records received so far.
     pub(super) async fn receive(
         &self,
         caller: &Caller,
@@ -178,8 +178,8 @@ impl Snapshots {
         Ok(SnapshotOf::<TypeConfig, _> { meta, snapshot: SnapshotState::Whole(Box::new(state), history) })
     }
 
-    /// Rejects a snapshot whose header no correct leader could have sent. Passing such a snapshot to openraft
-    /// would stop this node.
+    /// Rejects a snapshot if its header could only have come from a faulty leader. Passing such a snapshot to
+    /// openraft would stop this node.
     fn check_head(
         &self,
         vote: &Vote,

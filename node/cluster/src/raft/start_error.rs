@@ -8,8 +8,8 @@ pub enum StartError {
     /// A store has failed, or its bytes are damaged.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The stored state is from a newer release or another cluster, is incomplete, or ends before the log
-    /// begins.
+    /// The stored state cannot be used: it is from a newer release or another cluster, it is incomplete, or
+    /// there is a gap between its last entry and the first entry of the log.
     #[error(transparent)]
     State(anyhow::Error),
     /// The membership does not have this node.

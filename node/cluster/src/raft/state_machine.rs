@@ -45,9 +45,9 @@ use crate::state_digest::Digests;
 /// The maximum number of entries that are applied without releasing the lock. Readers wait meanwhile.
 const APPLY_BATCH_MAX: usize = 256;
 
-/// How long entries may be applied before the state's lock is released for readers. A limit on their number
-/// is not enough: an entry that handles the opens of a dead node takes several milliseconds, and a restarted
-/// node may have hundreds of them in its log.
+/// The longest time for which the state machine keeps applying entries before it releases the state's lock
+/// for readers. Limiting the number of entries is not enough: an entry that handles the opens of a dead node
+/// takes several milliseconds, and a restarted node may have hundreds of such entries in its log.
 const APPLY_FOR_MAX: Duration = Duration::from_millis(2);
 
 /// How many batches of [`StateChange`] a listener may be behind before it has to read the whole state.
@@ -122,8 +122,8 @@ pub(super) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 pub struct AppliedState {
     machine: RwLock<Machine>,
     applied: watch::Sender<Option<statedb::LogId>>,
-    /// The incarnations that are up. Kept outside `machine`, so that the liveness thread never waits for the
-    /// lock of the state.
+    /// For each node, the incarnation (run) of its SMB service that is up, if any. The map is kept outside
+    /// `machine`, so that the liveness thread never waits for the lock of the state.
     up: Mutex<BTreeMap<NodeId, Incarnation>>,
     published: broadcast::Sender<Arc<StateChange>>,
     events: Arc<EventRing>,
@@ -146,14 +146,15 @@ struct Machine {
     /// The last log index of the newest batch that changed the settings, or `None` if they have not changed
     /// since this state was loaded.
     settings_index: Option<u64>,
-    /// When this node applied the entry that set the current cluster time of `state`.
+    /// The time at which this node applied the entry that advanced `state` to its current cluster time.
     time_since: Instant,
-    /// The time of day at cluster time 0, in ms since 1970, computed from the newest entry. The value is 0 if
-    /// unknown. It changes when cluster time stands still, or when a wall clock is set.
+    /// The wall-clock time that corresponds to cluster time 0, in ms since 1970. It is computed from the
+    /// newest entry, and is 0 if unknown. The value changes when cluster time pauses, or when a wall clock is
+    /// adjusted.
     unix_origin_ms: u64,
-    /// The cache revocations that a quorum may not have synced yet ([`super::revocations`]). Maps each inode
-    /// to the index of the newest entry that revoked caching of that file or one of its streams. The key
-    /// `None` stands for unknown files.
+    /// The revocations of client caching that a quorum may not have synced yet ([`super::revocations`]). Each
+    /// key is the inode of a file, or `None` if it is not known which files are affected. The value is the
+    /// index of the newest entry that revoked caching of that file or of one of its streams.
     unsynced_revocations: BTreeMap<Option<u64>, u64>,
 }
 
@@ -192,10 +193,10 @@ impl AppliedState {
         }
     }
 
-    /// Returns the index up to which a quorum must sync the log, so that a power failure cannot undo a
-    /// revocation of client caching at or before `index`. Returns `None` if no sync is needed. An entry that
-    /// is not yet applied here is assumed to be a revocation. If `file` is given, revocations for other files
-    /// are ignored.
+    /// Returns the log index up to which a quorum must sync, or `None` if no sync is needed. After that sync,
+    /// a power failure cannot undo any entry at or before `index` that revoked a client's right to cache. If
+    /// this node has not applied the entry at `index` yet, it assumes that the entry is such a revocation. If
+    /// `file` is given, revocations for other files are ignored.
     pub(super) fn unsynced_revocation(&self, index: u64, file: Option<statedb::FileKey>) -> Option<u64> {
         let machine = self.machine();
         let unsynced = &machine.unsynced_revocations;
@@ -209,8 +210,8 @@ impl AppliedState {
         }
     }
 
-    /// Polls until no other thread reads the state. A blocking wait for the lock would stall all tasks of
-    /// this thread.
+    /// Polls until no other thread holds the read lock of the state. We poll because a blocking wait for the
+    /// lock would stall all async tasks on this thread.
     async fn until_unlocked(&self) {
         while matches!(self.machine.try_write(), Err(TryLockError::WouldBlock)) {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -239,9 +240,9 @@ impl AppliedState {
         &self.events
     }
 
-    /// The time of day at cluster time 0, in ms since 1970 (UTC), or 0 if unknown. Used to show cluster times
-    /// to operators. The origin shifts with each outage of the whole cluster, so the conversion is inexact
-    /// for times before an outage.
+    /// The wall-clock time that corresponds to cluster time 0, in ms since 1970 (UTC), or 0 if unknown. It is
+    /// used to convert cluster times to wall-clock times for operators. The value shifts with each outage of
+    /// the whole cluster, so the conversion is inexact for times before an outage.
     #[must_use]
     pub fn unix_origin_ms(&self) -> u64 {
         self.machine().unix_origin_ms
@@ -278,8 +279,9 @@ pub(super) struct StateMachine {
 
 impl StateMachine {
     /// Restores the state machine from `checkpoint`, or creates an empty one if there is no checkpoint. Raft
-    /// replays the rest of the log afterwards. `limits` are used until the state contains settings. If it
-    /// already does, their timeouts are published through `identity.timeouts`.
+    /// replays the rest of the log afterwards. `limits` apply until the state contains the cluster's
+    /// settings. If the restored state already contains settings, this function publishes their timeouts
+    /// through `identity.timeouts`.
     pub(super) fn load(
         checkpoint: Option<Applied>,
         store: AppliedStore,
@@ -332,8 +334,8 @@ impl StateMachine {
         Arc::clone(&self.checkpoints.status)
     }
 
-    /// Writes a checkpoint if the settings have changed since the last one. A restarting node needs the
-    /// settings before it replays its log.
+    /// Writes a checkpoint if the settings have changed since the last checkpoint. A restarting node needs
+    /// the settings before it replays its log.
     pub(super) async fn store_settings(&self) -> io::Result<()> {
         let index = self.shared.machine().settings_index;
         let Some(index) = index else { return Ok(()) };
@@ -451,8 +453,9 @@ impl StateMachine {
         proposed: Arc<Proposed>,
         effects: &mut Effects,
     ) -> Outcome {
-        // Record that persistent opens may exist. The log storage does this when it appends an entry, but
-        // entries that are replayed after a restart are not appended again.
+        // Record that persistent opens may exist. The log storage already records this when it appends such
+        // an entry. That is not enough after a restart, because entries are then replayed without being
+        // appended again.
         if acknowledge::makes_persistent(&proposed.command) {
             self.checkpoints.status.note_persistent();
         }
@@ -491,8 +494,8 @@ impl StateMachine {
     }
 }
 
-/// If the event reports that an SMB service is down or drained, and so loses its clients, returns that
-/// service.
+/// Returns the SMB service that loses its clients because of `event`, if any. A service loses its clients
+/// when it is declared down or drained.
 fn lost_clients(event: &Event) -> Option<Owner> {
     match event.kind {
         EventKind::NodeDown { owner, .. } | EventKind::NodeDrained { owner } => Some(owner),
@@ -500,8 +503,8 @@ fn lost_clients(event: &Event) -> Option<Owner> {
     }
 }
 
-/// The content of a snapshot. A snapshot from a peer is decoded and checked when it is received, because
-/// openraft stops the node if the installation fails.
+/// The content of a snapshot. A snapshot from a peer is decoded and checked as soon as it is received, before
+/// openraft installs it. A failure during the installation would make openraft stop the node.
 #[derive(Clone, Debug)]
 pub(super) enum SnapshotState {
     /// A marker without data, which stands for the applied state. openraft takes this kind of snapshot only

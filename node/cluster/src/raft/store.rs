@@ -1,4 +1,5 @@
-//! Access to Raft's files in the data directory, for the parts of a node that do not write them.
+//! Gives access to Raft's files in the data directory. It is meant for the components of a node that do not
+//! write those files themselves.
 
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;

@@ -17,7 +17,8 @@ pub(super) struct StoreStatus {
 }
 
 impl StoreStatus {
-    /// The first failure of a store. Raft stops because of it, but reports a less precise error.
+    /// The first error that a store has reported. Raft stops after such an error, but the error that Raft
+    /// itself reports is less precise.
     pub(super) fn failure(&self) -> Option<&StoreError> {
         self.failure.get()
     }

@@ -1,4 +1,5 @@
-//! Serves the peer streams that peers open: a follower receives entries, and a leader receives proposals.
+//! Serves the streams that peers open to this node. On them, this node receives entries as a follower, and
+//! proposals as the leader.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -141,17 +142,18 @@ impl StreamServer {
             if let Some(upto) = upto {
                 self.store.acknowledgements.reach(upto.index).await;
             }
-            // End the stream without acknowledging in two cases. First, this node may have learnt since the
-            // stream was opened that its data directory is stale. Second, the leader may have been removed
-            // from the cluster. Recovery does not query removed nodes, so entries from that leader could be
-            // lost in a crash without being noticed.
+            // End the stream without acknowledging in two cases. The first is that this node has learnt,
+            // since the stream was opened, that its data directory is stale. The second is that the leader
+            // has been removed from the cluster. If this node lost entries from a removed leader in a crash,
+            // it might not notice, because recovery does not query removed nodes.
             if !self.voting.state_is_intact() || self.identity.members.now().is_removed(from) {
                 return None;
             }
             // Decide whether the response must be sent at once. After sending new entries, the leader sends
-            // one request that only announces their commit. The response to it repeats the previous `upto`,
-            // and may be delayed. Further empty requests are heartbeats, which can time out, so `before` is
-            // reset to have them answered at once.
+            // one empty request that only announces their commit. Our response to that request has the same
+            // `upto` as the previous response (`before`), and may be delayed. Any further empty requests are
+            // heartbeats, which can time out and so must be answered at once. To achieve that, `before` is
+            // reset to `None` after a delayed response.
             let is_awaited = upto.is_none() || upto != before;
             before = upto.filter(|_| is_awaited);
             Some((
@@ -180,8 +182,9 @@ impl StreamServer {
             Ok(command) => self.proposals.as_leader(command).await,
             Err(error) => Err(ProposeError::Refused { reason: error.to_string() }),
         };
-        // A successful response to an SMB service's request may be delayed. The peer computes the outcome
-        // itself when it applies the entry, and needs the response only if it lags.
+        // The response may be delayed if the command is a request from the peer's SMB service and was
+        // committed. The peer computes the outcome itself when it applies the entry, so it needs our response
+        // only if it lags behind.
         let is_awaited = !(is_decided_by_peer && proposed.is_ok());
         let result = match proposed {
             Ok((log_id, outcome)) => PbResult::Applied(pb::Applied {
@@ -200,7 +203,8 @@ impl StreamServer {
     }
 }
 
-/// Decodes the requests of a peer stream. Stops at the first invalid request, whose sender must be faulty.
+/// Decodes the append requests that arrive on a peer stream. Stops at the first invalid request, because only
+/// a faulty peer sends one.
 fn requests(
     from: u64,
     mut known: Known,
@@ -228,8 +232,8 @@ async fn send<M>(
     mut outgoing: impl Sink<M, Error = PeerStreamError> + Unpin,
 ) -> Result<(), PeerStreamError> {
     let mut responses = pin!(responses.fuse());
-    // The timer that flushes delayed responses. An earlier flush does not cancel it, because starting a new
-    // timer for each commit costs more than an extra flush.
+    // The timer that flushes delayed responses. If the responses are flushed before the timer fires, the
+    // timer is left running. Starting a new timer for each commit would cost more than the extra flush does.
     let mut held_back = pin!(Fuse::terminated());
     while !responses.is_done() {
         let (mut ready, mut is_due) = tokio::select! {

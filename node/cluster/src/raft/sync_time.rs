@@ -7,8 +7,9 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
 use support::metrics::latencies;
 
-/// How far back we look for the longest recent sync. The window advances in two halves, so a sync may be
-/// forgotten after only half of this time.
+/// How far back we look for the longest recent sync. Syncs are recorded in two consecutive periods of half
+/// this length, and the older period is discarded as a whole. So a sync may be forgotten after only half of
+/// this time.
 const REMEMBERED_FOR: Duration = Duration::from_secs(20);
 
 /// How long syncs of the log take.

@@ -67,7 +67,8 @@ impl RaftNode {
         self.membership().voters().is_joint()
     }
 
-    /// The newest start of a peer that this node knows.
+    /// The newest start number that this node knows for `peer`. A start number identifies one run of a
+    /// sidecar.
     pub(crate) fn newest_start_of(&self, peer: u64) -> Start {
         self.base.voting.store().start_of(peer)
     }
@@ -280,7 +281,8 @@ impl Cluster {
         backup
     }
 
-    /// Waits until a node participates and has applied all entries that were committed before.
+    /// Waits until node `id` has finished its recovery, and has applied all entries that were committed by
+    /// then.
     async fn rejoins(&self, id: u64) {
         let node = self.node(id);
         wait::until!(node.recovery().is_none(), "the end of the recovery");
@@ -507,9 +509,9 @@ async fn nodes_with_empty_directories_rejoin_while_the_others_work() {
     cluster.states_are_equal();
 }
 
-/// A leader is paused. The other nodes elect a second leader, which dies, and the third node loses its disk.
-/// When the first leader continues, it still believes it leads, and reaches a node that has lost
-/// everything.
+/// The leader is paused. The other two nodes elect a second leader. That leader dies, and the third node
+/// loses its disk. When the first leader resumes, it still believes that it is the leader, and the only node
+/// that it reaches is the one that has lost everything.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_empty_node_does_not_follow_a_stale_leader() {
     let mut cluster = Cluster::new().await;
@@ -555,8 +557,8 @@ async fn a_cluster_is_formed_anew_when_all_directories_were_removed() {
     cluster.restart_empty(1).await;
     cluster.restart_empty(2).await;
     wait::until!(cluster.node(1).base.voting.store().start_of(2) != Start::default(), "the start of node 2");
-    // Wipe node 2 again. Node 1 remembers the previous start of node 2, and refuses its messages until node 2
-    // has learnt of that start.
+    // Wipe node 2 again. Node 1 remembers the start number of node 2's previous run. It refuses messages from
+    // node 2 until node 2 has learnt that number.
     cluster.kill(2).await;
     cluster.restart_empty(2).await;
     cluster.restart_empty(3).await;
@@ -598,8 +600,8 @@ async fn an_old_copy_of_a_data_directory_is_recognised_and_rebuilt() {
         cluster.kill(node).await;
 
         if is_start_known {
-            // Give the old copy the newest start number. The peers can then detect the copy only because it
-            // lacks entries that the node has acknowledged.
+            // Give the old copy of the data directory the node's newest start number. The peers then have
+            // only one way to detect that the copy is stale: it lacks entries that the node has acknowledged.
             let newest = cluster.dirs[&node].path().join("election");
             std::fs::copy(newest, copy.path().join("election")).expect("copied");
         }
@@ -615,9 +617,9 @@ async fn an_old_copy_of_a_data_directory_is_recognised_and_rebuilt() {
     }
 }
 
-/// Restarts a follower without some entries that it has acknowledged, while the leader is the only other
-/// running node. Before the restart, calls `recover` with the follower's election store, the leader's id and
-/// the leader's newest entry. Returns the ids of the leader and the follower.
+/// Restarts a follower so that it has lost some entries that it had acknowledged. The leader is the only
+/// other running node at that time. Before the restart, calls `recover` with the follower's election store,
+/// the leader's id and the leader's newest entry. Returns the ids of the leader and the follower.
 async fn lose_newest_entries(
     cluster: &mut Cluster,
     recover: impl FnOnce(&ElectionStore, u64, Option<LogId>),
@@ -644,7 +646,7 @@ async fn lose_newest_entries(
     (leader, node)
 }
 
-/// Makes `node` ask `peer` which of its starts and acknowledgements the peer has seen. Returns false if
+/// Makes `node` ask `peer` which starts and acknowledgements of `node` the peer has seen. Returns false if
 /// `node` concludes that its own data directory is stale.
 async fn remembers_after_recall(node: &RaftNode, peer: u64) -> bool {
     wait::until!(node.starts.recall(peer).await, "an answer of node {peer}");
@@ -658,8 +660,8 @@ async fn a_node_that_does_not_know_of_its_lost_entries_stops_voting() {
     assert!(!remembers_after_recall(cluster.node(node), leader).await);
 }
 
-/// A node that considers its data directory stale needs a leader to rebuild it. If that happened to a quorum
-/// after a power failure, the cluster would never recover.
+/// A node that considers its data directory stale needs a leader to rebuild it. If a quorum of nodes came to
+/// that conclusion after a power failure, no leader could be elected, and the cluster would never recover.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_has_recovered_from_a_power_failure_is_not_taken_for_an_old_copy() {
     let mut cluster = Cluster::new().await;
@@ -776,8 +778,8 @@ async fn a_vote_does_not_wait_for_the_disk_and_an_entry_does() {
     within(on_disk.reach(0)).await;
 }
 
-/// While the thread that syncs the log is blocked, an entry is acknowledged only if it need not survive a
-/// power failure of all machines.
+/// Blocks the thread that syncs the log. An entry that must survive a power failure of all machines is then
+/// not acknowledged, but other entries still are.
 #[tokio::test]
 async fn persistent_handles_and_incarnations_are_synced_before_they_are_acknowledged() {
     use openraft::storage::RaftLogStorage;
@@ -803,7 +805,7 @@ async fn persistent_handles_and_incarnations_are_synced_before_they_are_acknowle
 }
 
 /// Appending a membership entry must turn early acknowledgement off. The new membership may make this node
-/// the only voter, which could not recover lost entries from any peer.
+/// the only voter, and a sole voter cannot recover lost entries from any peer.
 #[tokio::test]
 async fn a_membership_entry_ends_early_acknowledgement_on_disk() {
     use openraft::storage::RaftLogStorage;
@@ -828,15 +830,15 @@ fn owner(instance: u8) -> Owner {
     Owner { node: NodeId(instance.into()), incarnation: Incarnation(1) }
 }
 
-/// Builds a request from the SMB service that `register(instance)` has registered. The request states that no
-/// earlier request is outstanding.
+/// Builds a request from the SMB service that was registered by the command `register(instance)`. The request
+/// states that no earlier request is outstanding.
 fn from_server(instance: u8, sequence: u64, request: Request) -> Command {
     let origin = statedb::Origin { owner: owner(instance), sequence, first_outstanding: sequence };
     Command::FromSmbServer { origin, request }
 }
 
-/// Commits requests one after another on behalf of the SMB service that `register(instance)` has registered.
-/// They are numbered from `first_sequence`.
+/// Commits `requests` one after another, on behalf of the SMB service that was registered by the command
+/// `register(instance)`. Their sequence numbers start at `first_sequence`.
 async fn ask(
     node: &RaftNode,
     instance: u8,
@@ -1122,8 +1124,8 @@ async fn a_node_with_an_older_release_does_not_take_part_in_an_upgraded_cluster(
     let old = cluster.follower().await;
     cluster.kill(old).await;
 
-    // The empty data directory has no cluster version, so the node learns from its peers that its release is
-    // too old.
+    // The empty data directory does not record the cluster version. So the node learns only from its peers
+    // that its release of Holdfast is too old.
     cluster.newest_version = ClusterVersion(ClusterVersion::NEWEST.0 - 1);
     cluster.restart_empty(old).await;
     let refusal = || cluster.node(old).liveness().peers().into_iter().find_map(|peer| peer.refusal_reason);
@@ -1195,10 +1197,12 @@ fn len_of(dir: &Path) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_log_of_few_long_entries_is_purged_by_its_size() {
-    /// The number of opens whose images fill one entry.
+    /// The number of opens in one log entry. The entry carries an image (the data for rebuilding Samba's
+    /// records) for each of them.
     const OPENS: u64 = 16;
     const IMAGE_LEN: usize = 60_000;
-    /// Enough entries to exceed the size limit of the log, but far fewer than its limit of entries.
+    /// Enough entries to exceed the log's size limit in bytes, but far fewer than its limit on the number of
+    /// entries.
     const ENTRIES: u64 = 220;
     assert!(OPENS * ENTRIES * IMAGE_LEN as u64 > 3 * LogLimits::DEFAULT.len);
     const { assert!(ENTRIES < LogLimits::DEFAULT.kept_entries) };
@@ -1266,8 +1270,8 @@ async fn snapshot_is_sent(cluster: &mut Cluster) -> SentSnapshot {
     SentSnapshot { follower: away, leader, newest }
 }
 
-/// If the leader purged the entries that follow a snapshot while it is being sent, a node in a busy cluster
-/// would need one snapshot after another.
+/// While the leader sends a snapshot, it must keep the log entries that come after the snapshot. If it purged
+/// them, a node in a busy cluster would need one snapshot after another.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_entries_after_a_snapshot_are_kept_until_the_peer_has_stored_it() {
     let mut cluster = Cluster::with_log_limits(3, LogLimits { kept_entries: 2, ..LogLimits::DEFAULT }).await;

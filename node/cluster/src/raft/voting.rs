@@ -2,11 +2,12 @@
 //!
 //! Raft assumes that a node never forgets its promises. Here a node can forget two kinds of promises:
 //!
-//! - **The leader lease.** After a heartbeat of its leader, a follower votes for no other node until the
-//!   leader lease is over. Service leases rely on this promise. A restarted node does not know whether it has
-//!   granted such a lease, so it waits one `leader_lease` before it votes.
-//! - **Votes and entries**, if the data directory is empty or an old copy. Such a node does not participate
-//!   until it is rebuilt from the others ([`recovery`](super::recovery)).
+//! - **The leader lease.** After each heartbeat from its leader, a follower promises not to vote for another
+//!   node until the leader lease has expired. Service leases rely on this promise. A restarted node does not
+//!   know whether it made such a promise before the restart, so it waits for one `leader_lease` before it
+//!   votes.
+//! - **Votes and entries.** A node has forgotten these if its data directory is empty or is an old copy. Such
+//!   a node does not participate until it is rebuilt from the other nodes ([`recovery`](super::recovery)).
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -28,11 +29,11 @@ pub(super) const IS_RECOVERING: &str = "this node may have lost data, and is bei
 /// Why a node is still non-voting after it may have lost votes or entries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RecoveryStatus {
-    /// The node waits for a leader that has a quorum without this node.
+    /// The node is waiting for a leader that can reach a quorum without counting this node.
     Waiting {
         /// The nodes that are unreachable.
         silent: Vec<NodeId>,
-        /// The nodes that are non-voting, too. In a new cluster, these are all nodes.
+        /// The peers that are also non-voting. In a new cluster, every node is non-voting.
         recovering: Vec<NodeId>,
     },
     /// The state of the leader is being copied.
@@ -85,7 +86,7 @@ impl fmt::Display for RecoveryStatus {
     }
 }
 
-/// What this node may do in elections.
+/// Tracks whether this node may vote, campaign and acknowledge entries.
 #[derive(Debug)]
 pub(super) struct Voting {
     store: Arc<ElectionStore>,
@@ -95,8 +96,8 @@ pub(super) struct Voting {
     lease_is_over: AtomicBool,
     /// Why this node is non-voting. The value is `None` if it participates.
     pub(super) status: watch::Sender<Option<RecoveryStatus>>,
-    /// The peers that this node must still query to find out whether either node's data directory is stale. A
-    /// peer is added whenever it or this node restarts.
+    /// The peers that this node must still query, to find out whether its own data directory or the peer's is
+    /// stale. A peer is added when that peer restarts, and all peers are added when this node starts.
     pub(super) unknown_starts: watch::Sender<BTreeSet<u64>>,
 }
 
@@ -147,8 +148,8 @@ impl Voting {
         Ok(())
     }
 
-    /// Lets this node participate after its peers have reported their newest entries. From now on it refuses
-    /// candidates whose log is older than `newest_log`.
+    /// Lets this node participate in Raft again. Called once its peers have reported their newest log
+    /// entries. From now on this node refuses to vote for a candidate whose log is older than `newest_log`.
     pub(super) async fn elect_from(&self, newest_log: Option<LogId>) -> Result<(), StoreError> {
         self.write(move |store| store.elect_from(newest_log)).await?;
         // Check the store again instead of sending `true`, because a peer may meanwhile have revealed that
@@ -157,8 +158,8 @@ impl Voting {
         Ok(())
     }
 
-    /// Makes this node non-voting until it is rebuilt, because its data directory is stale. `known` is the
-    /// newest start of this node that a peer knows.
+    /// Makes this node non-voting until it is rebuilt. Called when its data directory turns out to be stale.
+    /// `known` is the newest start number that a peer knows for this node.
     pub(super) async fn forget(&self, known: Start) -> Result<(), StoreError> {
         self.is_intact.send_replace(false);
         self.write(move |store| store.forget(known)).await

@@ -22,8 +22,8 @@ use crate::liveness::Liveness;
 #[derive(Clone)]
 pub(super) struct Watched {
     pub(super) metrics: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>,
-    /// The leader from the metrics. It has its own channel, because the metrics change with every entry, and
-    /// thousands of proposals may be waiting for a new leader.
+    /// The current leader, copied from `metrics`. It has its own channel because thousands of proposals may
+    /// be waiting for a new leader. If they waited on `metrics`, every log entry would wake them all.
     pub(super) leader: watch::Receiver<Option<NodeId>>,
     /// How often this node has learnt of a new leader.
     pub(super) leader_changes: Counter,
@@ -45,8 +45,9 @@ pub struct RaftStatus {
 }
 
 impl Watched {
-    /// Starts a task that publishes the leader, the membership, and the reason if Raft fails. The metrics
-    /// change several times for each entry, so this is the only task that watches every change.
+    /// Starts a task that watches openraft's metrics. The task publishes the leader and the membership, and,
+    /// if Raft fails, the reason for the failure. No other task watches every change of the metrics, because
+    /// they change several times for each entry.
     pub(super) fn start(raft: &Raft, members: KnownMembers, liveness: Arc<Liveness>) -> Self {
         let leader = watch::Sender::new(None);
         let failure = watch::Sender::new(None);

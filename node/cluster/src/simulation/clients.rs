@@ -1,8 +1,10 @@
-//! The clients of the simulated SMB servers, and what they were promised.
+//! The clients of the simulated SMB servers. Each client records what the cluster has granted to it, so that
+//! the simulator can check that nothing is lost.
 //!
-//! Each client has one file open. It loses its connection or gives it up, and reclaims its open through any
-//! node. Most clients have a share and a file of their own, in which they lock ranges and change their lease.
-//! The other clients share one common file, on which they hold read leases.
+//! Each client has one file open. From time to time, a client loses its connection or disconnects on purpose,
+//! and then reclaims its open through any node. Most clients have their own share and their own file, on
+//! which they take byte-range locks and change their lease. The remaining clients all open the same file, and
+//! hold read leases on it.
 
 use std::collections::BTreeMap;
 
@@ -22,10 +24,10 @@ use super::smb_server::{Action, ClientRequest, ClientResponse};
 /// The durable timeout of each open. It is longer than a simulation, so no open expires.
 const TIMEOUT: Millis = Millis(300_000);
 
-/// How many milliseconds pass on average until a client with an open does something.
+/// The average time, in milliseconds, that a client with an open file waits before its next action.
 const IDLE_MS: u32 = 150;
 
-/// How many milliseconds pass on average until a client without a connection tries to connect.
+/// The average time, in milliseconds, that a disconnected client waits before it tries to connect.
 const CONNECT_AGAIN_MS: u32 = 20;
 
 /// The number of bytes at the start of a file that a client may lock. Each lock covers one byte.
@@ -41,9 +43,10 @@ pub(super) enum Opens {
     OwnDurable,
     /// A file of its own, with a persistent handle.
     OwnPersistent,
-    /// The file that several clients share, with a durable handle. A write by another client may close the
-    /// open, so the only guarantee is that a stale or dirty open cannot be reclaimed, even if the cluster has
-    /// lost entries.
+    /// The file that several clients share, with a durable handle. The cluster may close this open when
+    /// another client writes to the file, so the open is not guaranteed to survive. The only guarantee is
+    /// that a reclaim fails if the open has a stale cache or unsynced writes. This holds even if the cluster
+    /// has lost log entries.
     CommonDurable,
 }
 
@@ -90,12 +93,12 @@ struct Promised {
     /// The lease and locks that the client asked for in a request that has not been answered. The request may
     /// have been committed, so the cluster may have either this value or `held`.
     unanswered: Option<Held>,
-    /// The log entry that decided the last answered request for this open.
+    /// The log entry of the last request for this open that got a response.
     answered_by: LogId,
     /// Whether a quorum has synced `answered_by`.
     is_synced: bool,
-    /// The value of the request counter [`Clients::next`] when the open was granted. It shows which writes
-    /// were requested after the grant.
+    /// The value that the request counter [`Clients::next`] had when the open was granted. A write with a
+    /// higher request number was sent after the grant.
     granted_after: u64,
     /// Whether another client has written since the open was granted.
     is_stale: bool,
@@ -108,7 +111,7 @@ struct Promised {
 struct Asked {
     number: u64,
     action: Action,
-    /// What the client holds if the request succeeds.
+    /// The lease state and the locks that the client will hold if the request succeeds.
     held: Held,
     /// Whether a reclaim must fail, because the open had a stale cache or unsynced writes when the request
     /// was sent.
@@ -232,8 +235,8 @@ impl Client {
     fn answered(&mut self, asked: Asked, answer: &ClientResponse, next: u64) -> Result<(), Violation> {
         let mut held = asked.held;
         match (asked.action, &answer.outcome, &answer.open) {
-            // Another server still serves the share, perhaps because it has died and is not declared down
-            // yet. The client disconnects and tries again.
+            // The share is still assigned to another SMB server. That server may have died without having
+            // been declared down yet. The client disconnects and tries again.
             (
                 Action::Open | Action::Reclaim,
                 Outcome::Rejected(Rejection::ShareServedElsewhere { .. }),
@@ -378,8 +381,8 @@ impl Clients {
         }
     }
 
-    /// Makes the clients forget the durable opens that the cluster may legitimately have lost. Synced and
-    /// persistent opens must still survive.
+    /// Makes the clients forget their unsynced durable opens, because the cluster may legitimately have lost
+    /// them. The clients keep their synced opens and their persistent opens, which must still survive.
     pub(super) fn lose_unsynced_opens(&mut self) {
         for client in &mut self.clients {
             let is_synced = client.asked.is_none() && client.open.is_some_and(|open| open.is_synced);

@@ -1,9 +1,10 @@
 //! The simulated network, which models the TCP connections in each machine's kernel.
 //!
-//! Bytes arrive late, but in order. On a link that is cut or loses packets, TCP sends them again after a
-//! pause that doubles each time. A connection whose other end cannot be reached ends after the time that the
-//! node has set (TCP_USER_TIMEOUT), and each end notices that for itself. If the other end is gone, its
-//! machine resets the connection as soon as it can be reached.
+//! Bytes are delayed, but arrive in order. If a link is cut or loses a packet, the packet is retransmitted
+//! after a pause that doubles each time. If the peer stays unreachable, the connection fails after the
+//! timeout that the node has set (TCP_USER_TIMEOUT). Each end detects this timeout independently. If the
+//! peer's socket no longer exists, the peer's machine resets the connection as soon as that machine is
+//! reachable.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::poll_fn;
@@ -72,7 +73,7 @@ pub(super) struct Link {
     pub(super) delay_max_ms: u64,
     /// How many of a hundred packets are lost.
     pub(super) lost_percent: u32,
-    /// Packets of more than [`SMALL_LEN_MAX`] bytes never arrive.
+    /// Whether the link drops every packet that is larger than [`SMALL_LEN_MAX`] bytes.
     pub(super) drops_large: bool,
 }
 
@@ -102,7 +103,7 @@ struct State {
     opened: u64,
 }
 
-/// What the kernel of one machine knows of a connection.
+/// One end of a connection, with the state that the kernel of that machine keeps for it.
 #[derive(Debug)]
 struct End {
     node: u64,
@@ -114,10 +115,11 @@ struct End {
     ended: Option<Option<io::ErrorKind>>,
     /// The packets that are in transit to this end, in order.
     coming: VecDeque<Packet>,
-    /// When the first packet in `coming` is retransmitted. `pause_ms` is the current backoff.
+    /// The time at which the first packet in `coming` will be retransmitted. `pause_ms` is the current
+    /// backoff between retransmissions.
     again_at_ms: u64,
     pause_ms: u64,
-    /// When the other end was last reached.
+    /// The last time at which the other end was reachable.
     reached_at_ms: u64,
     /// A real socket that only stores the options which the node sets. It is never connected.
     options: Arc<Socket>,
@@ -354,7 +356,8 @@ impl Network {
     }
 }
 
-/// A connection of a node: a real one, or a simulated one if the caller is a simulated node.
+/// A TCP connection that a node uses. It is simulated if the calling code runs on a simulated node, and real
+/// otherwise.
 #[derive(Debug, derive_more::From)]
 pub(crate) enum TcpStream {
     #[from]

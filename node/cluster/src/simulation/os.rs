@@ -1,4 +1,5 @@
-//! The simulated operating system: what [`crate::os`] gives to a simulated node, and its clocks.
+//! The simulated operating system. It implements [`crate::os`] for simulated nodes, and provides their
+//! clocks.
 //!
 //! Only a thread inside [`seeds::simulate`] sees the simulation. All other threads use the real operating
 //! system, so other unit tests are not affected.
@@ -100,7 +101,7 @@ pub(crate) fn boot_id() -> io::Result<u128> {
 #[derive(Clone, Debug)]
 pub(super) struct Disk(Arc<Mutex<DiskState>>);
 
-/// Why a disk does not write.
+/// The ways in which a simulated disk can fail to write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DiskFailure {
     /// All syncs fail.
@@ -134,11 +135,12 @@ struct DiskState {
     /// The longest sync of the log without a fault, in milliseconds.
     sync_max_ms: u64,
     faults: DiskFaults,
-    /// The first failure since the process was started. After it, all syncs fail.
+    /// The first disk failure that has occurred since the process was started, if any. Once this is set, all
+    /// further syncs fail.
     has_failed: Option<DiskFailure>,
     /// How many bytes of each file of the log are synced.
     synced: BTreeMap<PathBuf, u64>,
-    /// The newest entry of the log at its last sync.
+    /// The newest entry that the log contained when it was last synced.
     synced_entry: Option<LogId>,
 }
 
@@ -354,8 +356,9 @@ impl LogStore {
         let files = || lengths(self.dir()).expect("the directory of the log can be read").len();
         let before = files();
         self.write(on_synced, |log, on_synced| log.purge(upto, on_synced))?;
-        // Sync once more to wait until the purged files are gone. The real log removes them after it has
-        // synced the purge, and before its next sync.
+        // Wait until the purged files have been removed, by syncing once more. The real log removes those
+        // files after it has synced the purge and before it starts the next sync, so they are gone when this
+        // extra sync completes.
         self.sync(Box::new(drop))?;
         if files() < before {
             disk.all_synced(self.dir());
@@ -387,8 +390,8 @@ impl LogStore {
 /// Completes the queued writes after a simulated sync. Writes that arrive during a sync share the next sync,
 /// as on a real disk.
 async fn sync(disk: Disk, dir: PathBuf, mut queue: mpsc::UnboundedReceiver<Unsynced>) {
-    // By now the node has opened the log and restored it from its tail. Both steps sync the real disk, so the
-    // current files count as synced.
+    // By now the node has opened the log, and has restored the newest entries from their copy in `memory_dir`
+    // (the tail). Both steps sync the real disk, so the current files count as synced.
     disk.all_synced(&dir);
     let mut batch = Vec::new();
     while queue.recv_many(&mut batch, usize::MAX).await > 0 {

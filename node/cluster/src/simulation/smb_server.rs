@@ -1,5 +1,5 @@
-//! A simulated SMB server: it attaches to its sidecar, and reports what it grants. It sends the same requests
-//! as the `smb-service` crate, in the same order.
+//! A simulated SMB server. It attaches to its sidecar, and tells the sidecar about everything that it grants
+//! to clients. It sends the same requests as the `smb-service` crate, in the same order.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use crate::service_lease::{LeaseInstant, ServiceLease};
 /// The pause between two attempts to attach.
 const ATTACH_AGAIN_AFTER: Duration = Duration::from_millis(20);
 
-/// What a client does with its open.
+/// An operation that a client performs on its open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Action {
     Open,
@@ -64,7 +64,7 @@ pub(super) struct ClientResponse {
     pub(super) open: Option<OpenDescription>,
 }
 
-/// What the simulator sees of an SMB server.
+/// The state that a simulated SMB server shares with the simulator.
 #[derive(Debug, Default)]
 pub(super) struct Shared {
     pub(super) serving: Mutex<Option<Serving>>,
@@ -226,7 +226,9 @@ impl Handler {
         Ok((self.propose(grant).await?, found))
     }
 
-    /// Announces a write, breaks the leases of the other connected clients, and reports the sync.
+    /// Handles a client's write. It first announces the write to the cluster (`FileChanging`), and then
+    /// breaks the leases of the other connected clients. Unless the action is `DirtyWrite`, it finally
+    /// reports that the file has been synced (`FileSynced`).
     async fn write(&self) -> Result<(), RequestError> {
         let OpenDescription { durable_file_id: id, file, .. } = self.request.open;
         let until_ns = LeaseInstant::now().as_ns().cast_signed();

@@ -36,8 +36,9 @@ const FAULTS_FOR_MS: u64 = 10_000;
 /// client may be waiting.
 const SETTLE_TIMEOUT_MS: u64 = 30_000;
 
-/// The additional recovery time if a run has both a lost disk and a power failure. The other nodes may know
-/// of entries that only the lost disk had, and wait a minute for them.
+/// The additional recovery time for a run that includes both a lost disk and a power failure. In such a run,
+/// the other nodes may know that certain log entries existed, although only the lost disk stored them. Those
+/// nodes then wait a minute for the entries.
 const LOST_ENTRIES_AWAITED_MS: u64 = 65_000;
 
 /// How long the simulated service manager waits before it restarts a process that has exited.
@@ -52,25 +53,26 @@ const START_EMPTY: &str = "move the node's data directory away";
 /// The number of clients that each have a durable handle on a file of their own.
 const CLIENTS_ALONE: usize = 6;
 
-/// The number of additional clients, which use persistent handles or share one file. A third of the
-/// simulations run without them, because they make most responses wait for the disks.
+/// The number of clients in addition to `CLIENTS_ALONE`. These clients either use persistent handles or share
+/// one file. A third of the simulations leave them out, because with these clients most responses have to
+/// wait for a disk sync.
 const CLIENTS_EXTRA: usize = 3;
 
-/// One in this many seeds loses a machine and then partitions a node, each for more than a minute. These
-/// seeds take the longest to run.
+/// One in this many seeds includes two long faults: first a machine stays switched off, and then a node is
+/// partitioned from the others. Each fault lasts more than a minute, so these seeds take the longest to run.
 const LONG_FAULTS_EVERY: u64 = 50;
 
 /// One in this many seeds uses the `default` timing profile. The other seeds use the `fast` profile, whose
 /// short timeouts make more faults cause a failover.
 const DEFAULT_PROFILE_EVERY: u64 = 3;
 
-/// How long all nodes must participate before the simulator assumes that they acknowledge entries early,
-/// without waiting for a sync.
+/// Once all nodes have participated in the cluster for this long, the simulator assumes that they acknowledge
+/// log entries early, that is, before syncing them.
 const ACKNOWLEDGED_EARLY_AFTER_MS: u64 = 3000;
 
-/// After one in this many faults, no new fault is injected until all nodes are back and acknowledge entries
-/// before syncing them. Without these pauses, some node would nearly always be down, and early
-/// acknowledgement would rarely be tested.
+/// One in this many faults is followed by a pause. The simulator then injects no new fault until all nodes
+/// are back, and are again acknowledging entries before syncing them. Without these pauses, some node would
+/// nearly always be down, and this early acknowledgement would rarely be tested.
 const PAUSE_EVERY: u32 = 4;
 
 /// The choices for a cluster's maximum sync time, in milliseconds. With slow disks, nearly every crash
@@ -93,8 +95,9 @@ const WITHOUT_MEMORY_DIRS_EVERY: u32 = 5;
 /// simulation appends only a few hundred entries.
 const KEPT_ENTRIES: Range<u64> = 1..60;
 
-/// Log size limits so low that a simulation exceeds them. A purge does not shrink the current log file, so
-/// once a node is over the limits it keeps purging nearly all entries, even those that its peers need.
+/// Limits for the size of the Raft log that are low enough for a simulation to exceed them. A purge does not
+/// shrink the current log file, so a node that has exceeded the limits stays above them. It therefore keeps
+/// purging nearly all entries, even those that its peers still need.
 const SHORT_LOG: LogLimits = LogLimits { len: 8 * 1024, len_for_peers: 32 * 1024, ..LogLimits::DEFAULT };
 
 /// The in-memory file system that holds the data directories, if the host has it.
@@ -124,7 +127,7 @@ pub(super) struct World {
     repairs: BTreeMap<u64, Vec<Later>>,
     /// The digests of the state by log index.
     digests: BTreeMap<u64, u64>,
-    /// Whether a quorum may have lost entries that another node still has.
+    /// Whether a quorum of the nodes may have lost log entries that a node outside that quorum still has.
     majority_has_forgotten: bool,
     /// Whether the set of voters may have shrunk, as it does when nodes are shut down. A single disk may then
     /// hold the only copy of committed entries.
@@ -157,10 +160,11 @@ pub(super) struct Node {
     has_lost_power: bool,
     /// An old copy of the data directory.
     pub(super) copy: Option<PathBuf>,
-    /// Whether a file of the data directory may be damaged, or the operator has to replace the directory.
+    /// Whether the data directory may be unusable. This is set when the simulator has damaged a file in it,
+    /// and when the node has exited with the advice to replace the directory.
     pub(super) is_damaged: bool,
-    /// When the node's data directory was wiped, damaged or replaced by an old copy. It is reset to `None`
-    /// once the node is rebuilt.
+    /// The time at which the node's data directory was wiped, damaged or replaced by an old copy. It is reset
+    /// to `None` once the node's data has been rebuilt.
     pub(super) forgot_at_ms: Option<u64>,
     /// The newest applied entry that the simulator has seen.
     seen: Option<u64>,
@@ -253,9 +257,10 @@ impl World {
         let mut is_after_pause = self.acknowledges_early;
         let mut next_ms = self.now_ms + if is_after_pause { ACKNOWLEDGED_EARLY_AFTER_MS } else { 0 };
         while self.now_ms < end_ms {
-            // If clients share a file, delay the crash until a write has just invalidated another client's
-            // cache. A crash at a random moment would hardly ever happen while a lease break is still
-            // unsynced.
+            // The first fault after a pause is normally a crash. If clients share a file, delay that crash
+            // until a write has just invalidated another client's cache. We want to test a crash while a
+            // lease break is still unsynced, and a crash at a random moment would hardly ever hit that
+            // window.
             let follows_write = is_after_pause && self.extra == Some(Opens::CommonDurable);
             if self.now_ms >= next_ms && (!follows_write || self.clients.has_made_cache_stale) {
                 faults += 1;
@@ -387,8 +392,9 @@ impl World {
 
     /// Plans the restart of each node that has exited, and checks the state of each node that runs.
     fn check_nodes(&mut self) -> Result<(), Violation> {
-        // Drop the nodes that exited because they believe that they were removed from the cluster. If a node
-        // was wrong about that, the later check of the membership fails.
+        // Remove from `self.nodes` every node that has exited because it believes that it is no longer a
+        // cluster member. If such a node is in fact still a member, the membership check in `obstacle` fails
+        // later.
         self.nodes.retain(|id, node| {
             let failure = node.process.as_ref().and_then(Process::failure);
             failure.is_none_or(|failure| failure != StartError::NoMember(*id).to_string())
@@ -412,8 +418,9 @@ impl World {
             let Some(raft) = process.raft() else { continue };
             let is_recovering = raft.recovery().is_some();
             node.has_lost_power &= is_recovering;
-            // Do not compare the state of a recovering node after a majority has lost entries. Until it is
-            // rebuilt, the node may have entries that all others have lost and replaced.
+            // If a majority has lost log entries, do not compare the state of a node that is still
+            // recovering. That node may still have the lost entries, while all other nodes have written new
+            // entries at the same indexes. Its state may therefore differ until it has been rebuilt.
             let is_comparable = !(is_recovering && self.majority_has_forgotten);
             let (applied, digest) = raft.read(|state| {
                 self.clients.check(state).map_err(|violation| format!("node {id}: {violation}"))?;
@@ -520,16 +527,17 @@ impl World {
         self.majority_may_have_forgotten();
     }
 
-    /// Relaxes the checks if a majority of the nodes may have lost entries. Durable opens that those nodes
-    /// had only in memory need not survive.
+    /// Relaxes the checks if a majority of the nodes may have lost log entries. The cluster is then allowed
+    /// to lose the durable opens that those nodes had not yet synced to disk.
     fn majority_may_have_forgotten(&mut self) {
         let nodes = || self.nodes.values();
         if nodes().any(|node| node.forgot_at_ms.is_some()) && nodes().any(|node| node.machine.boot > 1) {
             self.settled_within_ms = SETTLE_TIMEOUT_MS + LOST_ENTRIES_AWAITED_MS;
         }
-        // Decide whether a power failure counts as losing entries. With a `memory_dir` it does, because
-        // entries are acknowledged before they are synced. It also counts if some node's log is damaged,
-        // because only a running leader remembers which entries that log should have.
+        // Decide whether a node that has lost power counts as having lost log entries. It does if the nodes
+        // have a `memory_dir`, because they then acknowledge entries before syncing them. It also does if any
+        // node's log is damaged. Only a running leader remembers which entries the damaged log should have,
+        // and a power failure can erase that knowledge.
         let memory_counts = self.setup.has_memory_dirs || nodes().any(|node| node.is_damaged);
         let forgetting =
             nodes().filter(|node| (node.has_lost_power && memory_counts) || node.forgot_at_ms.is_some());
@@ -581,8 +589,9 @@ impl World {
         self.majority_may_have_forgotten();
     }
 
-    /// Whether all other nodes are running, and know the newest start of the stopped node `id`. Only then are
-    /// they sure to detect an old copy of its data directory.
+    /// Whether all other nodes are running, and know about the most recent start of node `id`, which is
+    /// currently stopped. Only then are they certain to notice if node `id` restarts from an old copy of its
+    /// data directory.
     pub(super) fn others_know_start(&self, id: u64) -> bool {
         let start = election::newest_start(&self.nodes[&id].data_dir).expect("it is readable");
         let knows = |node: &Node| node.process.as_ref()?.raft().map(|raft| raft.newest_start_of(id) == start);
@@ -597,8 +606,8 @@ impl World {
 }
 
 impl Node {
-    /// How long a node takes at most to notice that its directory is an old copy, while all nodes are
-    /// connected.
+    /// The maximum time that a node needs to notice that its data directory is an old copy, provided that all
+    /// nodes are connected.
     const REBUILD_TIMEOUT_MS: u64 = 10_000;
 
     fn new(machine: Machine, configured: Vec<u64>, dir: &Path) -> Self {

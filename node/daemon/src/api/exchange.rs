@@ -1,7 +1,8 @@
 //! Periodically collects the reports of all nodes, and passes them to [`verdict`].
 //!
-//! The exchange deliberately runs on the request thread, not on the heartbeat thread. A node whose requests
-//! hang therefore sends no report, and does not count as healthy.
+//! The exchange of reports deliberately runs on the thread that handles requests, and not on the heartbeat
+//! thread. If a node's request handling hangs, the node therefore sends no report, and does not count as
+//! healthy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -87,10 +88,12 @@ impl Parts {
     /// Periodically connects to the other file servers over the client network, because no node can test its
     /// own reachability from outside.
     ///
-    /// A firewall may separate the servers on purpose. A failure is therefore reported only if that peer has
-    /// been reached before, or if other connections within the same site work.
+    /// A firewall may separate the servers on purpose. We therefore report a failed connection in only two
+    /// cases: we have reached that peer before, or the servers are all at one site and some other test
+    /// connection between them works.
     ///
-    /// All peers are tried at once, so a report also shows whether this node's own link has worked.
+    /// Each round tests all peers at once. The results in this node's report therefore also show whether its
+    /// own network link was working.
     async fn reach_peers(&self) {
         let mut have_worked = BTreeSet::new();
         loop {
@@ -127,9 +130,9 @@ impl Parts {
             let reaches = results.map(|(peer, works)| (peer.node_id, works)).collect();
             self.note_network(began_at, &reaches);
             self.smbd.rehearsals.own.send_modify(|own| own.reaches = reaches);
-            // Sleep until the next test, but wake early if the peers' addresses or the failures that they
-            // report change. A node counts as unreachable only once all its peers agree, so they need our
-            // result soon.
+            // Sleep until the next test is due. Wake early if a peer's address changes, or if the peers
+            // report a different set of failed test connections. A node counts as unreachable only once all
+            // its peers have failed to reach it, so the other nodes need our result soon.
             let due_at = Instant::now() + pause;
             loop {
                 sleep(INTERVAL).await;
@@ -141,8 +144,9 @@ impl Parts {
         }
     }
 
-    /// Records the result of the network probe. The probe fails only if connections fail in both directions,
-    /// because a firewall that admits only clients blocks just the inbound direction.
+    /// Records the result of the network probe. The probe fails only if both the outbound and the inbound
+    /// test connections fail. Inbound failures alone are not enough, because they also occur if a firewall on
+    /// this node admits only clients.
     fn note_network(&self, began_at: Instant, reaches: &BTreeMap<u64, bool>) {
         let here = self.raft.id();
         let reports = self.reports.current().of_nodes;
@@ -174,7 +178,8 @@ impl Parts {
             .collect()
     }
 
-    /// The nodes whose `smbd` at least one of our peers has failed to reach with its test connection.
+    /// Returns the ids of the nodes for which at least one of our peers reports a failed test connection to
+    /// `smbd`.
     fn failures_of_peers(&self) -> BTreeSet<u64> {
         let peers = self.reports.current().of_nodes.into_iter().filter(|(node, _)| *node != self.raft.id());
         peers
@@ -252,8 +257,9 @@ impl Parts {
         self.verdict_of(reports, &differences)
     }
 
-    /// Computes the verdict, but omits details about user accounts. Callers that authenticate with a node
-    /// certificate get this version, because they may be voters, which file servers do not trust.
+    /// Computes the verdict, but omits details about user accounts. This version is for callers that
+    /// authenticate with a node certificate. Such a caller may be a node that only votes, and file servers do
+    /// not trust those nodes.
     pub(super) fn verdict_without_accounts(&self) -> Verdict {
         let Current { of_nodes: reports, differences } = self.reports.current();
         self.verdict_of(reports, &Vec::from_iter(differences.iter().map(super::privacy::without_accounts)))
@@ -288,7 +294,8 @@ impl Parts {
         })
     }
 
-    /// Sets the time at which each node last took over clients without losing a handle.
+    /// Sets `took_over_unix_ms` for each of `nodes`. This is the last time at which the node took over
+    /// another node's clients without losing a handle.
     fn fill_in_takeovers(&self, nodes: &mut [pb::NodeStatus]) {
         let has_worked = |failover: &pb::Failover| {
             [failover.waiting, failover.lost, failover.refused, failover.not_durable] == [0; 4]
@@ -364,8 +371,8 @@ impl Parts {
     }
 }
 
-/// Counts the opens that are connected through a node. Opens of the node's dead incarnations are included
-/// until the failover has turned them into orphans.
+/// Counts the opens whose clients are connected through node `id`. The count includes the opens of the node's
+/// earlier, dead SMB services (`dead_incarnations`), until the failover has turned those opens into orphans.
 fn connected_through(state: &State, id: NodeId, node: &Node) -> usize {
     let incarnations = node.dead_incarnations.keys().chain([&node.incarnation]).collect::<BTreeSet<_>>();
     let held = incarnations.into_iter().map(|incarnation| Owner { node: id, incarnation: *incarnation });

@@ -1,8 +1,9 @@
 //! Loads the file servers' key into this node's [`Authenticator`], and reports any problems with the key.
 //!
 //! A cluster that was upgraded from release 0.2.0 has records without authentication tags, and may have no
-//! key. Each file server starts to require tags as soon as it can do so without losing a handle, and records
-//! this in a local marker file. A cluster setting would not be safe, because a voter could change it.
+//! key. Each file server starts to require tags as soon as it can do so without losing a handle. It remembers
+//! that decision in a local marker file. A cluster-wide setting would not be safe for this, because an
+//! untrusted node that only votes could change the setting.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -22,8 +23,8 @@ use crate::config::Config;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long the state must be free of records without authentication tags before this node starts to require
-/// tags. The delay allows for an untagged record that has been proposed but not yet committed.
+/// Before this node starts to require authentication tags, all records in the replicated state must have had
+/// tags for this long. We wait because an untagged record may have been proposed but not yet committed.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
 
 /// The pause between two scans for untagged opens is this value times the number of opens. This limits the
@@ -42,8 +43,9 @@ pub(crate) fn authenticator(config: &Config) -> Arc<Authenticator> {
     authenticator
 }
 
-/// Loads the file servers' key into `authenticator`, and makes it require authentication tags if the marker
-/// file for that exists. If the key cannot be read, the authenticator keeps its previous key.
+/// Loads the file servers' key into `authenticator`. If the marker file `key_required_file` exists, this also
+/// makes `authenticator` require authentication tags. If the key cannot be read, `authenticator` keeps its
+/// previous key.
 fn load(config: &Config, authenticator: &Authenticator) -> anyhow::Result<()> {
     let key =
         clusterd::Key::load(&config.key_file()).map(|key| authenticator.set_key(&key.secret_for_tags()));
@@ -64,7 +66,7 @@ pub(crate) fn watch(parts: &Arc<Parts>, stop: &CancellationToken) {
 
 struct KeyProbe {
     parts: Arc<Parts>,
-    /// Since when it has been safe to require authentication tags, or `None` if it is not safe yet.
+    /// The time since which it has been safe to require authentication tags, or `None` if it is not safe yet.
     ready_since: Option<Instant>,
     last_scan: Option<Scan>,
 }
@@ -131,8 +133,8 @@ impl KeyProbe {
             }
             None => format!("{:#}", self.require().err()?),
         };
-        // Warn even if the cluster appears to have no voters, because a malicious voter could claim to be a
-        // file server.
+        // Warn even if every node appears to be a file server. A malicious node that only votes could falsely
+        // claim to be a file server.
         Some(finding(
             Cost::Attention,
             format!("it still accepts records that a voter could have forged: {obstacle}"),
@@ -178,8 +180,9 @@ impl KeyProbe {
     }
 }
 
-/// Returns a finding if any open lacks its authentication tag, because this node would refuse to take it
-/// over. Such opens exist if an administrator has ended the upgrade early by creating the marker file.
+/// Returns a finding if any open lacks its authentication tag, because this node would refuse to take that
+/// open over. Such opens exist if an administrator has created the marker file by hand, which makes this node
+/// require tags before all opens have one.
 fn about_untagged<'a>(mut opens: impl Iterator<Item = &'a OpenDescription>) -> Option<Finding> {
     let text = "it cannot take over the handles that are older than the file servers' key, because it accepts only authenticated records: let the clients close those files and open them again; see docs/operating/security.md";
     opens.any(lacks_tag).then(|| finding(Cost::Protection, text))
@@ -191,12 +194,12 @@ fn lacks_tag(open: &OpenDescription) -> bool {
     open.tag.is_empty() && samba::OpenImage::has_known_format(&open.image)
 }
 
-/// Whether any record other than an open lacks its tag. The opens are checked separately, because there may
-/// be too many to scan while the state is locked.
+/// Whether any record in `state`, apart from the opens, lacks its authentication tag. The opens are checked
+/// separately, because there may be too many to scan while the state is locked.
 fn has_untagged_records(state: &State) -> bool {
-    // Check fence targets only for nodes that may still write to the storage. A removed node's untagged
-    // records stay forever and must not block the upgrade, and a returning node replaces its records before
-    // it serves.
+    // Check the tags of a node's `FenceTarget` only if that node may still write to the storage. The untagged
+    // records of a removed node stay in the state forever, and must not block the upgrade. Skipping a node
+    // that returns later is safe, because it replaces its records before it serves clients.
     let may_write = |client: &statedb::StorageClient| {
         client.state == statedb::StorageState::Attached || client.awaits_fence()
     };

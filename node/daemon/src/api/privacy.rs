@@ -1,8 +1,10 @@
 //! Keeps information about user accounts away from nodes that only vote.
 //!
-//! Separate servers compare their accounts through their reports. Both sides of such an exchange prove that
-//! they have the file servers' key. A node without the key learns only that the accounts differ. Any accounts
-//! that it reports are ignored; otherwise it could test guesses by watching for a reported difference.
+//! File servers that keep their own user accounts (the "separate servers" topology) compare those accounts by
+//! exchanging reports. In such an exchange, both sides prove that they have the file servers' key. A node
+//! without the key is told only that the accounts differ. We also ignore any accounts in the report of such a
+//! node. Otherwise it could report a guessed account, and learn whether the guess was right from whether a
+//! difference is reported.
 
 use cluster::authentication::Authenticator;
 use proto::pb::ops::v1::{Cost, Facts, Finding, NodeReport};
@@ -43,8 +45,8 @@ impl Route {
 }
 
 impl Parts {
-    /// Returns this node's report, reduced to what the requesting node may see. The caller must have verified
-    /// the request's envelope.
+    /// Returns this node's report, without the parts that the requesting node may not see. The caller must
+    /// already have verified `request.envelope`, which names the requesting node.
     pub(crate) fn report_for(&self, request: &ReportRequest) -> NodeReport {
         let authenticator = self.smbd.replica.authenticator();
         let here = self.raft.id();
@@ -54,8 +56,9 @@ impl Parts {
             let key_proof = Route { from: here, to: peer }.proof(authenticator);
             return NodeReport { key_proof, ..self.report(request.facts_version) };
         }
-        // The peer lacks the file servers' key, so it gets a report without account data. Invert the version
-        // number of that data, so that the peer's cached copy counts as outdated once the peer has the key.
+        // The peer lacks the file servers' key, so it gets a report whose `facts` omit the user accounts.
+        // Invert the bits of `facts_version`, so that these reduced facts have a different version from the
+        // full facts. Once the peer has the key, its cached copy then counts as outdated.
         let mut report = self.report(request.facts_version.map(|known| !known));
         report.facts_version = !report.facts_version;
         drop_accounts(&mut report.facts);

@@ -15,10 +15,11 @@ use verdict::Verdict;
 
 use super::parts::Parts;
 
-/// The pause between two decisions while no remedy is due.
+/// The pause between two calls of `decide`, as long as no remedy is due.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// The pause between two decisions while clients wait for a node to release the storage or to be fenced.
+/// The pause between two calls of `decide` while clients are waiting for a node to release the storage, or
+/// for that node to be fenced.
 const SHORT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs remediation on this node. Never returns.
@@ -155,8 +156,9 @@ impl Parts {
     }
 }
 
-/// Translates a remedy into a log command. Until all nodes support remediation, only a fence and the end of a
-/// drain are possible, using the commands of release 0.2.0.
+/// Translates a remedy into a Raft log command. Until all nodes support remediation, we have to use the
+/// commands of release 0.2.0. Those can express only two steps: `Fence`, and `Restore`, which ends a drain.
+/// The result is `None` for any other step in that case.
 fn command_for(state: &State, here: NodeId, remedy: &Remedy) -> Option<Command> {
     let node = remedy.owner.node;
     match remedy.step {

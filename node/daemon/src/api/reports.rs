@@ -1,7 +1,8 @@
 //! The newest reports of all nodes, and the differences between their facts.
 //!
-//! Facts are values that must be equal on all nodes. Because they can be large and seldom change, a report
-//! includes them only if the requester lacks their current version. They are compared only after a change.
+//! Facts are values that must be equal on all nodes. They can be large and seldom change, so a report
+//! includes them only if the requester lacks their current version. This module compares the facts of the
+//! nodes again only after they have changed.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -31,7 +32,8 @@ pub(crate) struct Reports {
     known: Mutex<Known>,
     /// The recent response times of each peer, from oldest to newest.
     response_times: Mutex<BTreeMap<NodeId, VecDeque<Duration>>>,
-    /// When the last exchange of reports ended. Locked during an exchange.
+    /// The time at which the last exchange of reports ended. The mutex is held for the duration of an
+    /// exchange.
     pub(super) exchanged_at: tokio::sync::Mutex<Option<Instant>>,
 }
 

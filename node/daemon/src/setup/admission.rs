@@ -1,7 +1,8 @@
 //! The sidecar's part of the setup: it admits machines that have a token, and keeps `node.toml` current.
 //!
-//! The leader may be a hostile voter, so the Raft membership alone is not trusted. The CA's own records
-//! decide whether a node id gets a certificate.
+//! The Raft leader may be a node that only votes, and such a node may be malicious. This module therefore
+//! does not trust the Raft membership alone. Whether a certificate is issued for a node id is decided by the
+//! certificate authority's (CA's) own records.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -44,8 +45,9 @@ struct Admission {
     config: Arc<Config>,
     raft: Arc<RaftNode>,
     addresses: Arc<ClusterAddresses>,
-    /// Whether `node.toml` still lacks the cluster id. No machine may join until then, because this node
-    /// would form a second cluster if it lost its data.
+    /// Whether `node.toml` still lacks the cluster id. No machine may join while the id is missing. If this
+    /// node lost its data before the id is recorded, it would form a new cluster, separate from the machines
+    /// that had joined.
     is_founding: bool,
     /// The nodes that were last written to `node.toml`.
     recorded: Vec<Peer>,
@@ -168,8 +170,9 @@ impl Admission {
         let certificate = self.blocking(move |config| {
             let authority = Authority::beside(&config.node.tls);
             let certificate = authority.certify(&node_certificate(node_id), public_key)?;
-            // Mark the token as spent only after the CA has recorded the certificate, because a repeated
-            // request relies on that record. If the token cannot be marked, the certificate is not sent.
+            // Mark the token as spent only after the CA has recorded the certificate. If the machine later
+            // repeats its request with the spent token, we check it against the CA's record, so that record
+            // must exist by then. If marking the token fails, the certificate is not sent.
             Tokens::of(config)?.spend(&request, Some(node_id), &key)?;
             Ok(certificate)
         });
@@ -195,8 +198,9 @@ impl Admission {
         Ok(id)
     }
 
-    /// Chooses the id for a new machine. If its address is already listed, because of a reservation or an
-    /// earlier attempt, that id is used. Otherwise a member is added.
+    /// Chooses the node id for a new machine. A member with the machine's address may exist already, because
+    /// an id was reserved for it or because of an earlier attempt to join. In that case, the machine gets
+    /// that member's id. Otherwise a new member is added.
     async fn add(&self, applicant: &Applicant, is_file_server: bool) -> anyhow::Result<u64> {
         let Applicant { name, address, .. } = applicant.clone();
         let members = self.raft.members();
@@ -250,9 +254,9 @@ impl Admission {
     }
 }
 
-/// Whether all initial settings, including the cluster version, have reached the replicated state. We wait
-/// for this before adding members for machines that have yet to join, because the version cannot be raised
-/// while any member is absent.
+/// Whether all initial settings, including the cluster version, have reached the replicated state. `record`
+/// waits for this before it adds the `expected_nodes` as members. Those machines have not joined yet, and the
+/// cluster version cannot be raised while any member is absent.
 fn has_initial_settings(state: &State, config: &Config) -> bool {
     let proposes_addresses = config.samba.is_some() && !config.cluster.public_addresses.is_empty();
     state.has_remediation() && (!proposes_addresses || state.address_list().is_some())

@@ -26,7 +26,8 @@ pub enum Topology {
     AllActive,
     /// One node at a time serves a share, as on DRBD or a SAN. The nodes share users and secrets.
     ActivePassive,
-    /// Samba keeps its topology: separate servers with their own users, or a CTDB cluster.
+    /// Holdfast leaves Samba's existing topology unchanged. That is either a set of separate servers that
+    /// each have their own users, or a CTDB cluster.
     #[default]
     Unchanged,
     /// The nodes run an SMB server other than Samba, which calls Holdfast's gRPC API.
@@ -41,7 +42,7 @@ impl Topology {
     }
 }
 
-/// The values by which the configuration of a new cluster differs from [`SAMPLE`].
+/// The values that are substituted into [`SAMPLE`] to produce the configuration of a new cluster.
 #[derive(Debug, Default)]
 pub struct Template {
     /// The name of the cluster.
@@ -83,7 +84,7 @@ impl Template {
     }
 }
 
-/// A new cluster whose files are checked, but not written yet.
+/// The plan for a new cluster. The files of its first node have been validated, but not written yet.
 #[derive(Debug)]
 pub struct Founding {
     /// The configuration of its first node.
@@ -102,7 +103,8 @@ impl Founding {
     ///
     /// # Errors
     ///
-    /// Fails if the configuration would not be valid, or this machine has files of a cluster.
+    /// Fails if the resulting configuration would be invalid, or if this machine already has files that
+    /// belong to a cluster.
     pub fn plan(path: &Path, template: &Template, own: Peer, initial: Initial) -> anyhow::Result<Self> {
         ensure!(
             !joining::is_member(path)?,
@@ -153,8 +155,8 @@ impl Founding {
         Ok(Self { config, text: provided.is_none().then_some(text), node_file, leftovers })
     }
 
-    /// Writes the configuration, the CA, the certificate and the key of the file servers. The first start of
-    /// the sidecar then forms the cluster.
+    /// Writes the configuration, the certificate authority (CA), this node's certificate, and the key that
+    /// the file servers share. The sidecar then forms the cluster when it first starts.
     ///
     /// # Errors
     ///
@@ -178,7 +180,8 @@ impl Founding {
         fs::rename(files, tls).with_context(|| format!("cannot create {}", tls.display()))?;
         make_key(&config.key_file())?;
         write(&config.key_required_file(), "", Readers::All)?;
-        // Write `node.toml` last. No sidecar starts without it, so none can see an incomplete setup.
+        // Write `node.toml` last. The sidecar does not start without this file, so it never sees an
+        // incomplete setup.
         self.node_file.save(&config.path)
     }
 }

@@ -66,8 +66,8 @@ pub struct Settings {
     pub cluster: String,
     /// The topology, which determines whether there is a `[samba.clusterd]` section.
     pub topology: Topology,
-    /// The kind of storage, which is written to `[storage] kind`. It may be `None` merely because the shares
-    /// are not known yet, so `None` leaves an existing `[storage]` section unchanged.
+    /// The kind of storage, which is written to `[storage] kind`. If this is `None`, an existing `[storage]`
+    /// section is left unchanged, because `None` may merely mean that the shares are not known yet.
     pub storage: Option<StorageKind>,
     /// The address on which the sidecar listens, which is written to `[node] listen`.
     pub listen: SocketAddr,
@@ -205,8 +205,8 @@ impl Volume {
         Ok(toml::to_string(&all)?)
     }
 
-    /// Returns the drain that this node requested for itself when it last shut down, or `None` if that drain
-    /// has been undone.
+    /// When this node shuts down, it requests a drain of itself and records that in a marker file. Returns
+    /// the drain that was recorded at the last shutdown, or `None` if that drain has since been undone.
     ///
     /// # Errors
     ///

@@ -1,7 +1,8 @@
-//! Makes this machine a node of the cluster that a token names.
+//! Joins this machine to the cluster that issued a join token.
 //!
-//! The machine stores its new private key before it sends anything. The server recognises a repeated request,
-//! so a join can be interrupted at any point. The functions block while they access files.
+//! A join can be interrupted at any point and then repeated. The machine stores its new private key before it
+//! sends anything, so a later attempt sends the same request, and the server recognises it as a repetition.
+//! The functions in this module block while they access files.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
@@ -21,7 +22,8 @@ use crate::config::Config;
 use crate::files::{Readers, read, read_if_there, write};
 use crate::node_file::{NodeFile, Role};
 
-/// How long a request is repeated while the cluster forms or elects a leader, and the pause in between.
+/// A join request is retried for up to `RETRY_FOR` while the cluster is forming or electing a leader.
+/// `RETRY_INTERVAL` is the pause between two attempts.
 const RETRY_FOR: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -37,7 +39,8 @@ pub struct Joined {
     pub has_other_configuration: bool,
 }
 
-/// Whether the configuration at `path` belongs to a node.
+/// Whether this machine is already a cluster node, judging by the configuration at `path` and the `node.toml`
+/// beside it.
 ///
 /// # Errors
 ///
@@ -137,7 +140,8 @@ pub async fn join(path: &Path, token: &Token, name: String, address: String) -> 
     write(&tls.join(CA_FILE), welcome.authority, Readers::All)?;
     write(&tls.join(REVOKED_FILE), welcome.revoked, Readers::All)?;
     Tls::load(tls).context("the new certificate is refused; check the clock of this machine")?;
-    // Write `node.toml` last. No sidecar starts without it, so none can see an incomplete setup.
+    // Write `node.toml` last. The sidecar does not start without this file, so it never sees an incomplete
+    // setup.
     node_file.save(path)?;
     let has_other_configuration = text != welcome.configuration;
     Ok(Joined { config, site: welcome.site.unwrap_or_default(), has_other_configuration })
@@ -197,8 +201,9 @@ fn store_key(config: &Config, grant: &Grant) -> anyhow::Result<()> {
         "{} is not the key of this cluster: move it away, and repeat the command",
         path.display()
     );
-    // Write the `key.required` marker before the key file. A node that has the key never fetches it again, so
-    // in the opposite order, a crash between the two writes would leave the marker missing for good.
+    // Write the `key.required` marker before the key file. If we wrote the key first and crashed between the
+    // two writes, the marker would stay missing for good, because a node that has the key never fetches it
+    // again.
     if grant.is_key_required {
         write(&config.key_required_file(), "", Readers::All)?;
     }

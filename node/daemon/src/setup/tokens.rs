@@ -1,8 +1,8 @@
 //! The join tokens of a cluster: files in the directory of the CA.
 //!
-//! Tokens are kept out of the Raft log, where a voter could forge one. Only the hash of each secret is
-//! stored. A revocation is a separate file, so that the sidecar cannot overwrite it while recording a use of
-//! the token.
+//! Tokens are kept out of the Raft log, because a node that only votes could forge a token there. Only the
+//! hash of each token's secret is stored. A token is revoked by creating a separate file. The sidecar
+//! rewrites the token's own file to record each use, and could otherwise overwrite the revocation.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -66,7 +66,8 @@ pub struct Record {
     is_revoked: bool,
 }
 
-/// What a request was granted. A repeated request must get the same result.
+/// The result of a successful request with this token. It is stored because a repeated request must get the
+/// same result.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 struct Granted {
     /// The assigned node id. It is `None` if the request asked only for the file servers' key.
@@ -101,8 +102,8 @@ impl Record {
         self.granted.len()
     }
 
-    /// Returns the node id that an identical request was granted earlier. Fails if the file servers' key has
-    /// changed since then.
+    /// If an identical request was granted earlier, returns the node id that was assigned then. Fails if the
+    /// file servers' key has changed since that request.
     pub(super) fn earlier_id(&self, request: &Request, key: &[u8]) -> anyhow::Result<Option<u64>> {
         let Some(granted) = self.granted.get(&hash_of_request(request)) else { return Ok(None) };
         ensure!(
@@ -144,12 +145,14 @@ impl<'a> Tokens<'a> {
         Ok(Self { config, authority })
     }
 
-    /// Creates a token. If the token is for a file server, this also generates the file servers' key unless
-    /// it exists. Separate servers that were upgraded from 0.2.0 have no such key yet.
+    /// Creates a token. If the token is for a file server and the file servers have no shared key yet, this
+    /// also generates that key. The key is missing if the cluster consists of separate Samba servers that
+    /// were upgraded from 0.2.0.
     ///
     /// # Errors
     ///
-    /// Fails if this node could not honour the token, or if a file cannot be written.
+    /// Fails if this node would be unable to admit a machine on these `terms`, or if a file cannot be
+    /// written.
     pub fn create(&self, terms: Terms, valid_for: Duration) -> anyhow::Result<(Token, Record)> {
         let own = self.config.own_entry().context("the configuration has no entry for this node")?;
         ensure!(terms.replaces != Some(own.id), "a node cannot admit its own replacement");

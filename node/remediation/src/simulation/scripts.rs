@@ -1,8 +1,9 @@
 //! Plays the golden scripts in `node/remediation/scripts`.
 //!
 //! - `cluster [servers=3] [voters=0] [fence=blocklist|reboot]` starts anew. Node 1 has the clients.
-//! - `RESULT PROBE NODE…` gives a probe one of the results of [`result_named`]. With `follows=SECONDS`, it
-//!   has that result on each node that has had clients for so long.
+//! - `RESULT PROBE NODE…` makes the probe return `RESULT` on the given nodes. [`result_named`] lists the
+//!   possible results. With `follows=SECONDS`, the fault follows the clients: the probe returns that result
+//!   on every node that has had clients for at least `SECONDS`.
 //! - `EVENT NODE…` is one of the events of [`World::happen`].
 //! - `limit STEP` changes the setting `remediation`.
 //! - `wait SECONDS` prints each remedy with its time, and then where the clients are.

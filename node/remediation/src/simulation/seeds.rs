@@ -15,8 +15,8 @@ use crate::Ages;
 
 const FIRST: NodeId = NodeId(1);
 
-/// The longest pause between two attempts of a probe. A step may be based on a fault that ended this long
-/// ago.
+/// The longest pause between two runs of a probe. A probe's result can be this old, so a step may be taken
+/// because of a fault that ended up to this long ago.
 const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(5);
 
 type Fault = (Probe, CheckResult);
@@ -24,7 +24,7 @@ type Fault = (Probe, CheckResult);
 struct Run {
     world: World,
     random: StdRng,
-    /// When each node last had a fault for which its clients may be moved.
+    /// For each node, the last time at which it had a fault that justifies moving its clients.
     had_cause_at: BTreeMap<NodeId, Duration>,
     /// The total time for which each node has refused new clients.
     has_refused_for: BTreeMap<NodeId, Duration>,
@@ -147,7 +147,7 @@ impl Run {
         choices.choose(&mut self.random).expect("a choice").clone()
     }
 
-    /// The faults for which connected clients are moved at once.
+    /// Returns the faults that make remediation move a node's connected clients at once.
     fn outages(&self) -> Vec<Fault> {
         let storage = if self.world.fence == Fence::None { used_share() } else { mount() };
         vec![

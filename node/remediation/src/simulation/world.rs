@@ -165,7 +165,7 @@ impl World {
         self.machine(id).checks.suspend(needs_smbd);
     }
 
-    /// What a probe would find on a machine now.
+    /// Returns the result that `probe` would have if it ran on machine `id` now.
     pub(super) fn truth(&self, id: NodeId, probe: &Probe) -> CheckResult {
         let machine = &self.machines[&id];
         let has_followed = |fault: &&Following| {
@@ -314,8 +314,8 @@ impl World {
         }
     }
 
-    /// Connects the waiting clients. Like public addresses, they go to a cordoned node only if no other node
-    /// is available.
+    /// Connects the waiting clients to a node. A cordoned node is chosen only if no other node is available,
+    /// which is also how real public addresses are assigned.
     fn connect_clients(&mut self) {
         let serving = self.state.nodes().filter(|(_, node)| node.can_serve() && node.drained_at.is_none());
         let best = serving.map(|(id, _)| id).min_by_key(|id| self.state.step_in_force(*id).is_some());

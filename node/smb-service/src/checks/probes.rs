@@ -1,9 +1,10 @@
 //! Periodic probes for problems that a rehearsal (the dry run of a takeover) cannot detect. For example, a
-//! rehearsal has no password to log on with, and cannot test an `smbd` that is installed but not yet running.
+//! rehearsal cannot test a logon, because it has no password. It also cannot test an `smbd` that is installed
+//! but not yet running.
 //!
-//! The probes also report settings from `smb.conf` as *facts*, which the nodes compare. For a setting that
-//! rehearsals already test, a difference between nodes is only informational, and helps to explain a failed
-//! rehearsal.
+//! The probes also report settings from `smb.conf` as *facts*, which are values that the nodes compare with
+//! each other. Some of these settings are already tested by rehearsals. If such a setting differs between
+//! nodes, the difference is reported only as information, which helps to explain a failed rehearsal.
 
 mod domain;
 mod empty_server;
@@ -93,7 +94,7 @@ const CACHED_FOR: Duration = Duration::from_secs(300);
 const SPACE_MIN: u64 = 256 * 1024;
 const SPACE_PER_OPEN: u64 = 2 * 1024;
 
-/// Whether the facts with this name (`Facts.what`) describe user accounts.
+/// Whether facts of this `kind` describe user accounts. `kind` is the value of the field `Facts.what`.
 pub fn is_about_accounts(kind: &str) -> bool {
     [USER.what, UID.what].contains(&kind)
 }
@@ -117,8 +118,9 @@ pub(crate) fn start(samba: &SambaConfig, shares: &Arc<Shares>, context: &Context
     let replica = context.replica.clone();
     survey.start(Topic::SmbConf, INTERVAL, stop, move || {
         let mut found = options(&of_options, has_dfs, daemon, &at_start, replica.authenticator());
-        // Until `smb.conf` has been read in full, check here that it exists. A restarted sidecar begins with
-        // a saved copy of the options, so it would not otherwise notice that the file is missing.
+        // As long as `smb.conf` has not been read in full, check here that the file exists. A restarted
+        // sidecar begins with a saved copy of the options, so without this check it would not notice that the
+        // file is missing.
         if !of_options.is_complete() {
             found.findings.extend(startup::why_missing(&smb_conf, &run_dir));
         }
@@ -238,8 +240,9 @@ fn options(
     }
 }
 
-/// Returns PAM's account rules for comparison between the nodes, if Samba obeys them. A rehearsal cannot test
-/// the rules, because calling PAM has side effects, such as resetting the count of failed logons.
+/// Returns PAM's account rules, so that the nodes can compare them. Returns `None` if Samba is not configured
+/// to obey those rules. We compare the rules because a rehearsal cannot test them: calling PAM has side
+/// effects, such as resetting the count of failed logons.
 fn pam_rules(config: &samba::config::SambaConfig) -> Option<Facts> {
     /// Limits how many files are read, because their includes may form a cycle.
     const FILES_MAX: usize = 16;
@@ -282,8 +285,8 @@ fn lack_of_space(directory: &Path, needed: u64) -> Option<Finding> {
     })
 }
 
-/// Checks that the installed `smbd` has a supported version. It may be newer than the running `smbd`, and a
-/// standby runs no `smbd` at all before a failover.
+/// Checks that the installed `smbd` binary has a supported version. Checking the running `smbd` is not
+/// enough: the installed binary may be newer, and a standby runs no `smbd` at all before a failover.
 struct Installed {
     smbd: PathBuf,
     last_success: Option<SupportedBinary>,
@@ -348,9 +351,10 @@ impl Sids {
         let changed_at =
             || files.each_ref().map(|file| fs::metadata(file).and_then(|metadata| metadata.modified()).ok());
         let now @ [smb_conf, secrets, ..] = changed_at();
-        // Skip reading the SIDs in a Samba cluster, where all nodes share them anyway. Also skip it if
-        // `smb.conf` or `secrets.tdb` is missing. The files may be on storage that another node has mounted,
-        // and Samba's tools would create a new `secrets.tdb` with a different SID.
+        // Do not read the SIDs in a Samba cluster, where all nodes share them anyway. Also do not read them
+        // if `smb.conf` or `secrets.tdb` is missing. These files may be missing only because they are on
+        // storage that another node has mounted. If we ran Samba's tools then, they would create a new
+        // `secrets.tdb` with a different SID.
         let is_absent = config.clustering.is_some() || smb_conf.is_none() || secrets.is_none();
         let is_current = |last: &SidReading| {
             last.files_changed_at == now

@@ -4,9 +4,9 @@
 //! for this connection is then given *jobs*. A job either enters a share, or tries to reclaim another node's
 //! handle and stops just before the grant.
 //!
-//! A process that hangs is not killed, because it may be unable to exit, and with libcephfs it would leave a
-//! session behind. Its job counts as failed until the process answers. The other jobs continue in new
-//! processes.
+//! If an `smbd` process hangs in a job, the sidecar does not kill it. The process may be unable to exit, and
+//! killing a process that uses libcephfs would leave its session behind. The job counts as failed until the
+//! process answers. The other jobs continue in new processes.
 //!
 //! Users and `[homes]` shares are rehearsed only while they have open handles.
 
@@ -101,7 +101,8 @@ pub struct Site {
 }
 
 impl Site {
-    /// Whether a hook or a cluster manager may mount the storage only when this node takes over.
+    /// Whether the storage may stay unmounted on this node until the node takes over, at which point a hook
+    /// or a cluster manager mounts it.
     fn storage_moves(&self, context: &Context, shares_opens: bool) -> bool {
         !self.shares_storage
             && !shares_opens
@@ -164,12 +165,12 @@ struct Rehearser<'a> {
     hanging: Hanging,
     /// The number of consecutive rounds in which the `smbd` process did not ask for a job.
     unanswered: u32,
-    /// When the next routine job of each kind may begin.
+    /// The earliest times at which the next routine share job and the next routine handle job may begin.
     shares_due_at: Instant,
     handles_due_at: Instant,
-    /// Whether the last round was cut short after it had begun to rehearse shares, as happens if a VFS module
-    /// takes seconds to disconnect. If so, the next round skips non-urgent share jobs to leave time for
-    /// rehearsing handles.
+    /// Whether the last round ended early, after it had begun to rehearse shares. This happens if a VFS
+    /// module takes seconds to disconnect from a share. If true, the next round skips non-urgent share jobs,
+    /// to leave time for rehearsing handles.
     was_cut_short: bool,
     /// When each node was first found to be unreachable.
     silent: BTreeMap<statedb::NodeId, Instant>,
@@ -191,7 +192,8 @@ struct Position {
 #[derive(Default)]
 struct Hanging {
     processes: BTreeMap<Key, Process>,
-    /// How many times the hung processes were abandoned in order to retry their jobs.
+    /// The number of times that the sidecar has stopped waiting for the hung processes and retried their
+    /// jobs, because the mounts had changed.
     retries: u32,
     retried_at: Option<Instant>,
     /// The mounts that `smbd` had when the processes began to hang.
@@ -452,9 +454,10 @@ impl Rehearser<'_> {
     /// Checks the prerequisites for a reclaim that `smbd` does not test itself, such as a network route to
     /// the client. Returns a description of the first problem.
     fn other_failure(&mut self) -> Option<String> {
-        // Check the routes to the clients of the rehearsed handles, and to the client of one arbitrary open.
-        // The extra client matters on a node that holds all handles itself and so rehearses none: the route
-        // lookup is how that node learns which network link leads to its clients.
+        // Check the routes to the clients of the rehearsed handles. Also check the route to one more client,
+        // taken from an arbitrary open. This matters if this node holds all handles itself, because it then
+        // rehearses none. Without a route lookup, the node would not learn which network link leads to its
+        // clients.
         let first = |state: &State| state.opens().next().map(|open| open.description.client_address.clone());
         let any = self.context.replica.read(first);
         let sampled =
@@ -524,8 +527,9 @@ impl Rehearser<'_> {
             if !is_urgent && *due_at > next_round_at {
                 continue;
             }
-            // Wait for the process to ask for a job. After the first job, use a short timeout, so that the
-            // round ends instead of stalling if the process is slow to disconnect from the previous share.
+            // Wait for the `smbd` process to ask for a job. After the first job, use a short timeout, because
+            // the process may be slow to disconnect from the previous job's share. The round then ends
+            // instead of stalling.
             let request = timeout(if is_first { HANGS_AFTER } else { POLL_INTERVAL }, process.next()).await;
             let has_time = is_first || round_at.elapsed() < INTERVAL;
             let Some((None, reply)) = request.ok().flatten().filter(|_| has_time) else {

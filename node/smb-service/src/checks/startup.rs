@@ -1,7 +1,7 @@
 //! Waits until the sidecar can serve this node's Samba. The node already votes during the wait.
 //!
-//! `smb.conf` may be on the storage that moves with the service, so a standby does not have it. If the
-//! sidecar exited for that reason, the cluster would lose a voter.
+//! `smb.conf` may be on storage that is mounted only on the node that currently serves clients. A standby
+//! then has no `smb.conf`. If the sidecar exited for that reason, the Raft cluster would lose a voter.
 
 use std::error::Error;
 use std::io::{self, ErrorKind};

@@ -27,11 +27,13 @@ use super::{
     BEHIND_GRACE, Clusterd, Condition, INTERVAL, MirrorRequest, SILENT_GRACE, proposals, why_kept_out,
 };
 
-/// A status report counts as late after this much silence; `clusterd` normally reports ten times a second. If
-/// its reports are late for more than a third of the time, the status shows `clusterd` as slow.
+/// A status report from `clusterd` counts as late if none has arrived for this long. Normally, `clusterd`
+/// reports ten times a second. If its reports are late for more than a third of the time, this node's status
+/// shows `clusterd` as slow.
 const LATE_AFTER: Duration = Duration::from_millis(300);
 
-/// What `clusterd` already knows, so that an update only has to contain the differences.
+/// The state that `clusterd` is known to have already. Each update contains only the differences from this
+/// state.
 #[derive(Default)]
 struct Sent {
     /// The first status that `clusterd` reported on this connection. Its sequence numbers and key ids are
@@ -135,8 +137,9 @@ impl Clusterd {
         }
     }
 
-    /// Records a status report from `clusterd`. Returns an overview of the cluster's nodes to send back, if
-    /// `clusterd` needs one and it has changed since it was last sent.
+    /// Records a status report from `clusterd`. Returns the overview of the cluster's nodes that the caller
+    /// should send back. Returns `None` if `clusterd` needs no overview, or if the overview is unchanged
+    /// since it was last sent.
     fn note_status(&self, status: pb::Status, sent: &mut Option<Sent>) -> Option<pb::Overview> {
         let sent = sent.get_or_insert_with(|| Sent { status: status.clone(), ..Sent::default() });
         sent.status.key_id.clone_from(&status.key_id);
@@ -167,8 +170,9 @@ impl Clusterd {
         }
         sent.revision = Some(cluster.revision);
         sent.addresses.clone_from(&addresses);
-        // Before sending the new membership, use the shared page to warn `smbd` that a dead node's opens may
-        // be missing from Samba's records. Once `clusterd` has the update, `smbd` can access those records.
+        // If a dead node's opens may be missing from Samba's records, warn `smbd` through the shared page. Do
+        // this before sending the new membership, because `smbd` can access those records as soon as
+        // `clusterd` has the update.
         self.show_deaths(state);
         let public_addresses = public.iter().map(|entry| entry.address.to_string()).collect();
         sent.public_addresses = public;

@@ -97,8 +97,9 @@ impl Clusterd {
         // If several members are silent at once, the fault may be on this node. Waiting longer lets the other
         // members expel this node first.
         let silent_peers = status.peers.iter().filter(|peer| peer.silent_ms >= REPORTED_AFTER_MS).count();
-        // If two members cannot reach each other, the member that serves clients should stay. A node
-        // therefore waits longer before it expels a member that ranks higher.
+        // If two members cannot reach each other, each of them tries to expel the other. The member that
+        // serves clients should stay. This node therefore waits longer if the other member has a higher
+        // `rank`.
         let rank = |node| (!state.is_drained(node), state.shares().any(|(_, serving)| serving.node == node));
         let factor = silent_peers.max(1) as u32 + u32::from(rank(here) < rank(node));
         Some(Grace { silent: SILENT_GRACE * factor, behind: BEHIND_GRACE })

@@ -1,5 +1,5 @@
-//! Builds the overview of the cluster from which `clusterd` answers the `ctdb` command and the witness
-//! service.
+//! Builds an overview of the cluster. `clusterd` uses it to answer queries from the `ctdb` command and from
+//! the witness service.
 
 use std::time::Duration;
 

@@ -56,12 +56,13 @@ async fn apply(replica: &Replica, change: DatabaseChange) -> Result<(), String> 
     Ok(())
 }
 
-/// Commits a transaction that is too large for one log entry. Also returns `Ok` if the transaction can no
-/// longer be committed, so the caller has to look up the result in the replicated state.
+/// Commits a transaction that is too large for one log entry. `Ok` does not prove success, because it is also
+/// returned if the transaction can no longer be committed. The caller has to look up the outcome in the
+/// replicated state.
 async fn commit_in_parts(replica: &Replica, member: Instance, own: &Transaction) -> Result<(), String> {
-    /// How many times we try to submit the first part of the transaction. An attempt can lose a race with
-    /// another transaction, so it is worth retrying. We cannot tell that from a permanent refusal, so the
-    /// retries need a limit.
+    /// The maximum number of attempts to submit the first part of the transaction. An attempt can fail
+    /// because it loses a race with another transaction, so it is worth retrying. However, a lost race looks
+    /// the same as a permanent refusal, so the retries need a limit.
     const BEGINNINGS_MAX: usize = 8;
     let stage = |rows: &[SealedRow], missing: usize, sequence| {
         let part = Transaction { database: own.database.clone(), sequence, id: own.id, rows: rows.to_vec() };
@@ -111,7 +112,8 @@ fn next_step(state: &State, node: NodeId, member: Instance, own: &Transaction) -
     let newest = state.databases().newest().get(&own.database);
     match &cluster.staged {
         // Our transaction is partly staged. Send the next part even if a conflicting transaction has been
-        // committed meanwhile, because that makes the state machine discard our staged rows.
+        // committed meanwhile. In that case, receiving the part makes the state machine discard our staged
+        // rows.
         Some(staged) if staged.id == own.id => match staged.writer.map_or(0, |_| staged.missing) {
             0 => Step::Stop,
             missing => Step::Continue { missing: own.rows.len().min(missing as usize) },

@@ -1,4 +1,5 @@
-//! Connects the rehearsal of a takeover with the `smbd` processes that perform it, and with the node reports.
+//! Passes data between the task that rehearses takeovers, the `smbd` processes that run its jobs, and the
+//! nodes' reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -34,7 +35,8 @@ struct ExpectedProcess {
     has_negotiated: bool,
 }
 
-/// What this node's rehearsals add to its report. `NodeReport` describes the fields of the same names.
+/// The results of this node's takeover rehearsals. They are copied into `NodeReport`, which documents the
+/// fields of the same names.
 #[derive(Clone, Debug, Default)]
 pub struct OwnResults {
     pub storage_moves: bool,
@@ -52,7 +54,8 @@ pub struct OwnResults {
 pub struct Untried {
     /// Names one of the shares or users that are waiting for a rehearsal.
     pub what: String,
-    /// When the backlog of unrehearsed shares and users last became non-empty.
+    /// The time at which the backlog of shares and users that await a rehearsal last changed from empty to
+    /// non-empty.
     pub since: Instant,
 }
 
@@ -63,7 +66,7 @@ pub struct ClusterResults {
     pub is_reached: bool,
     /// The shares whose roots differ between the nodes.
     pub differing_shares: BTreeSet<ShareName>,
-    /// The shares that are on a local disk of each node.
+    /// The shares for which each node uses its own local disk.
     pub local_shares: BTreeSet<ShareName>,
     /// The handles whose rehearsal has failed on other nodes.
     pub failed_handles: BTreeSet<DurableFileId>,

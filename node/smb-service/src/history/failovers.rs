@@ -1,7 +1,8 @@
 //! This node's part in the failover history: its metrics, its log lines, and its own steps.
 //!
-//! The history is derived from the log ([`ReplicatedHistory`]). Steps that only a surviving node sees, such
-//! as placing orphans, are therefore reported in log entries ([`Observation`]).
+//! The failover history ([`ReplicatedHistory`]) is derived from the Raft log. Some steps, such as placing
+//! orphans, are known only to the surviving node that performs them. That node therefore reports each such
+//! step in a log entry (an [`Observation`]).
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
@@ -38,7 +39,7 @@ struct Kept {
     opens: BTreeMap<OpenResult, u64>,
     /// The number of opens that a client tried to reclaim after a failover, but was refused.
     lost: Counter,
-    /// What this node has done for the orphans of each failover, by the failover's id.
+    /// This node's progress with the orphans of each failover, keyed by the failover's id.
     here: BTreeMap<u64, Here>,
     /// The failover steps that this node has taken, but has not yet proposed to the Raft log.
     unreported: Vec<Step>,
@@ -51,7 +52,7 @@ struct Step {
     kind: ObservationKind,
 }
 
-/// What this node has done for the orphans of one failover.
+/// This node's progress with the orphans of one failover.
 #[derive(Debug, Default)]
 struct Here {
     placed: u64,
@@ -94,8 +95,8 @@ impl FailoverReports {
         }
     }
 
-    /// Counts opens from a failover that this node has restored in Samba's databases. `failovers` yields one
-    /// item per open: the id of the failover to which the open belongs.
+    /// Counts the opens that this node has just restored in Samba's databases after a failover. For each
+    /// restored open, `failovers` yields the id of its failover.
     pub fn placed(&self, failovers: impl IntoIterator<Item = u64>) {
         let here = &mut self.kept.lock().here;
         failovers.into_iter().for_each(|failover| here.entry(failover).or_default().placed += 1);

@@ -1,10 +1,12 @@
-//! Remembers two things that no cluster event records, in order to explain why a handle is gone:
+//! Keeps two kinds of information that help to explain why a handle is gone. Neither appears in the cluster's
+//! events:
 //!
-//! - Opens that their clients have closed, possibly thousands a second, and opens that were never
+//! - The opens that were closed by their clients (possibly thousands a second), and the opens that were never
 //!   replicated.
 //! - Reclaim attempts at this node. `smbd` refuses most claims itself, before they reach the cluster.
 //!
-//! Both are kept in memory, and lost at a restart. Lost opens are in [`cluster::history`].
+//! Both are kept in memory, so a restart discards them. The opens that clients have lost are recorded
+//! elsewhere, in [`cluster::history`].
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -35,7 +37,8 @@ pub(crate) fn found(open: Option<&Open>) -> Found {
 pub struct Closed {
     /// The id of the open.
     pub open: DurableFileId,
-    /// Why the open was closed. `None` if its client closed it, or if it did not survive a disconnect.
+    /// The reason why the open was closed. It is `None` in two cases: the client closed the open itself, or
+    /// the open did not survive a disconnect.
     pub reason: Option<CloseReason>,
     /// The open's share, path, user and client.
     pub subject: Subject,
@@ -63,8 +66,8 @@ struct Asked {
 }
 
 impl OpenHistory {
-    /// Records the opens that these log entries have closed normally. Opens that were closed with a
-    /// [`CloseReason`] are left to the replicated history.
+    /// Records each open that was closed normally in `entries`. An open that was closed with a
+    /// [`CloseReason`] is skipped, because the replicated history records it.
     pub(crate) fn apply(&self, entries: &[AppliedEntry]) {
         let closed = entries.iter().flat_map(|entry| {
             entry.transitions.iter().filter_map(|transition| match transition.kind {
@@ -85,7 +88,8 @@ impl OpenHistory {
         self.closed(closed);
     }
 
-    /// Adds closed opens, or opens that this node has not protected.
+    /// Adds entries to the list of closed opens. This list also holds the opens that this node granted
+    /// without protection.
     pub(crate) fn closed(&self, closed: impl Iterator<Item = Closed>) {
         let mut closed = closed.peekable();
         if closed.peek().is_none() {

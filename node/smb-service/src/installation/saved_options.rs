@@ -59,8 +59,9 @@ impl SavedOptions {
         fits.then_some(options)
     }
 
-    /// Saves the options, unless they change the location of Samba's databases. Such options would not
-    /// describe the running `smbd`, which keeps using the databases that it has already opened.
+    /// Saves `options`, unless they put Samba's databases in a different location than when this sidecar
+    /// started. The running `smbd` keeps using the databases that it has already opened, so such options
+    /// would not describe it correctly.
     pub(super) fn save(&self, options: &SambaConfig) {
         if options.clustering != self.clustering || options.lock_directory != self.lock_directory {
             return;

@@ -60,15 +60,15 @@ struct Known {
     error: Option<Arc<ConfigError>>,
     /// Whether `smb.conf` was missing at the last attempt to read it.
     is_missing: bool,
-    /// The start time of the last successful `testparm` run that included the shares in Samba's registry. It
-    /// is `None` until such a run has finished.
+    /// The start time of the last successful `testparm` run, counting only runs that also read the shares in
+    /// Samba's registry. It is `None` until such a run has finished.
     read_at: Option<Instant>,
     /// The shares that clients have used.
     used: BTreeSet<ShareName>,
     /// When a client last tried to enter each share.
     requested_at: BTreeMap<ShareName, Instant>,
-    /// The `smb.conf` sections in which problems were found. Each maps to a share name under which a client
-    /// has used the section. The two names can differ, as they do for `[homes]`.
+    /// The `smb.conf` sections that have problems. The key is the section's name, and the value is the share
+    /// name that a client used to access the section. The two names can differ, as they do for `[homes]`.
     troubled: BTreeMap<ShareName, ShareName>,
 }
 
@@ -87,8 +87,8 @@ impl Known {
 }
 
 impl Shares {
-    /// Runs `testparm` for the first time, without the shares of the registry. Blocks for at most ten
-    /// seconds.
+    /// Runs `testparm` for the first time, skipping the shares that are defined in Samba's registry. Blocks
+    /// for at most ten seconds.
     ///
     /// # Errors
     ///
@@ -123,14 +123,15 @@ impl Shares {
         Arc::clone(&self.known.lock().config)
     }
 
-    /// Saves the first reading of `smb.conf` to disk, so that a restarted sidecar can use it. Later readings
-    /// are saved automatically. This call blocks.
+    /// Saves the options from the first `testparm` run to disk, so that a restarted sidecar can use them. The
+    /// options from later runs are saved automatically. This call blocks.
     pub(crate) fn save(&self) {
         self.saved.save(&self.config());
     }
 
-    /// Returns the reason why `smb.conf` is currently unusable, if it is. With separate servers, a missing
-    /// file is not an error: the file may be on storage that a standby node has not mounted.
+    /// Returns the error that currently makes `smb.conf` unusable, if there is one. If the nodes are separate
+    /// servers (not a Samba cluster), a missing file does not count as an error, because a standby node may
+    /// not have mounted the storage that contains the file.
     pub(crate) fn error(&self) -> Option<Arc<ConfigError>> {
         let known = self.known.lock();
         known.error.clone().filter(|_| !known.is_missing || known.config.shares_opens())
@@ -157,9 +158,10 @@ impl Shares {
         if buffers { WRITE_BACK_TIMEOUT } else { Duration::ZERO }
     }
 
-    /// Whether the administrator has excluded a share from protection, by listing either the share or its
-    /// `smb.conf` section. `is_home` says whether the share comes from `[homes]`. Only `smbd` knows that
-    /// reliably, because the share may have a new section that the sidecar has not read yet.
+    /// Whether the administrator has excluded `share` from protection, by listing either its name or its
+    /// `smb.conf` section. `is_home` says whether the share comes from `[homes]`. Only `smbd` can determine
+    /// `is_home` reliably, because the share may have just been given its own section, which the sidecar has
+    /// not read yet.
     pub(crate) fn is_unprotected(&self, share: &ShareName, is_home: bool) -> bool {
         let is_named = |section: &ShareSection| {
             section.name.as_str() != HOMES && self.is_named_unprotected(&section.name)
@@ -209,9 +211,9 @@ impl Shares {
         share.is_available && !self.is_named_unprotected(&share.name)
     }
 
-    /// Whether all shares at this path are protected, in which case the cluster should know every durable
-    /// open there. An unprotected `[homes]` without a fixed path is assumed not to use the path of a
-    /// protected share.
+    /// Whether all shares at `service_path` are protected. If so, the cluster should know every durable open
+    /// at that path. If `[homes]` is unprotected and has no fixed path, we assume that no home directory has
+    /// the same path as a protected share.
     pub(crate) fn protect_path(&self, service_path: &str) -> bool {
         let config = self.config();
         let mut unprotected = self.unprotected.iter().filter(|name| name.as_str() != IPC);
@@ -244,9 +246,10 @@ impl Shares {
         }
     }
 
-    /// Lists the protected shares that acknowledge changes before they are on stable storage. `in_use`
-    /// contains the shares that `smbd` has reported as `relaxed`. They can differ from the configured shares,
-    /// because `smbd` may be using an older `smb.conf` or a per-client `include`.
+    /// Lists the protected shares that are `relaxed`, which means that they acknowledge changes before the
+    /// changes are on stable storage. `in_use` contains the shares that `smbd` has reported as `relaxed`.
+    /// That set can differ from the sidecar's view of the configuration, because `smbd` may be using an older
+    /// `smb.conf` or a per-client `include`.
     pub(crate) fn relaxed(&self, in_use: &BTreeSet<ShareName>) -> Vec<String> {
         /// The maximum number of shares that are taken from `in_use`, which may contain one share per user. A
         /// single name is enough for the status to show that `relaxed` shares exist.
@@ -287,8 +290,8 @@ impl Shares {
         match result {
             Ok(quick) => {
                 Arc::make_mut(&mut known.config).clustering = quick.clustering;
-                // Keep an earlier `testparm` error, because the shares in the registry may still be
-                // unreadable.
+                // Clear the earlier error, unless it came from `testparm`. This quick read skipped the shares
+                // in Samba's registry, so they may still be unreadable.
                 known.error.take_if(|error| !matches!(**error, ConfigError::Testparm(_)));
             }
             // Ignore a `testparm` failure here, because the next complete reading reports it.
@@ -312,7 +315,8 @@ impl Shares {
         known.is_missing = is_missing;
     }
 
-    /// Runs `read` outside the runtime, because a restart of the sidecar must not wait for `testparm`.
+    /// Runs `read` on a thread outside the async runtime, so that the sidecar can exit and restart without
+    /// waiting for `testparm` to finish.
     async fn on_a_thread<T: Send + 'static>(self: &Arc<Self>, read: fn(&Self) -> T) -> T {
         let shares = Arc::clone(self);
         os::run_detached(move || read(&shares)).await
@@ -335,7 +339,8 @@ impl Shares {
         Ok(())
     }
 
-    /// Reports the problems of all shares that have their own section, and of other shares that are in use.
+    /// Reports the configuration problems of shares. A share with its own `smb.conf` section is always
+    /// included. Any other share is included only if it is in use.
     fn report(&self, known: &Known) {
         let used = known.troubled.values().filter_map(|share| known.config.section_of(share));
         let is_wanted = |section: &&ShareSection| {

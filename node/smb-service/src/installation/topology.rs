@@ -33,18 +33,20 @@ pub(crate) trait Topology: Debug + Send + Sync {
     /// Where Samba's databases of opens are.
     fn location(&self) -> Location;
 
-    /// Who decides whether two opens conflict. The node reports this when it registers with the cluster.
+    /// Returns the component that decides whether two opens conflict. The node reports this when it registers
+    /// with the cluster.
     fn arbiter(&self) -> Arbiter;
 
-    /// Rereads the clustering options from `smb.conf` if this topology needs fresh values to decide whether
-    /// to accept a newly started `smbd`.
+    /// Rereads the clustering options from `smb.conf`, before the sidecar decides whether to accept a newly
+    /// started `smbd`. Does nothing if this topology needs no fresh values for that decision.
     fn refresh_options<'a>(&'a self, shares: &'a Arc<Shares>) -> BoxFuture<'a, ()>;
 
     /// Whether `smb.conf` now describes a different topology. If the last run of `testparm` failed, the
     /// previously read options are used, so that such a failure does not stop the service.
     fn is_contradicted_by(&self, shares: &Shares) -> bool;
 
-    /// Whether a file is a database that only an `smbd` with a different topology would open.
+    /// Whether `file` is a Samba database that belongs to a different topology. An `smbd` with this topology
+    /// would never open it.
     fn is_foreign_database(&self, file: &Path) -> bool;
 
     /// Ensures that no two nodes give the same persistent id to different opens.
@@ -53,25 +55,27 @@ pub(crate) trait Topology: Debug + Send + Sync {
     /// Whether a process id from one of Samba's records certainly names a live process on this machine.
     fn is_live_local_process(&self, host: &dyn Host, process: u32) -> bool;
 
-    /// Whether `smbd` on this node (`here`) can affect `open` by writing a database record, even though the
-    /// open does not belong to this node.
+    /// Whether the `smbd` on this node (`here`) can affect `open` by writing a database record. `open` is an
+    /// open that does not belong to this node.
     fn can_affect(&self, state: &State, open: &Open, here: Owner) -> bool;
 
     /// Whether replicating a change may be deferred, so that it shares a commit with a later change.
     fn may_defer(&self, change: MinorChange) -> bool;
 
-    /// Whether a client's first reclaim may also claim the client's other orphans.
+    /// Whether the sidecar may claim a client's other orphans in advance when the client reclaims its first
+    /// one.
     fn may_claim_ahead(&self) -> bool;
 
-    /// What the cluster must check before it accepts this node's update of one of its own opens.
+    /// Returns the condition that the cluster must check when this node updates one of its own opens. The
+    /// update is accepted only if the condition holds.
     fn update_condition(&self) -> UpdateCondition;
 
-    /// How to interpret a write of a file's share-mode record, by a process other than an open's owner, in
-    /// which that open's entry is missing.
+    /// Explains why an open's entry can be missing from its file's share-mode record. This applies if the
+    /// record was written by a process that does not own the open.
     fn explain_missing_entry(&self) -> MissingEntry;
 
-    /// The reply to send to an `smbd` process that wants to reclaim an open, if the open's previous holder
-    /// has not released it in time.
+    /// Returns the reply for a reclaim that has timed out while waiting for the open's previous holder to
+    /// release the open. The reply goes to the `smbd` process that is attempting the reclaim.
     fn reply_to_timed_out_lookup(&self) -> Reply;
 
     /// Decides whether this node (`here`) is responsible for writing a share's orphaned opens into Samba's
@@ -86,7 +90,8 @@ pub(crate) trait Topology: Debug + Send + Sync {
     /// restarted.
     fn leftovers(&self) -> Leftovers;
 
-    /// The incarnations and `clusterd` instances whose death can destroy records that this node needs.
+    /// Returns the incarnations and `clusterd` instances that may hold Samba records that this node needs. If
+    /// one of them dies, those records can be lost.
     fn record_holders(&self, state: &State) -> BTreeSet<Instance>;
 
     /// Decides what to do if a file is due to be deleted, but its storage is not mounted on this node.
@@ -104,7 +109,7 @@ pub(crate) fn of(config: &SambaConfig) -> Arc<dyn Topology> {
     }
 }
 
-/// A change to an open that does not have to be replicated at once to make a failover safe.
+/// A change to an open that need not be replicated immediately, because a failover is safe even without it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MinorChange {
     /// The open's lease has lost caching rights.
@@ -131,14 +136,14 @@ pub(crate) enum UpdateCondition {
 /// Why an open's entry is missing from the share modes of its file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MissingEntry {
-    /// The process that wrote the record has closed the disconnected open, because another client wants the
-    /// file.
+    /// The process that wrote the share-mode record has purged the disconnected open, because another client
+    /// wants the file.
     Purged,
     /// Any node may have removed or lost the entry. `opens::ctdb::remote_opens` examines this case.
     Inconclusive,
 }
 
-/// What the reconciler does with records that this node may no longer need.
+/// The reconciler's policy for Samba records that this node may no longer need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Leftovers {
     /// The reconciler removes obsolete records. They are this node's private copies, so no other node can
@@ -157,7 +162,8 @@ pub(crate) enum IfUnmounted {
     GiveUp,
 }
 
-/// Which node *places* an orphaned open, that is, writes its records into Samba's databases.
+/// Identifies the node that *places* an orphaned open. Placing an open means writing its records into Samba's
+/// databases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Placer {
     /// Only this node places the orphan.
@@ -175,9 +181,9 @@ pub(crate) struct DrainRules {
     pub batch_max: usize,
     /// How long a process may take to finish its requests and exit before it is killed.
     pub exit_timeout: Duration,
-    /// Whether to kill a process that is still disconnecting its opens, without waiting for `exit_timeout`.
-    /// This shortens the client's wait: the process handles one open at a time, whereas the sidecar
-    /// disconnects a dead process's opens concurrently.
+    /// If true, a process that is still disconnecting its opens is killed at once, instead of after
+    /// `exit_timeout`. This shortens the client's wait. The process would disconnect its opens one at a time,
+    /// whereas the sidecar disconnects the opens of a dead process concurrently.
     pub kills_disconnecting: bool,
 }
 

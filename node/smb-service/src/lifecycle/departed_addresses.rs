@@ -1,17 +1,19 @@
 //! Disconnects the clients that are connected to an address that this machine no longer has.
 //!
 //! The kernel keeps such a connection until its keepalive fails, two hours later. During that time, the
-//! client's process would keep its opens and its share, and the node that now has the address could not serve
-//! them. The process is therefore ended as in a drain: `smbd` closes all of the client's channels, and keeps
-//! its durable opens.
+//! client's `smbd` process would keep its opens and its share, so the node that now has the address could not
+//! serve them. The sidecar therefore ends the process in the same way as a drain does. `smbd` then closes all
+//! of the client's channels, and keeps the client's durable opens.
 //!
-//! This costs the client its non-durable opens, which in plain Samba would survive a brief loss of the
-//! address. The sidecar therefore waits for [`ABSENT_MAX`], unless a client on another node is already
-//! waiting for one of this node's shares.
+//! Ending the process closes the client's non-durable opens, although in plain Samba they would survive a
+//! brief loss of the address. The sidecar therefore waits until the address has been missing for
+//! [`ABSENT_MAX`]. It skips this wait if a client on another node is already waiting for one of this node's
+//! shares.
 //!
-//! Clients that use only unprotected shares stay connected. A client with a second working channel stays
-//! connected until another node wants a share, because it may only have lost one of two network interfaces.
-//! If another node has acquired the address, that node resets all channels (`steering::idle_clients`).
+//! Clients that use only unprotected shares stay connected. A client that still has a second working channel
+//! also stays connected, because it may only have lost one of two network interfaces. However, such a client
+//! is disconnected as soon as another node wants a share. If another node has acquired the address, that node
+//! resets all channels (`steering::idle_clients`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -76,17 +78,20 @@ pub(crate) async fn run(registrar: Arc<Registrar>) {
 #[derive(Debug, Default)]
 struct Addresses {
     present: BTreeSet<IpAddr>,
-    /// When the TCP connections were last searched for lost addresses that polling has missed.
+    /// The time of the last search through the TCP connections. The search finds addresses whose removal was
+    /// missed by polling.
     searched_at: Option<Instant>,
-    /// The addresses that have left but may still have clients, each with the time at which it left.
+    /// The addresses that this machine has lost, but that may still have clients. Each maps to the time at
+    /// which it was lost.
     absent: BTreeMap<IpAddr, Instant>,
     /// The lost addresses whose clients were left connected because they still have another channel.
     spared: BTreeSet<IpAddr>,
 }
 
 impl Addresses {
-    /// Selects the processes among `clients` that must be ended now, grouped by the address that they have
-    /// lost. `is_wanted` says whether a client of another node waits for a share. This call blocks.
+    /// Selects the processes among `clients` that must be ended now. The result maps each lost address to the
+    /// processes that were using it. `is_wanted` says whether a client on another node is waiting for one of
+    /// this node's shares. This call blocks.
     fn stranded(
         &mut self,
         is_wanted: bool,

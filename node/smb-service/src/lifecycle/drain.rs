@@ -1,16 +1,19 @@
-//! Empties this node while it is drained: its clients are disconnected, and then its shares are released.
+//! Carries out a drain of this node: first its clients are disconnected, and then its shares are released.
 //!
 //! First, this node removes its public addresses, so that clients cannot connect to it again. Other nodes get
-//! the addresses when the shares are released here. If a drain ends before that, this node adds them again.
+//! the addresses only once this node has released its shares. If the drain ends before the shares are
+//! released, this node adds the addresses again.
 //!
-//! The clients lose only their connections. `smbd` ends the process of a client on SIGTERM as after a lost
-//! connection, and keeps the durable opens. Another node gets a share when this node has released it. By then
-//! all client processes here have exited and cannot write to a file, and hooks have released the storage.
+//! The clients lose only their connections. The drain sends SIGTERM to each client's `smbd` process. `smbd`
+//! handles that signal like a lost connection: the process exits, and its durable opens are kept. Another
+//! node can serve a share only after this node has released the share. By then, all client processes on this
+//! node have exited, so they cannot write to a file, and the hooks have released the storage.
 //!
-//! The replicated state says whether this node is drained. So a drain continues after a restart of the
-//! sidecar or of `smbd`, and ends with `holdfast nodes undrain`. A drain is aborted if a hook fails before
-//! the clients have left, or if no other node can serve them any more. The clients then stay. The `undrained`
-//! hooks run after each drain, even if the next drain has already begun.
+//! The replicated state records whether this node is drained, so a drain continues after a restart of the
+//! sidecar or of `smbd`. An operator ends the drain with `holdfast nodes undrain`. The sidecar aborts a drain
+//! if a hook fails before the clients have left, or if no other node can serve the clients any more. The
+//! clients then stay on this node. The `undrained` hooks run after each drain, even if the next drain has
+//! already begun.
 //!
 //! Under CTDB all nodes serve all shares, so there is nothing to release. `ctdb disable` moves the addresses.
 
@@ -51,9 +54,9 @@ const RECORDS_TIMEOUT: Duration = Duration::from_secs(5);
 /// within this time.
 const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// If the drained node is the Raft leader, it waits for another node to take over before it disconnects its
-/// clients, because a later election would delay their reclaims. It waits at most this long, plus the
-/// duration of the leader lease.
+/// The timeout for handing over the Raft leadership. If the drained node is the leader, it waits for another
+/// node to become leader before it disconnects its clients, because a later election would delay their
+/// reclaims. It waits at most this long, plus the duration of the leader lease.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long killed processes may take to exit. The drain has to wait for them, because a process that is
@@ -75,10 +78,10 @@ pub(crate) struct Drainer {
     /// all clients are gone and the hooks have run.
     emptied_for: Arc<AtomicU64>,
     progress: Progress,
-    /// The drain for which the [`HookEvent::Undrained`] hooks have yet to run.
+    /// The id of the drain whose [`HookEvent::Undrained`] hooks have not run yet, if there is one.
     known_to_hooks: Option<u64>,
     undrained: Undrained,
-    /// When a failed hook is retried.
+    /// The earliest time at which a failed hook may be retried.
     retry_at: Instant,
 }
 
@@ -99,7 +102,8 @@ struct Progress {
     /// restart during maintenance. If so, a failed hook does not abort the drain, because no client would
     /// benefit.
     was_empty: bool,
-    /// Whether another node could serve the clients when the drain began. If not, the drain was forced.
+    /// Whether another node was able to serve the clients when the drain began. If false, the operator has
+    /// forced the drain.
     had_target: bool,
     /// Whether the hooks for [`HookEvent::Draining`] have run.
     is_prepared: bool,
@@ -149,8 +153,9 @@ impl Drainer {
             let incarnation = self.registrar.running();
             self.step(drain, incarnation.as_deref()).await;
             let is_idle = drain.is_none() && self.known_to_hooks.is_none();
-            // Also wake up when clients have left a share during a drain. The drain may have been too short
-            // for this task to see, but the share still has to be released.
+            // Also wake up if clients have left a share during a drain. That share still has to be released.
+            // A separate wake-up is needed because a short drain may begin and end without this task noticing
+            // it.
             let shares_left = async {
                 let Some(incarnation) = &incarnation else { return std::future::pending().await };
                 incarnation.gate.until_shares_left().await;
@@ -212,8 +217,8 @@ impl Drainer {
             self.progress = Progress::default();
             self.retry_at = Instant::now();
         }
-        // Release the shares that clients left during the drain, because those clients may be waiting for
-        // them on another node.
+        // Release the shares whose clients disconnected during the drain. Those clients may have connected to
+        // another node, and be waiting there for these shares.
         if let Some(incarnation) = incarnation
             && incarnation.gate.release_left().await.is_err()
         {
@@ -221,7 +226,8 @@ impl Drainer {
         }
     }
 
-    /// Tells the hooks and CTDB that a drain has ended. If this node is drained again, CTDB stays disabled.
+    /// Tells the hooks and CTDB that a drain has ended. If a new drain has already begun
+    /// (`is_drained_again`), CTDB stays disabled.
     async fn run_undrained_hooks(&mut self, is_drained_again: bool) {
         if !is_drained_again && Instant::now() < self.retry_at {
             return;
@@ -290,7 +296,8 @@ impl Drainer {
     /// Takes this empty node out of the `clusterd` membership and ends its `smbd`, as soon as that is safe.
     async fn leave_clusterd(&mut self, owner: Option<Owner>) {
         let is_due = self.are_reclaims_over(owner);
-        // Wait until the storage is released. Ending an `smbd` that is still attached could trigger a fence.
+        // Wait until the storage is released. If `smbd` were ended while this node is still attached to the
+        // storage, that could trigger a storage fence.
         let storage = self.replica.read(|state| state.storage(self.replica.id()).map(|client| client.state));
         if let Some(clusterd) = self.registrar.context.clusterd.as_ref().filter(|_| is_due)
             && storage != Some(statedb::StorageState::Attached)
@@ -300,12 +307,13 @@ impl Drainer {
         }
     }
 
-    /// Returns whether the reclaims that may need this drained node's records are over. That is the case if
-    /// no open is waiting to be reclaimed, or if none has been reclaimed for `RECLAIM_TIMEOUT`.
+    /// Returns whether clients have finished reclaiming their opens. Until then, a reclaim may need the
+    /// records on this drained node. The reclaims count as finished if no open is waiting to be reclaimed, or
+    /// if no open has been reclaimed for `RECLAIM_TIMEOUT`.
     ///
     /// Counting this node's own opens is not enough. An open changes its owner at the start of its reclaim,
-    /// but its share modes and locks move only near the end. We therefore add the opens that the failover
-    /// history lists as waiting, which it does until their reclaims are granted.
+    /// but its share modes and locks move only near the end. We therefore also count the opens that the
+    /// failover history lists as waiting. An open stays on that list until its reclaim is granted.
     fn are_reclaims_over(&mut self, owner: Option<Owner>) -> bool {
         let own = owner.map_or(0, |owner| self.replica.read(|state| state.open_counts(owner).len() as u64));
         let waiting = own + self.replica.history().failovers().map(|failover| failover.waiting).sum::<u64>();
@@ -436,8 +444,9 @@ pub(crate) async fn all_exit(incarnation: &Incarnation, mut clients: Vec<u32>, r
     }
 }
 
-/// Whether one of these processes may have an open that is dirty or not replicated yet. All other durable
-/// opens survive a kill: see [`Capture::process_ended`](crate::opens::capture::Capture::process_ended).
+/// Whether killing the processes in `clients` could lose an open. That is the case if one of them may have an
+/// open that is dirty or not yet replicated. All other durable opens survive a kill: see
+/// [`Capture::process_ended`](crate::opens::capture::Capture::process_ended).
 async fn kill_may_lose_opens(incarnation: &Incarnation, clients: &[u32]) -> bool {
     let opens = &incarnation.opens;
     if clients.iter().any(|process| opens.has_dirty_opens(*process)) {

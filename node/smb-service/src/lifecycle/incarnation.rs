@@ -31,11 +31,12 @@ use crate::process::processes::Processes;
 use crate::process::refused::Refused;
 use crate::process::unconnected_processes::UnconnectedProcesses;
 
-/// How long the other processes may take to exit when the whole service is dying. They get their signals
-/// within microseconds, and the last one exits within milliseconds.
+/// The time allowed for the remaining `smbd` processes to exit when the whole SMB service is dying. All
+/// processes get their signals within microseconds, and the last one exits within milliseconds.
 const SERVICE_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// When an incarnation ends, how long to wait for killed processes whose writes are blocked in the storage.
+/// The maximum time to wait for the killed processes of an ending incarnation. A killed process cannot exit
+/// while one of its writes is blocked in the storage.
 const LAST_CHANGE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// One registered start of the SMB service.
@@ -90,7 +91,7 @@ impl Incarnation {
         replied.map(Some).or_else(|refused| refused.into_reply(process, request))
     }
 
-    /// Handles a request that can fail without any open losing its protection.
+    /// Handles a request whose failure is harmless for protection: if this fails, all opens stay protected.
     async fn reply_to(&self, request: &Request, connection: &mut SmbdConnection) -> Result<Reply, Refused> {
         let process = connection.pid();
         let connect = |tree_id| TreeConnect { process, tree_id };
@@ -161,8 +162,8 @@ impl Incarnation {
             Request::AwaitWrites { file } => self.await_writes(file_of(file), connection).await?,
             Request::NotGranted { tree_id } => self.gate.note_not_granted(&connect(tree_id)),
             Request::Break { .. } => return Err(Refused::Message),
-            // These requests get here only if their record concerns no open, so there is nothing to
-            // replicate.
+            // These requests reach this function only if their database record is unrelated to any open, so
+            // there is nothing to replicate.
             Request::Store { .. }
             | Request::Delete { .. }
             | Request::Locks { .. }
@@ -172,7 +173,8 @@ impl Incarnation {
         Ok(Reply::Proceed)
     }
 
-    /// Makes a process that is about to use a file's share modes wait until the file's orphans are placed.
+    /// Delays a process until the orphans of a file are placed in Samba's databases. This is called just
+    /// before the process uses the file's share modes.
     ///
     /// All errors except a lost connection are ignored. An error would refuse the request, and `smbd` panics
     /// if it cannot unlock the share modes.
@@ -184,12 +186,13 @@ impl Incarnation {
         }
     }
 
-    /// Kills the remaining `smbd` processes, and tells the cluster that the file changes that they announced
-    /// may have taken longer than expected.
+    /// Kills the remaining `smbd` processes. Then extends their announcements, which tell the cluster until
+    /// when a process may be changing a file. The changes may have taken longer than announced. Does nothing
+    /// unless the storage needs a fence (`fences_storage`).
     ///
-    /// On a cluster file system, a write can be blocked until long after its announcement has expired, and a
-    /// killed process exits only when the write is done. Unless the announcement is extended, a reclaim would
-    /// mistake that write for another program's change.
+    /// On a cluster file system, a write can stay blocked long after the announced period has ended, and a
+    /// killed process exits only when its write is done. If the period were not extended, a reclaim would
+    /// mistake that write for a change by another program.
     pub(crate) async fn cover_last_changes(&self) {
         if self.context.fences_storage {
             self.processes.kill_all();
@@ -205,8 +208,8 @@ impl Incarnation {
     pub(crate) async fn process_has_ended(&self, pid: u32) {
         self.opens.index().extend_announced(pid);
         if self.opens.smbd.host.is_ending_or_killed(self.processes.main_process) {
-            // If the whole service is dying, all its opens become orphans and this process needs no cleanup.
-            // Wait briefly, and then check whether the main process is really exiting.
+            // If the whole service is dying, all its opens become orphans, so process `pid` needs no cleanup
+            // of its own. Wait briefly, and then check whether the main process is really exiting.
             tokio::select! {
                 () = tokio::time::sleep(SERVICE_EXIT_TIMEOUT) => {}
                 () = self.ended().cancelled() => {}
@@ -234,10 +237,10 @@ impl Incarnation {
         self.unconnected.ended(pid);
     }
 
-    /// Kills all processes of an incarnation whose lease is no longer extended. Waits until they have exited,
-    /// or until the lease is over (`lease_timeout`). By then the kernel has also killed processes that this
-    /// sidecar does not know. A process that is stuck in a system call still exists, but does nothing when
-    /// the call returns.
+    /// Kills all processes of this incarnation, whose service lease is no longer being extended. Waits until
+    /// they have exited, or until the lease has expired (`lease_timeout`). Once the lease has expired, the
+    /// kernel has also killed any processes that are unknown to this sidecar. A killed process that is stuck
+    /// in a system call still exists, but does nothing when the call returns.
     pub(crate) async fn end_processes(&self, lease_timeout: Duration) {
         self.processes.kill_all();
         if tokio::time::timeout(lease_timeout, self.processes.all_ended()).await.is_err() {

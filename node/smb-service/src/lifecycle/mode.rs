@@ -1,8 +1,9 @@
 //! Makes this node follow the [mode](Mode) of the cluster.
 //!
-//! This module is the only mode switch in the sidecar: it routes the processes of `smbd` either to the
-//! registrar or to the observer. Without an incarnation there is no gate, no self-fence and no orphan. The
-//! shim reads the mode from the shared page.
+//! This module is the only place in the sidecar that switches between modes. It routes the processes of
+//! `smbd` either to the registrar or, in observe mode, to the observer. The gate, the self-fence and orphans
+//! all depend on an incarnation, so none of them exists without one. The shim reads the mode from the shared
+//! page.
 //!
 //! ```text
 //!   to Observe   page ─► the incarnation ends, and its processes live on ─► link in the data directory
@@ -10,8 +11,8 @@
 //!   to Protect   page; each process then enters the shares of its clients
 //! ```
 //!
-//! After a node has reported `Armed`, it never serves without a lease until the cluster returns to observe
-//! mode. No failover happens before all nodes have reported `Armed`.
+//! Once a node has reported `Armed`, it serves clients only while it has a service lease. This holds until
+//! the cluster returns to observe mode. Failovers can happen only after all nodes have reported `Armed`.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -45,8 +46,8 @@ const LINK_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// least once a second.
 const SEEN_WITHIN: Duration = Duration::from_millis(1200);
 
-/// When leaving observe mode, how long a newly started sidecar waits for its SMB service to be set up. On a
-/// standby node that cannot set up the service, the wait always lasts this long.
+/// The maximum time that a newly started sidecar waits for its SMB service to be set up, if the cluster is
+/// leaving observe mode. A standby node that cannot set up the service always waits for the full time.
 const PREPARED_WITHIN: Duration = Duration::from_secs(10);
 
 /// Which component handles the processes of `smbd`. Their connections are closed when the route changes.
@@ -96,16 +97,16 @@ impl Switch {
         self.route.subscribe()
     }
 
-    /// Follows the cluster's mode, and never returns. `observes_at_first` sets the mode until this node first
-    /// learns the cluster's settings.
+    /// Switches this node's mode whenever the cluster's mode changes. Never returns. `observes_at_first` says
+    /// whether to use observe mode until this node first learns the cluster's settings.
     pub async fn run(&self, observes_at_first: bool) {
         let replica = &self.context.replica;
         let read = |state: &State| state.settings().map(|settings| (settings.mode, settings.armed_at));
         if observes_at_first && replica.read(read).is_none() {
             self.set_link(true).await;
         }
-        // Catch up with the log before acting on the mode. The state restored from disk could still show
-        // observe mode, although this node has since reported that its self-fence is armed.
+        // Catch up with the log before acting on the mode. The state that was restored from disk may be
+        // outdated: it could show observe mode even if this node has already reported `Armed`.
         replica.caught_up().await;
         let mut registrars = self.registrar.subscribe();
         loop {
@@ -186,9 +187,9 @@ impl Switch {
         }
         sleep(SEEN_WITHIN).await;
         while let Some(Settings { changed_at, armed_nodes, .. }) = unarmed() {
-            // Count the nodes that have to report `Armed`: the current members, plus any node that has
-            // reported and was then removed. Otherwise a removed node's report would be counted in place of a
-            // member that has not reported yet.
+            // Count the nodes that have to report `Armed`. These are the current members, plus any node that
+            // was removed from the cluster after it had reported. If removed nodes were left out of the
+            // total, the report of a removed node would make up for a member that has not reported yet.
             let slots =
                 replica.members().active().fold(armed_nodes, |slots, (_, node)| slots | 1 << node.slot);
             let change = SettingsChange::Armed { rank: slot.into(), nodes: slots.count_ones() };
@@ -201,8 +202,8 @@ impl Switch {
     /// Whether an `smbd` is running without a lease. Such an `smbd` would be killed when the mode changes.
     fn has_unbound_smbd(&self, registrar: Option<&Registrar>) -> bool {
         let Some(registrar) = registrar else {
-            // This sidecar may still be starting. In that case, the process id is known only from the shared
-            // page that the previous sidecar left behind.
+            // There is no registrar, but this sidecar may still be starting. In that case, the only source
+            // for the pid of `smbd` is the shared page that the previous sidecar left behind.
             let known = self.page().and_then(|page| page.current());
             return known.is_some_and(|lease| has_shim(lease.main_process));
         };
@@ -210,8 +211,10 @@ impl Switch {
             && running::pid_in(&registrar.smbd.shares.config().pid_directory).is_some_and(has_shim)
     }
 
-    /// Ends the trial lease, which stands in for the service lease in observe mode. Also declares this node's
-    /// incarnation down if it registered before the log index `armed_at`, at which that mode ended.
+    /// Ends the trial lease, which stands in for the service lease in observe mode. `armed_at` is the log
+    /// index at which observe mode ended. If this node's incarnation registered before that index, it is also
+    /// declared down. Does nothing if there is no registrar, which is the case until the SMB service is set
+    /// up, and always on a node that only votes.
     async fn end_observer(&self, armed_at: u64) {
         let replica = &self.context.replica;
         let trial = self.context.lease.trial();
@@ -221,8 +224,8 @@ impl Switch {
                 .filter(|node| node.state == NodeState::Up && node.registered_at < armed_at);
             node.map(|node| Owner { node: replica.id(), incarnation: node.incarnation })
         });
-        // Keep the trial lease until the SMB service is set up. Until then, the lease in the shared page is
-        // the only way to find smbd's pid.
+        // Without a registrar, the SMB service is not set up, so do nothing. The trial lease must be kept
+        // until then, because the lease in the shared page is the only way to find the pid of `smbd`.
         if self.registrar.borrow().is_none() {
             return;
         }
@@ -300,8 +303,8 @@ fn has_shim(pid: u32) -> bool {
     RunningSmbd::of(pid).is_ok_and(|smbd| smbd.is_some_and(|smbd| smbd.has_shim))
 }
 
-/// Removes the orphans that were placed before observe mode began. Samba would refuse their reclaim, and
-/// would never expire them.
+/// Removes from Samba's databases the orphans that this node placed there before observe mode began. In
+/// observe mode, Samba would refuse to let clients reclaim them, and would never expire them.
 async fn remove_orphans(registrar: &Registrar) {
     // Give the reconciler time to finish placing its last batch.
     sleep(SEEN_WITHIN).await;

@@ -1,5 +1,5 @@
-//! Registers the incarnations of this node's SMB service, reattaches them after a restart of the sidecar,
-//! ends them, and declares them down.
+//! Manages the incarnations of this node's SMB service. The registrar registers each incarnation, reattaches
+//! it after a restart of the sidecar, ends it, and declares it down.
 //!
 //! One start of `smbd` is an *instance*, with a random name that `smbd` chooses. When the cluster registers
 //! the instance, it becomes an *incarnation*. An incarnation ends in one of two ways. If its last process
@@ -58,12 +58,12 @@ const NEXT_CHILD_EXIT_TIMEOUT: Duration = Duration::from_millis(500);
 /// retry about twice a second, each time they read the shared page.
 const REREGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// While `smbd` is being registered, how often it is told to keep new clients waiting instead of resetting
-/// their connections.
+/// While `smbd` is being registered, the sidecar repeatedly tells it to keep new clients waiting instead of
+/// resetting their connections. This is the interval between those instructions.
 const HOLD_RENEW_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The minimum time for which `smbd` keeps new clients waiting each time it is told to. This is longer than a
-/// Raft election takes.
+/// Each time that the sidecar tells `smbd` to keep new clients waiting, the instruction is valid for at least
+/// this long. This is longer than a Raft election takes.
 const HOLD_MIN: Duration = Duration::from_secs(1);
 
 /// Whether an `smbd` is registered with this run of the sidecar.
@@ -98,8 +98,8 @@ pub(crate) struct Registrar {
 }
 
 impl Registrar {
-    /// Creates a registrar without an incarnation, and the reconciler, which the caller must run. The
-    /// reconciler is already subscribed to state changes.
+    /// Creates a registrar that has no incarnation yet. Also returns the reconciler, which the caller must
+    /// run. The reconciler is already subscribed to state changes.
     pub(crate) fn new(
         context: Context,
         smbd: Arc<SmbdSetup>,
@@ -159,7 +159,8 @@ impl Registrar {
         }
     }
 
-    /// Resolves when no process of an incarnation is left. Does not resolve during a registration.
+    /// Resolves when all processes of `incarnation` have exited. While an `smbd` is being registered, the
+    /// future stays pending.
     pub(crate) async fn until_ended(&self, incarnation: statedb::Incarnation) {
         let replica = &self.context.replica;
         let mut phases = self.phase();
@@ -200,7 +201,8 @@ impl Registrar {
         }
     }
 
-    /// Ends an incarnation. When its processes have exited, or its lease is over, it is declared down.
+    /// Ends the incarnation `owner`. It is declared down later, as soon as its processes have exited or its
+    /// service lease has expired.
     pub(crate) fn end_incarnation(&self, owner: Owner) {
         self.context.lease.end(owner);
         if let Some(proposer) = self.proposer.borrow().as_ref().filter(|proposer| proposer.owner() == owner) {
@@ -324,8 +326,9 @@ impl Registrar {
         }
     }
 
-    /// Tells `smbd` to hold its clients until it gets its first lease, for as long as this node has a quorum.
-    /// Otherwise `smbd` would reset their connections, and Windows gives up after three resets.
+    /// Tells `smbd` to keep its clients waiting until it gets its first service lease. The instruction is
+    /// renewed only while this node has a quorum. Without the instruction, `smbd` would reset the clients'
+    /// connections, and Windows gives up after three resets.
     async fn hold_clients(&self) -> Infallible {
         let replica = &self.context.replica;
         loop {
@@ -352,8 +355,8 @@ impl Registrar {
         .ok()
     }
 
-    /// Switches to the record layout of the Samba version in `hello`. Call this only when no process of an
-    /// earlier instance is being served any more.
+    /// Switches to the record layout of the Samba version in `hello`. Call this only after the sidecar has
+    /// stopped serving all processes of earlier `smbd` instances.
     pub(crate) fn follow_version(&self, hello: &Hello) {
         let release = samba::version::running(&hello.samba_version, &hello.differences);
         let problem = |error| {
@@ -461,8 +464,9 @@ impl Registrar {
             return None;
         }
         let incarnation = Arc::new(self.new_incarnation(hello, &proposer, tree_connects).await);
-        // Clear the list of crashed processes only for a new incarnation. After a restart of this sidecar,
-        // the reconciler has already rebuilt the list from the records.
+        // Clear the list of crashed processes only if the incarnation is new. If this sidecar has restarted
+        // and is reattaching an existing incarnation, keep the list, because the reconciler has already
+        // rebuilt it from Samba's records.
         if *self.context.lease.owner().borrow() != Some(owner) {
             self.crashed_processes.clear();
         }
@@ -491,8 +495,9 @@ impl Registrar {
 
     /// Returns the reason to refuse an `smbd` that has just registered, if there is one.
     ///
-    /// The checks run after the registration to avoid races. By then, this node's `clusterd` member cannot be
-    /// removed until the incarnation is down, and the log shows which of two nodes registered first.
+    /// The checks run after the registration, which avoids two races. First, once the incarnation is
+    /// registered, this node's `clusterd` cannot be removed from the membership until the incarnation is
+    /// down. Second, if two nodes register with different topologies, the log shows which of them was first.
     fn why_refused(&self, owner: Owner) -> Option<String> {
         if self.context.clusterd.as_ref().is_some_and(|clusterd| !clusterd.is_member()) {
             return Some("the clusterd of this node has not joined the others; see `holdfast status`".into());
@@ -569,8 +574,9 @@ impl Registrar {
             () = incarnation.ended().cancelled() => return,
         };
         let (found, mut missing) = found.map(|found| (found.opens, found.missing)).unwrap_or_default();
-        // Opens whose records are missing are closed below. Skip that if this smbd has exited, because the
-        // records may be missing only because a new smbd has emptied the databases.
+        // The code below closes the opens in `missing`, which have no record in Samba's databases. Skip that
+        // if this smbd has exited. In that case, the records may be missing only because a new smbd has
+        // emptied the databases.
         if self.smbd.host.is_ending(incarnation.processes.main_process) {
             missing.clear();
         }

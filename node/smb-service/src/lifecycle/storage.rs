@@ -1,8 +1,8 @@
 //! Publishes the properties of the storage to `smbd`, and runs the `released` hooks after `smbd` has ended.
 //!
-//! The machine may keep running while another node takes over the shares and the public addresses. That node
-//! cannot use the storage until this node releases it. If the next `smbd` here gets the shares, hooks take
-//! the storage over again.
+//! After `smbd` has ended, this machine may keep running while another node takes over the shares and the
+//! public addresses. The other node cannot use the storage until this node releases it. If a later `smbd` on
+//! this node gets the shares, the `takeover` hooks acquire the storage again.
 
 use std::sync::Arc;
 

@@ -1,16 +1,17 @@
 //! Turns the records that `smbd` is about to store into requests to the cluster.
 //!
-//! **Commit before response.** `smbd` blocks in its store until the sidecar replies, and only then responds
-//! to its client. The sidecar normally replies after the commit. It replies earlier to a CLOSE and to the end
-//! of a reclaim, because losing either in a failure breaks no promise to the client. In a `relaxed` share,
-//! the shim may defer the request for a new open.
+//! **Commit before response.** When `smbd` stores a record, it blocks until the sidecar replies. Only then
+//! does it respond to its client. The sidecar normally replies after the change is committed. For a CLOSE and
+//! for the end of a reclaim, it replies before the commit, because losing either change in a failure breaks
+//! no promise to the client. In a `relaxed` share, the shim may defer the request that replicates a new open.
 //!
-//! This module handles the open's own record: a new open, a claim, the loss of a client, a close. Its
-//! submodules handle the records that several opens share, and the state that is in no record. Changes that
-//! concern no durable open of a protected share need no commit.
+//! This module handles changes to an open's own record. That record changes when the open is created,
+//! claimed, disconnected from its client, or closed. The submodules handle the records that several opens
+//! share, and the state that Samba does not store in any record. A change needs a commit only if it concerns
+//! a durable open in a protected share.
 //!
-//! Limit: if the node dies during a CLOSE, the open may stay reclaimable. Under CTDB, it may have lost its
-//! locks by then.
+//! Limitation: if the node dies during a CLOSE, the open may stay reclaimable. Under CTDB, such an open may
+//! already have lost its locks.
 
 mod breaks;
 mod claims;
@@ -69,12 +70,13 @@ const NO_TREE_CONNECT: u32 = 0;
 /// How many opens of a crashed process are disconnected at the same time.
 const DISCONNECT_CONCURRENCY: usize = 64;
 
-/// How long a grant is retried if it conflicts with another node's open of a deleted file that had the same
-/// inode. This gives the other node time to commit its close, or to be declared down.
+/// The time limit for retrying the grant of a new open after a conflict with a deleted file. Such a conflict
+/// arises if the new open's file reuses the deleted file's inode, while another node still has an open for
+/// the deleted file. The retries give that node time to commit its close, or to be declared down.
 const DELETED_FILE_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The pause before a grant that conflicts with a deleted file is retried. It limits the rate of cluster
-/// events, because each refusal creates one.
+/// The pause before retrying a grant that has conflicted with an open of a deleted file. Each refused grant
+/// creates a cluster event, so the pause limits the rate of these events.
 const GRANT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Details of a process's last CREATE that are not in Samba's records. See
@@ -99,9 +101,9 @@ pub(crate) struct Capture {
     has_all_hooks: bool,
     /// Index of the newest log entry that disconnected an open of a crashed process.
     dead_process_index: AtomicU64,
-    /// Has an entry for each process that is disconnecting its opens, until the process has exited. The value
-    /// is the last open that the process disconnected, or `None` once that open's record is known to be
-    /// stored.
+    /// The processes that have begun to disconnect their opens, keyed by pid. An entry is removed after its
+    /// process has exited. The value is the last open that the process disconnected. It becomes `None` once
+    /// the process is known to have stored that open's record.
     last_disconnected: Mutex<BTreeMap<u32, Option<DurableFileId>>>,
 }
 
@@ -149,13 +151,15 @@ impl Capture {
         Ok(())
     }
 
-    /// The log index up to which the databases must be reconciled before clients can reclaim all opens of
-    /// crashed processes.
+    /// Returns the index of the newest log entry that disconnected an open of a crashed process. Clients can
+    /// reclaim all opens of crashed processes only after the reconciler has updated Samba's databases up to
+    /// this index.
     pub(crate) fn dead_process_index(&self) -> u64 {
         self.dead_process_index.load(Ordering::Acquire)
     }
 
-    /// Records that a process has sent a new request, which proves that it has completed its previous store.
+    /// Records that `process` has sent a new request. This proves that the process has finished storing the
+    /// record from its previous request.
     pub(crate) fn note_request(&self, process: u32) {
         self.last_disconnected.lock().entry(process).and_modify(|last| *last = None);
     }
@@ -165,8 +169,9 @@ impl Capture {
         self.last_disconnected.lock().contains_key(&process)
     }
 
-    /// Disconnects an open of a process that has exited, and has the reconciler rewrite its records. The last
-    /// request of the process may already have disconnected the open in the cluster, but not in its record.
+    /// Disconnects the open `id` of a process that has exited, and has the reconciler rewrite the open's
+    /// records. The open may already be disconnected in the replicated state, as a result of the process's
+    /// last request, even though Samba's record does not show that yet.
     async fn disconnect_for_dead_process(&self, id: DurableFileId, process: u32) -> Result<(), RequestError> {
         // Skip the open if it has been closed, or if another process has reclaimed it in the meantime.
         let is_left = |local: &&LocalOpen| local.process.is_none_or(|served_by| served_by == process);
@@ -267,9 +272,9 @@ impl Capture {
             return Ok(if intent == Intent::Claim { Reply::Claimed { known: None } } else { Reply::Proceed });
         }
         let Some(cookie) = record.backend_cookie.as_ref().filter(|_| record.durable) else {
-            // The open is not durable, so the cluster can forget it. The exception is an open whose file smbd
-            // is about to delete. It is kept until its record is deleted, so that another node deletes the
-            // file if smbd dies first.
+            // The open is not durable, so the cluster can forget it. There is one exception: if smbd is about
+            // to delete the open's file, the cluster keeps the open until smbd deletes the open's record. If
+            // smbd dies before that, another node can then delete the file.
             let is_tracked = self.opens.index().get(id).is_some();
             if is_tracked && !handle_state::deletes_its_file(&self.opens, id).await? {
                 self.opens.close(id).await?;
@@ -278,9 +283,9 @@ impl Capture {
         };
         let is_connected = process_of(record.holder()).is_some();
         if intent == Intent::Claim && is_connected && create.tree_id == NO_TREE_CONNECT {
-            // The shim's VFS module has not seen this request, so it cannot be treated as a claim. Without
-            // the module, a new open looks like a claim, and a real reclaim would skip the check that its
-            // file is unchanged.
+            // The shim's VFS module has not seen this request, so do not treat the request as a claim.
+            // Without the module, a new open looks the same as a claim. And even if the request is a real
+            // reclaim, it would skip the check that the file is unchanged.
             return Err(if cookie.allow_reconnect { Refused::not_found(id) } else { Refused::NoTreeConnect });
         }
         let share = self.gate.share_of(&TreeConnect { process, tree_id: create.tree_id });
@@ -289,8 +294,9 @@ impl Capture {
             _ => self.opens.lock_file(cookie.file).await,
         };
         let (standing, local) = self.standing(intent, &record, connection).await?;
-        // Normally a reclaim fails if the cluster has closed the open since the claim. Let it succeed if the
-        // cluster closed the open only because a change could not be replicated.
+        // A reclaim has two steps: the claim and the grant. If the cluster has closed the open between them,
+        // the reclaim normally fails. Let it succeed if the cluster closed the open only because a change
+        // could not be replicated.
         let is_degraded = intent == Intent::Grant && self.opens.degraded.in_use_from(id, 1) == [id];
         match (decide(intent, standing, share.is_some() && !is_degraded, is_connected), local, share) {
             (Action::Protect, _, Some(share)) => {
@@ -330,9 +336,9 @@ impl Capture {
     ) -> Result<(Standing, Option<LocalOpen>), Refused> {
         let id = record.open_persistent_id;
         let process = connection.pid();
-        // If another node has closed the open during this reclaim, drop it from the local index. The local
-        // replica is recent enough for this check: it would have learnt of the close earlier in the reclaim,
-        // when the process stored the file's share modes.
+        // If another node has closed the open during this reclaim, drop the open from the local index. The
+        // local replica is recent enough for this check. Earlier in the reclaim, the process stored the
+        // file's share modes, and the replica would have learnt of the close at that step.
         if intent == Intent::Grant && self.opens.replica.read(|state| state.open(id).is_none()) {
             self.opens.index().remove(id);
         }
@@ -352,9 +358,9 @@ impl Capture {
         };
         let holder = match local.as_ref().and_then(|local| local.process) {
             Some(holder) if ![process, UNKNOWN_PROCESS].contains(&holder) => Some(holder),
-            // For a claim, read the holder from Samba's stored record. The local index does not know the
-            // holder if the open is not replicated yet, or if this sidecar has restarted. The record also
-            // distinguishes a retried request from a second claim by the same process.
+            // For a claim, read the open's holder from Samba's stored record. The local index does not know
+            // the holder if the open is not replicated yet, or if this sidecar has restarted. The stored
+            // record also shows whether this request is a retry, or a second claim by the same process.
             _ if intent == Intent::Claim => {
                 let stored = self.opens.stored_open(id, connection).await?;
                 // A missing record means that the open is closed. Pretend that a process holds it, so that
@@ -363,9 +369,9 @@ impl Capture {
             }
             _ => None,
         };
-        // If the process that holds the open has lost its client, it is about to give up the open, so the
-        // reclaim should be retried. A retry is pointless if that process died before the open was
-        // replicated, because the open is then lost.
+        // If another process holds the open but has lost its client, that process is about to give up the
+        // open. Return `Leaving`, so that the reclaim is retried. The exception is a holder that died before
+        // the open was replicated. The open is then lost, so a retry would be pointless.
         if let Some(other) =
             holder.filter(|pid| *pid != process && (local.is_some() || self.lives_here(*pid)))
             && self.opens.smbd.host.has_lost_client(other).await
@@ -393,8 +399,9 @@ impl Capture {
         create: Create<'_>,
         connection: &mut SmbdConnection,
     ) -> Result<Reply, Refused> {
-        // Fetch Samba's records before taking the sidecar's lock for the file, to avoid a deadlock. Another
-        // smbd process may have locked one of the records while its own request waits for the file's lock.
+        // Fetch Samba's records before taking the sidecar's own lock for the file. The opposite order could
+        // deadlock: another smbd process may hold Samba's lock on one of the records, while its request is
+        // waiting for the sidecar's lock.
         let mut image = self.image_of_new(value, connection).await?;
         // Include the groups and the `relaxed` flag only after all nodes are upgraded, because older releases
         // understand neither.
@@ -432,18 +439,19 @@ impl Capture {
         room.map_err(|rejection| Refused::Rejected(Outcome::Rejected(rejection)))?;
         let _in_order = self.opens.lock_file(description.file).await;
         // Add the open to the key filter, which tells the shim which records to report. Do so before the
-        // commit, because smbd may change the open as soon as its store proceeds.
+        // commit, because smbd may change the open as soon as it is allowed to store the open's record.
         self.opens.key_filter.track(&description);
         let outcome = self.grant(&description).await?;
         if outcome != Outcome::Granted {
             self.opens.key_filter.forget(description.durable_file_id);
             return Err(Refused::Rejected(outcome));
         }
-        // Add the open to the key filter again. The reconciler removes opens that the cluster does not know,
-        // and may have done so before the commit.
+        // Add the open to the key filter again. The reconciler removes an open from the filter if the cluster
+        // does not know it, so it may have removed this open before the commit.
         self.opens.key_filter.track(&description);
-        // Stop counting the open as unprotected. A restarted sidecar counts it that way if it finds the
-        // open's record before the shim has asked to replicate the open.
+        // The open is now protected, so remove it from the count of unprotected opens. It may be in that
+        // count after a restart of the sidecar, if the sidecar found the open's record before the shim asked
+        // to replicate the open.
         self.opens.degraded.ended(&[description.durable_file_id]);
         self.opens.index().insert(LocalOpen::committed(description, Some(process)));
         Ok(())
@@ -451,10 +459,11 @@ impl Capture {
 
     /// Proposes the grant of a new open.
     ///
-    /// `smbd` deletes a file before it reports that the last open is closed. Until then, another node may
-    /// create a file that gets the same inode, in another share of the same file system. A grant is therefore
-    /// retried for a while if the conflicting open's file is being deleted. Any other conflict is retried
-    /// once, because the other open's CLOSE may not be committed yet.
+    /// `smbd` deletes a file before it reports the close of the file's last open. Between these two steps,
+    /// another node may create a file that gets the same inode, in another share of the same file system. The
+    /// grant for the new file then conflicts with the old open. A grant is therefore retried for a while if
+    /// the file of the conflicting open is being deleted. After any other conflict, the grant is retried
+    /// once, because the CLOSE of the conflicting open may not be committed yet.
     async fn grant(&self, description: &OpenDescription) -> Result<Outcome, Refused> {
         let deadline = Instant::now() + DELETED_FILE_CLOSE_TIMEOUT;
         let mut is_first = true;
@@ -567,14 +576,14 @@ impl Capture {
         }
     }
 
-    /// Handles the deletion of an open's record, which means that the open was closed, has expired or was
-    /// purged. If the process that served the open has died, the open is only disconnected, because its
-    /// client never closed it.
+    /// Handles the deletion of an open's record. Normally, this means that the open was closed, has expired
+    /// or was purged. However, if the process that served the open has died, the client never closed the
+    /// open. In that case, this function disconnects the open instead of closing it.
     ///
-    /// The process that serves the open does not wait for the commit. If the node dies before the commit, the
-    /// open becomes an orphan until it times out or another client wants the file. If only this sidecar
-    /// exits, the next one sees from the missing record that the open is closed
-    /// ([`Self::record_is_missing`]).
+    /// If the process that serves the open deletes the record, that process does not wait for the close to be
+    /// committed. If the node dies before the commit, the open remains as an orphan until it times out or
+    /// another client wants the file. If only the sidecar exits before the commit, the restarted sidecar
+    /// finds that the record is missing and closes the open ([`Self::record_is_missing`]).
     async fn open_deleted(&self, id: DurableFileId, connection: &mut SmbdConnection) -> Result<(), Refused> {
         let process = connection.pid();
         connection.claim.take_if(|claim| claim.open == id);
@@ -597,8 +606,9 @@ impl Capture {
         }
         let opens = Arc::clone(&self.opens);
         // Marking the open as closing lets the process make further changes before the close is committed.
-        // That is unsafe for a delete-on-close open: the client could create a new file with the same name,
-        // and another node would delete that file if this node died before the commit.
+        // That is unsafe for a delete-on-close open. The client could create a new file with the same name,
+        // and this node could then die before the commit. Another node would then carry out the pending
+        // deletion, and delete the new file.
         let keeps_file = opens.index().get(id).is_some_and(|local| !local.description.deletes_its_file());
         if keeps_file {
             opens.index().set_closing(id);
@@ -620,8 +630,9 @@ impl Capture {
         Ok(())
     }
 
-    /// Closes an open from an earlier run of this sidecar, because `smbd` has deleted the open's record. Does
-    /// nothing if a process has stored the record again meanwhile.
+    /// Closes the open `id`, which dates from before this sidecar restarted. This is called if `smbd` turns
+    /// out to have deleted the open's record. Does nothing if a process has stored the record again
+    /// meanwhile.
     pub(crate) async fn record_is_missing(&self, id: DurableFileId) -> Result<(), RequestError> {
         let Some((local, _in_order)) = self.opens.lock_open(id).await else { return Ok(()) };
         if local.process == Some(UNKNOWN_PROCESS) {

@@ -1,4 +1,4 @@
-//! The steps in which this node's `smbd` has to take the `smbd`s of other nodes into account.
+//! Defines the steps at which this node's `smbd` must be coordinated with the `smbd`s of other nodes.
 //!
 //! [`Independent`] implements these steps for separate servers, and [`Ctdb`](super::ctdb::Ctdb) implements
 //! them for a Samba cluster.
@@ -70,10 +70,11 @@ pub(crate) trait Coordination: Debug + Send + Sync {
     /// Holds `smbd` until the other nodes have a copy of a record's new value.
     fn mirror(&self, record: RecordKey, stored: Vec<u8>) -> BoxFuture<'_, Reply>;
 
-    /// Holds a tree connect until every node with a delete-on-close open has responded or is declared down.
+    /// Delays a tree connect until each node that holds a delete-on-close open has either responded or been
+    /// declared down.
     fn wait_for_declaration(&self) -> BoxFuture<'_, ()>;
 
-    /// Holds a client's first open until the deletions that dead nodes left pending are complete.
+    /// Delays the first CREATE of a client until all pending deletions of dead nodes have been completed.
     fn wait_for_deletions(&self) -> BoxFuture<'_, ()>;
 
     /// For a drain, tells CTDB to move its public addresses away from this node. Does nothing if this node
@@ -84,8 +85,9 @@ pub(crate) trait Coordination: Debug + Send + Sync {
     fn enable<'a>(&'a self, hooks: &'a Hooks) -> BoxFuture<'a, bool>;
 }
 
-/// The coordination of separate servers. Their gate admits clients to a share on only one node, and only
-/// after the share's orphans are placed, so the other steps have almost nothing to do.
+/// The `Coordination` implementation for separate servers. Most of its methods have almost nothing to do,
+/// because the gate does the work: it admits the clients of a share on only one node, and only after the
+/// share's orphans are placed.
 #[derive(Debug)]
 pub(crate) struct Independent;
 

@@ -49,8 +49,8 @@ use crate::process::refused::Refused;
 /// How long the local ctdbd may take to respond, even if it has to forward the request to another node.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How often ctdbd is polled. A CTDB recovery can go unnoticed for this long, during which any stale
-/// byte-range locks that it brought back keep `smbd` from granting batch oplocks.
+/// How often ctdbd is polled. A CTDB recovery can go unnoticed for this long. A recovery may bring back stale
+/// byte-range locks, and until it is noticed, those locks keep `smbd` from granting batch oplocks.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The `Coordination` implementation for a node in a Samba cluster.

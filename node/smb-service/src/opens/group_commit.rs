@@ -1,10 +1,11 @@
 //! Lets concurrent requests of `smbd` share a commit while the machine is overloaded.
 //!
-//! A commit takes about the same processor time for one request as for several. A sidecar has a higher
-//! priority than `smbd`, so it would commit each request alone, even while other clients wait for a
-//! processor. A short delay then costs little, because the processors have other work. Nothing is delayed
-//! while the run queue of the machine is short, or while few clients are busy. PostgreSQL has similar rules
-//! in `commit_delay` and `commit_siblings`.
+//! A commit takes about the same processor time for one request as for several. The sidecar has a higher
+//! scheduling priority than `smbd`. Without a delay, it would therefore commit each request alone, even while
+//! the processes of other clients are waiting for a processor. On such a busy machine a short delay costs
+//! little, because the processors have other work. Nothing is delayed while the run queue of the machine is
+//! short, or while few clients are busy. PostgreSQL has similar rules in `commit_delay` and
+//! `commit_siblings`.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;

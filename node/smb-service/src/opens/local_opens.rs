@@ -1,7 +1,8 @@
 //! Tracks the opens of this node's SMB service, and replicates their changes.
 //!
-//! The local copy of the opens is ahead of the replicated state, which sees a change only after the commit.
-//! The copy is built from the records of `smbd` and from the log, so it need not survive a crash.
+//! This module keeps a local copy of the opens. The copy is ahead of the replicated state, because the
+//! replicated state shows a change only after the commit. The copy need not survive a crash, because it can
+//! be rebuilt from the records of `smbd` and from the log.
 
 mod claims_ahead;
 mod file_locks;
@@ -42,11 +43,13 @@ use crate::process::connection::SmbdConnection;
 use crate::process::refused::Refused;
 use crate::reporting::degraded::{Degraded, Unprotected};
 
-/// The maximum size of an update, unless it contains only one open. Updates can be large: a new name or write
-/// time changes all opens of a file, and each open's description includes all its locks.
+/// The maximum size of an update. An update that contains only one open may be larger. Updates can be large
+/// for two reasons: renaming a file or changing its write time affects all opens of the file, and each open's
+/// description includes all its locks.
 const UPDATE_BYTES_MAX: u64 = COMMAND_LEN_MAX as u64 / 4;
 
-/// How many opens of a refused update are retried concurrently, each in its own request.
+/// When an update of several opens is refused, each open is retried in its own request. This is the maximum
+/// number of such requests that run concurrently.
 const RETRIED_AT_ONCE: usize = 64;
 
 /// How long a CLOSE waits for another request with which it can share a commit. Tokio's timers may add up to
@@ -82,8 +85,8 @@ pub(crate) struct LocalOpens {
 }
 
 impl LocalOpens {
-    /// Starts from the opens that the incarnation already has. `opens` is empty unless the sidecar was
-    /// restarted.
+    /// Creates the tracker, and fills it with `opens`, the opens that the incarnation already has. `opens` is
+    /// empty unless the sidecar was restarted.
     pub(crate) fn new(
         proposer: Arc<Proposer>,
         replica: Replica,
@@ -119,7 +122,8 @@ impl LocalOpens {
     }
 
     /// Proposes one of the frequent requests (CREATE, LOCK, CLOSE) and waits for its outcome. The request may
-    /// be delayed for a group commit. Requests that go directly to the proposer can then overtake it.
+    /// be delayed for a group commit. During that delay, a later request that is sent directly through
+    /// `self.proposer` can reach the log first.
     pub(crate) async fn propose(&self, request: Request) -> Result<Decided, RequestError> {
         self.group_commit.run(async || self.proposer.propose(request).await).await
     }
@@ -129,14 +133,16 @@ impl LocalOpens {
         self.index.lock()
     }
 
-    /// Returns whether this node holds the open, either disconnected or in a process that is not exiting.
+    /// Returns whether this node holds the open `id`. A disconnected open counts as held. A connected open
+    /// counts only if its process is not exiting.
     pub(crate) fn has(&self, id: DurableFileId) -> bool {
         let process = self.index().get(id).map(|local| local.process);
         process
             .is_some_and(|process| process.is_none_or(|process| !self.smbd.host.is_ending_or_killed(process)))
     }
 
-    /// Whether a process serves an open whose changes are not on stable storage, as far as the cluster knows.
+    /// Returns whether `process` serves any dirty open. An open is dirty if, according to the replicated
+    /// state, it has changes that are not on stable storage.
     pub(crate) fn has_dirty_opens(&self, process: u32) -> bool {
         let served = self.index().of_process(process);
         self.replica.read(|state| {
@@ -184,7 +190,8 @@ impl LocalOpens {
         processes
     }
 
-    /// Forgets the disconnected opens among `opens` that are closed, orphaned, or held by another node.
+    /// Removes from the index each disconnected open in `opens` that this node no longer holds. Such an open
+    /// has been closed, has become an orphan, or is held by another node.
     pub(crate) fn forget_moved(&self, opens: impl Iterator<Item = DurableFileId>) {
         let me = Some(self.proposer.owner());
         for id in opens {
@@ -221,8 +228,8 @@ impl LocalOpens {
         }
     }
 
-    /// Returns the orphans and other nodes' opens that may be affected when this node stores `record`,
-    /// filtered by `is_wanted`.
+    /// Returns the opens that may be affected when this node stores `record`, but that this node does not
+    /// hold: orphans, and opens of other nodes. Only opens for which `is_wanted` is true are returned.
     pub(crate) fn others_sharing(
         &self,
         record: SharedRecord,
@@ -374,9 +381,9 @@ impl LocalOpens {
         Ok(())
     }
 
-    /// Reads the replicated version of `before`, and checks that it is still the same open. Without the
-    /// check, a hostile leader could substitute an older open with the same id. This node would then apply
-    /// its client's change to the older open, and authenticate the result.
+    /// Looks up `before` in the replicated state, and checks that the result is still the same open. Without
+    /// the check, a hostile leader could substitute an older open with the same id. This node would then
+    /// apply a client's change to that older open, and would itself mark the result as authentic.
     fn reloaded(&self, before: &OpenDescription) -> Option<Open> {
         // Compare in both directions, because a version 1 reconnect (DHnC) drops the CreateGuid, and either
         // copy may be the newer one.
@@ -408,9 +415,9 @@ impl LocalOpens {
         Ok(())
     }
 
-    /// Closes an open that its client may still try to reclaim. The log entry is synced, so that a power
-    /// failure cannot bring the open back. The sync must be requested explicitly, because the entry looks
-    /// like a client's CLOSE, which is not synced.
+    /// Closes an open that its client may still try to reclaim. The log entry is synced to disk, so that a
+    /// power failure cannot bring the open back. This needs `propose_synced`, because the entry is the same
+    /// `Request::Close` as for a client's CLOSE, and that request is not synced by default.
     pub(crate) async fn purge(&self, id: DurableFileId) -> Result<(), RequestError> {
         let close = async || self.proposer.propose_synced(Request::Close(id)).await;
         let (log_id, outcome) = self.group_commit.run(close).await?;
@@ -503,8 +510,8 @@ impl LocalOpens {
         self.file_locks.released().await;
     }
 
-    /// Locks the files of all opens that share a record, in an order that cannot deadlock. Skips opens that
-    /// the same process is closing: their client already knows that they are closed.
+    /// Locks the files of all opens that share `record`, in an order that cannot deadlock. Skips the opens
+    /// that `process` is closing, because their client already knows that they are closed.
     pub(crate) async fn lock_sharing(&self, record: SharedRecord, process: u32) -> Vec<OwnedMutexGuard<()>> {
         let mut files = self.files_of_orphans(record);
         files.extend(self.index().concerned(record, process).map(|local| local.description.file));
@@ -555,9 +562,9 @@ pub(crate) fn described(image: &OpenImage, before: &OpenDescription) -> OpenDesc
     OpenDescription {
         create_options: before.create_options,
         client_address: Arc::clone(&before.client_address),
-        // `delete_on_close` means that this particular open has marked the file for deletion. The image only
-        // shows that some open has done so, so it can clear the flag but must not set it. See
-        // `capture::handle_state`.
+        // `delete_on_close` means that this particular open has marked the file for deletion. The image shows
+        // only whether the file is marked, not by which open. So the image may clear the flag, but must never
+        // set it. See `capture::handle_state`.
         delete_on_close: before.delete_on_close && now.delete_on_close,
         ..now
     }

@@ -1,8 +1,9 @@
 //! Lists Samba's persistent handles in the replicated state, so that operators see them like durable ones.
 //!
-//! Samba makes these handles survive by itself, through its persistent databases. So no client waits for the
-//! list, and no decision about a file depends on it ([`OpenDescription::is_only_listed`]). The list follows
-//! Samba's records within about a second, and a handle that is closed sooner costs no log entry.
+//! Samba itself keeps these handles across a failure, in its persistent databases. The list in the replicated
+//! state is therefore only informative: no client waits for it, and no decision about a file depends on it
+//! ([`OpenDescription::is_only_listed`]). The list lags behind Samba's records by about a second at most. A
+//! handle that is closed before it is listed causes no log entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,8 +30,9 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// CLOSE of a persistent handle.
 const POLLED_MAX: usize = 256;
 
-/// A persistent handle that was reclaimed here cannot be listed for this node until its previous node has
-/// given it up. This is how long we keep trying, which allows time to fence the previous node.
+/// How long this node keeps trying to list a persistent handle that a client has reclaimed here. The handle
+/// cannot be listed for this node until its previous node has given it up. The limit allows enough time to
+/// fence the previous node.
 const GIVEN_UP_WITHIN: Duration = Duration::from_secs(60);
 
 /// The persistent handles of one incarnation.
@@ -41,7 +43,8 @@ pub(crate) struct PersistentHandles(Mutex<Changes>);
 struct Changes {
     /// The handles that were created or reclaimed on this node, but are not yet listed for this node.
     granted: BTreeMap<DurableFileId, Granted>,
-    /// The handles whose records `smbd` has stored without a grant, for example at a disconnect.
+    /// The handles whose records `smbd` has stored for a reason other than granting the handle, for example
+    /// because of a disconnect.
     stored: BTreeSet<DurableFileId>,
 }
 
@@ -51,7 +54,7 @@ struct Granted {
     at: Instant,
 }
 
-/// What Samba's record says about a handle.
+/// The state of a persistent handle according to Samba's record.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Found {
     ConnectedHere,

@@ -27,8 +27,8 @@ pub(crate) struct TreeConnects {
     /// The number of tree connects to each share. Shares without tree connects have no entry.
     numbers: BTreeMap<ShareName, usize>,
     /// For each process and share, the first tree connect that used `relaxed` durability. The entry stays
-    /// until the process has left the share. Only this first tree connect gets a file in the journal, so that
-    /// a client cannot fill the run directory.
+    /// until the process has left the share. Later tree connects of that process to the share get no file in
+    /// the journal, so that a client cannot fill the run directory with such files.
     relaxed: BTreeMap<(u32, ShareName), TreeConnect>,
 }
 
@@ -42,8 +42,9 @@ pub(crate) struct TreeConnect {
 }
 
 impl TreeConnects {
-    /// Reads the tree connects of the `smbd` with this main process from its database. `served` are the
-    /// shares that this `smbd` serves according to the cluster. This call blocks.
+    /// Reads the current tree connects from Samba's database. `main_process` identifies the `smbd` whose tree
+    /// connects are read. `served` holds the shares that this `smbd` serves according to the cluster. This
+    /// call blocks.
     ///
     /// # Errors
     ///
@@ -147,7 +148,8 @@ impl TreeConnects {
         self.relaxed.contains_key(&(process, share.clone()))
     }
 
-    /// Undoes [`Self::note_relaxed`] if a process has no tree connect to a share any more.
+    /// Undoes [`Self::note_relaxed`] for `process` and `share`, once that process has no tree connect to that
+    /// share left.
     fn forget_relaxed(&mut self, process: u32, share: &ShareName, smbd: &SmbdSetup) {
         let key = (process, share.clone());
         if let Some(&first) = self.relaxed.get(&key)
@@ -205,8 +207,8 @@ impl TreeConnects {
 pub(crate) struct Journal(PathBuf);
 
 impl Journal {
-    /// Returns the journal of all tree connects. It is needed only for an unknown Samba, so this returns
-    /// `None` if the sidecar can read Samba's records.
+    /// Returns the journal of all tree connects, or `None` if the sidecar can read the tree connects from
+    /// Samba's records. The journal is needed only if the record layout of this Samba version is unknown.
     pub(crate) fn of(smbd: &SmbdSetup) -> Option<Self> {
         smbd.layout()
             .is_err()
@@ -238,8 +240,9 @@ impl Journal {
         self.0.join(format!("{}.{}", connect.process, connect.tree_id))
     }
 
-    /// Reads the tree connects of live processes. A missing directory is an error if this node serves any
-    /// share, because the share may have clients that would go unnoticed.
+    /// Reads the tree connects of live processes from the journal. If the journal's directory is missing and
+    /// `served` is not empty, this fails. A served share may have clients, and without the journal the
+    /// sidecar would not know about them.
     fn read(&self, main_process: u32, served: &BTreeSet<ShareName>) -> io::Result<TreeConnects> {
         if !served.is_empty() {
             fs::read_dir(&self.0)?;

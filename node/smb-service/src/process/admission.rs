@@ -1,8 +1,8 @@
 //! Decides, from what the kernel reports, whether a process belongs to `smbd`.
 //!
 //! Only root and this sidecar's user can enter the directory of the socket, so a process that connects runs
-//! as one of these users. This module also checks that the process belongs to `smbd`, because accepted
-//! processes are killed when the service lease expires.
+//! as one of these users. That alone is not enough: this module also checks that the process belongs to
+//! `smbd`. The reason is that every accepted process is killed when the service lease expires.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -31,17 +31,18 @@ pub(crate) fn has_other_smb_conf(main_process: u32, theirs: &Path, ours: &Path) 
     theirs.is_some() && theirs != id(ours)
 }
 
-/// Finds a database that the process has open, but that does not match the topology. Samba chooses between a
-/// local and a clustered database only when it opens it, so the current `smb.conf` proves nothing. Returns
-/// `None` if there is no such database, or if the process's descriptors cannot be read.
+/// Returns the path of a database that the process `pid` has opened in the wrong mode (local or clustered)
+/// for `topology`. The open descriptors are examined because the current `smb.conf` proves nothing: Samba
+/// chooses the mode once, when it opens the database. Returns `None` if there is no such database, or if the
+/// process's descriptors cannot be read.
 pub(crate) fn wrongly_clustered_database(pid: u32, topology: &dyn Topology) -> Option<PathBuf> {
     let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten();
     let mut files = descriptors.filter_map(|descriptor| fs::read_link(descriptor.path()).ok());
     files.find(|file| topology.is_foreign_database(file))
 }
 
-/// Whether this node's PID file names a running `smbd` other than `main_process`. A restarted `smbd` writes
-/// the PID file before it connects.
+/// Returns whether this node's PID file names a running `smbd` other than `main_process`. A restarted `smbd`
+/// is not mistaken for a second one, because it writes the PID file before it connects to the sidecar.
 pub(crate) fn is_second_smbd(main_process: u32, pid_directory: &Path) -> bool {
     let first = running::pid_in(pid_directory).filter(|pid| *pid != main_process);
     first.is_some_and(|pid| matches!(RunningSmbd::of(pid), Ok(Some(_))))

@@ -1,4 +1,5 @@
-//! The answers to those requests for which [`Reply::Skip`] does not mean "skip this store".
+//! Defines typed answers for some requests of `smbd`. In the reply to these requests, [`Reply::Skip`] has a
+//! meaning other than "skip this store".
 //!
 //! On the wire, the meaning of `Skip` depends on the request. The encoding cannot change, because a running
 //! `smbd` keeps the shim that it was started with. The sidecar therefore works with the types in this module,

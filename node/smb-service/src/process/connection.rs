@@ -21,9 +21,9 @@ use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncWriteExt, Interest};
 use tokio::net::UnixStream;
 
-/// How long a process may take to read one of its own records. That takes microseconds, unless the process is
-/// stopped, or another process that waits for the cluster has locked the record. After the timeout the
-/// process reconnects and retries its request.
+/// How long an `smbd` process may take to read one of its own records. Normally that takes microseconds. It
+/// takes longer if the process is stopped, or if another process has locked the record and is waiting for the
+/// cluster. After the timeout, the process reconnects and retries its request.
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a process may take to send its hello after it connects. The timeout is short, because a silent
@@ -45,7 +45,8 @@ pub(crate) enum ConnectionError {
     /// The socket failed.
     #[error("the connection failed")]
     Io(#[from] io::Error),
-    /// The process has sent an invalid frame, an unexpected message, or nothing in time.
+    /// The process has sent an invalid frame or an unexpected message, or it has not sent anything before the
+    /// timeout.
     #[error(transparent)]
     Protocol(anyhow::Error),
     /// The process cannot read its records. It has cancelled its request, and expects no reply.
@@ -67,7 +68,7 @@ pub(crate) struct Hello {
     pub protocol: u16,
     /// The instance of the SMB service to which the process belongs.
     pub instance: [u8; 16],
-    /// The process that the sender claims is the main process of `smbd`.
+    /// The pid of the main process of `smbd`, according to the sender.
     pub main_process: u32,
     /// The sender's process id in its own PID namespace.
     pub pid: u32,
@@ -83,9 +84,10 @@ pub(crate) struct Hello {
 }
 
 impl Hello {
-    /// Derives a new instance id by mixing in `armed_at`, the log index at which observe mode last ended. An
-    /// `smbd` that kept running through observe mode has to register again, and the cluster would refuse its
-    /// old id. The first 8 bytes are unchanged, because the shared page identifies the instance by them.
+    /// Changes the `instance` id of this hello by XORing `armed_at` into it. `armed_at` is the log index at
+    /// which observe mode last ended. A new id is needed because an `smbd` that kept running through observe
+    /// mode has to register again, and the cluster would refuse its old id. The first 8 bytes stay unchanged,
+    /// because the shared page identifies the instance by them.
     pub(crate) fn since(mut self, armed_at: u64) -> Self {
         self.instance[8..].iter_mut().zip(armed_at.to_le_bytes()).for_each(|(byte, other)| *byte ^= other);
         self
@@ -112,7 +114,8 @@ pub(crate) struct SmbdConnection {
     request_id: u32,
     /// How many requests the process has sent.
     requests: u64,
-    /// Records that came with the request, because the process expects that they will be needed.
+    /// The records that the process sent together with the current request, because it expects that the
+    /// sidecar will need them.
     expected: Vec<Record>,
     client_address: Arc<str>,
     /// Whether the process is Samba's scavenger. `None` until first needed.
@@ -123,12 +126,13 @@ pub(crate) struct SmbdConnection {
     pub(crate) claim: Option<Claim>,
 }
 
-/// A claim for a reclaim that Samba has not yet granted or refused.
+/// A reclaim in progress: this node has claimed the open, but Samba has not yet granted or refused the
+/// reclaim.
 #[derive(Debug)]
 pub(crate) struct Claim {
     pub open: DurableFileId,
-    /// The `smbd` instances whose nodes could have stored the open's records at the time of the claim. If one
-    /// of them goes down during the reclaim, the records may be lost.
+    /// The `smbd` instances whose nodes may have had the open's records when the open was claimed. If one of
+    /// these instances goes down during the reclaim, the records may be lost.
     pub record_holders: BTreeSet<Instance>,
     /// How much of the open's timeout was left at the claim.
     pub left: Millis,
@@ -248,12 +252,13 @@ impl SmbdConnection {
         Ok(fetched.into_iter().find_map(|record| record.value))
     }
 
-    /// Asks the process for records of its databases, unless they came with its request.
+    /// Returns the records with these `keys` from the databases of the process. If the process has already
+    /// sent them all with its request, they are returned at once. Otherwise the process is asked for them.
     ///
     /// # Errors
     ///
-    /// If the process sends anything else, or nothing in time. [`ConnectionError::Abandoned`] if it cannot
-    /// read the records.
+    /// Fails if the process sends something other than the requested records, or does not respond in time.
+    /// Fails with [`ConnectionError::Abandoned`] if the process cannot read the records.
     pub(crate) async fn fetch(&mut self, keys: Vec<RecordKey>) -> Result<Vec<Record>, ConnectionError> {
         let has = |record: &Record, key: &RecordKey| record.database == key.database && record.key == key.key;
         let expected = keys.iter().map(|key| self.expected.iter().find(|record| has(record, key)).cloned());
@@ -323,8 +328,9 @@ impl SmbdConnection {
 
 /// A unix socket that wakes this process only if there is something to read.
 ///
-/// A tokio socket is also polled for writability. Linux signals that event each time the other end reads, so
-/// the sidecar would wake up and preempt `smbd` once more for each reply.
+/// This type is used instead of a tokio socket, because tokio also polls its sockets for writability. Linux
+/// signals writability each time the other end reads. With a tokio socket, the sidecar would therefore wake
+/// up and preempt `smbd` one extra time for each reply.
 #[derive(Debug)]
 struct Socket {
     stream: AsyncFd<StdUnixStream>,

@@ -1,4 +1,5 @@
-//! Converts ids and the states of files between the frames of the shim and the replicated state.
+//! Converts open ids, file keys and file states between the types of the shim protocol and the types of the
+//! replicated state.
 
 use statedb::{DurableFileId, FileKey, FileStamp, FileState};
 
@@ -32,9 +33,10 @@ pub(crate) fn from_smbd(state: shim_protocol::FileState, is_relaxed: bool) -> Fi
     }
 }
 
-/// Converts a replicated file state for `smbd`, which compares it with the actual file to detect changes by
-/// other programs. Opens from an older cluster version have no file state. In that case, every change up to
-/// the wall-clock time `lost_at_ns` is assumed to come from the open's own client.
+/// Converts a replicated file state into the form that is sent to `smbd`. `smbd` compares it with the actual
+/// file, to detect changes by other programs. `state` is `None` for an open that was created under an older
+/// cluster version. In that case, every change up to the wall-clock time `lost_at_ns` is assumed to come from
+/// the open's own client.
 pub(crate) fn for_smbd(state: Option<FileState>, lost_at_ns: i64) -> shim_protocol::FileState {
     let state = state.unwrap_or(FileState { changing_until_ns: lost_at_ns, ..FileState::default() });
     let FileStamp { size, write_time_ns, change_time_ns } = state.synced;

@@ -1,8 +1,8 @@
 //! Watches the processes of the SMB service until they exit.
 //!
-//! A process counts as living from its hello until the kernel reports its exit (its pidfd becomes readable).
-//! A closed connection is no proof: the process may reconnect, and a dying process serves its client until it
-//! is dead.
+//! A process counts as alive from the time of its hello until the kernel reports its exit (its pidfd becomes
+//! readable). A closed connection to the sidecar does not prove that the process has exited. The process may
+//! reconnect, and a dying process can serve its client until it is dead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::OwnedFd;
@@ -59,8 +59,9 @@ impl Processes {
     ///
     /// # Errors
     ///
-    /// If there is no such process, or it does not belong to this `smbd`. The id may have been reused for an
-    /// unrelated process, which `Self::kill_all` must not kill.
+    /// Fails if there is no process `pid`, or if that process does not belong to this `smbd`. The second
+    /// check is needed because `pid` may have been reused for an unrelated process, which `Self::kill_all`
+    /// must not kill.
     pub fn watch(self: &Arc<Self>, pid: u32) -> io::Result<Option<impl Future<Output = ()> + use<>>> {
         if self.has(pid) {
             return Ok(None);
@@ -112,7 +113,8 @@ impl Processes {
         self.living.borrow().keys().copied().collect()
     }
 
-    /// Resolves when the main process has exited, and then no child has exited for `timeout`.
+    /// Waits until the main process has exited. After that, resolves as soon as a period of `timeout` passes
+    /// in which no child exits.
     pub(crate) async fn children_hang(&self, timeout: Duration) {
         self.without(self.main_process).await;
         let mut living = self.living.subscribe();
@@ -207,8 +209,8 @@ impl Process for OwnedFd {
     }
 }
 
-/// Whether a process still serves a client, that is, has a live connection on a port on which its parent
-/// listens. Returns true if this cannot be determined.
+/// Returns whether the process `pid` still serves a client. It does if it has a live connection on one of its
+/// parent's listening ports. Returns true if this cannot be determined.
 pub(crate) async fn has_client(pid: u32) -> bool {
     // Use a blocking thread, because a process can have thousands of open files.
     let found = os::run_blocking(move || {

@@ -1,9 +1,10 @@
-//! The reasons why a step of an `smbd` process fails, and the reply that the process gets for each.
+//! Defines the errors with which a request from an `smbd` process can fail, and the reply that the process
+//! gets for each.
 //!
 //! Most errors only mean that opens cannot be protected ([`Refused::cannot_protect`]), and `smbd` proceeds
-//! anyway. A step is refused only if it could give an open or a share two owners. The shim turns a refusal
-//! into an error only for a claim. For any other step, it ends the process, because Samba may have changed
-//! the file.
+//! anyway. A request is refused only if carrying it out could leave an open or a share with two owners. If a
+//! claim is refused, the shim returns an error to Samba. If any other request is refused, the shim ends the
+//! process, because Samba may already have changed the file.
 
 use cluster::proposer::RequestError;
 use samba::ImageError;
@@ -64,8 +65,9 @@ impl Refused {
         Self::Rejected(Outcome::Rejected(Rejection::OpenNotFound(open)))
     }
 
-    /// If `smbd` may proceed despite this error, leaving the affected opens unprotected, returns the reason
-    /// to record for these opens. Returns `None` if the request has to be refused or retried.
+    /// Decides whether `smbd` may proceed despite this error. If it may, the affected opens become
+    /// unprotected, and this returns the reason to record for them. Returns `None` if the request has to be
+    /// refused or retried.
     pub(crate) fn cannot_protect(&self) -> Option<CloseReason> {
         Some(match self {
             Self::Rejected(Outcome::Rejected(rejection)) => match rejection {
@@ -111,8 +113,9 @@ impl Refused {
                 | Rejection::OpenConnected { .. }
                 | Rejection::NotOwner { .. }
                 | Rejection::CreateGuidMismatch(_) => TdbError::NoExist,
-                // Another node serves the share. The shim turns this error, and the two errors below, into
-                // STATUS_FILE_NOT_AVAILABLE.
+                // Another node serves the share. The shim turns `TdbError::Lock` into
+                // STATUS_FILE_NOT_AVAILABLE. It does the same with `TdbError::Corrupt` and `TdbError::Io`
+                // below.
                 _ => TdbError::Lock,
             },
             Self::Record(_) | Self::Image(_) => TdbError::Corrupt,

@@ -1,7 +1,8 @@
 //! Reports other `smbd`s on this machine that serve protected files without Holdfast.
 //!
-//! Such an `smbd` has databases of its own, so it grants leases that conflict with those of this node. It is
-//! not ended, because it may have other shares, too. [`super::unprotected`] handles the `smbd` of this node.
+//! Such an `smbd` has its own databases, so it grants leases that conflict with those of this node's `smbd`.
+//! The sidecar does not terminate it, because it may also serve other shares. If this node's own `smbd` runs
+//! without Holdfast, [`super::unprotected`] handles that instead.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -35,9 +36,10 @@ const STRANGERS_MAX: usize = 8;
 /// Where Debian's Samba has its configuration.
 const DEFAULT_SMB_CONF: &str = "/etc/samba/smb.conf";
 
-/// Keeps `found` up to date, with one message for each other `smbd` that serves protected files. Never
-/// returns. If an `smbd` was started for this sidecar but has not loaded the shim, its process id is stored
-/// in `own` instead.
+/// Searches periodically for other `smbd`s that serve protected files, and keeps one message for each of them
+/// in `found`. Never returns. The search may also find this node's own `smbd`, if that was given this
+/// sidecar's run directory but has not loaded the shim. Such an `smbd` gets no message: its process id is
+/// stored in `own` instead.
 pub(crate) async fn watch(
     config: SambaConfig,
     shares: Arc<Shares>,
@@ -68,7 +70,7 @@ struct Watch {
     own: Arc<AtomicU32>,
     /// Caches the directories that each other `smbd` shares, because reading them takes a run of `testparm`.
     directories: BTreeMap<ConfigVersion, SharedDirectories>,
-    /// When the cached search results were last discarded.
+    /// The time at which the cached search results were last discarded.
     since: Instant,
 }
 
@@ -94,14 +96,16 @@ impl Watch {
         let config = self.shares.config();
         let mut strangers = self.search.find();
         let own = running::pid_in(&config.pid_directory);
-        // Skip the smbd in this node's PID file, which the `unprotected` module handles. Keep it if it runs
-        // under an unusual name, because that module would not recognise it.
+        // Skip the smbd that this node's PID file names, because the `unprotected` module handles it. The
+        // exception is an smbd that runs under an unusual name: that module would not recognise it, so it
+        // stays in `strangers`.
         strangers.retain(|stranger| {
             Some(stranger.pid) != own || matches!(running::RunningSmbd::of(stranger.pid), Ok(None))
         });
-        // Skip killed processes. If one of this node's own processes is killed while it is blocked on the
-        // storage, its shim thread exits, so it looks like an smbd without Holdfast. Examining its working
-        // directory would also hang.
+        // Skip a stranger whose processes have all been killed. It may be a process of this node's own smbd:
+        // if such a process is killed while it is blocked on the storage, its shim thread exits, and it then
+        // looks like an smbd without Holdfast. Examining the working directory of such a process would also
+        // hang.
         strangers.retain(|stranger| {
             !stranger.processes.iter().copied().all(super::processes::is_ending_or_killed)
         });
@@ -159,8 +163,8 @@ impl Watch {
     }
 }
 
-/// The directory that contains a share's files for all users. `/home` if the path has no fixed part, as with
-/// `[homes]`.
+/// Returns the directory that contains the share's files, whichever user connects. Returns `/home` if the
+/// share's path has no fixed part, as with `[homes]`.
 fn directory_of(share: &ShareSection) -> PathBuf {
     share.fixed_directory().map_or_else(|| "/home".into(), |directory| directory.as_str().into())
 }

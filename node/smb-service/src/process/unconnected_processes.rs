@@ -1,14 +1,15 @@
 //! Tracks the `smbd` processes that may be about to exit.
 //!
-//! A client whose process dies often reconnects to the same node within a millisecond. It must not look for
-//! its opens before they are disconnected. So a tree connect checks whether a process is exiting. Asking the
-//! kernel about every process would take longer with every client. It is enough to ask about processes whose
-//! connection to this sidecar has closed: a dying process closes that connection before its connection to its
-//! client. The kernel closes descriptors from the highest number to the lowest, and the shim gives its own
-//! descriptor the highest number (`samba/shim/src/connection.rs`).
+//! A client whose process dies often reconnects to the same node within a millisecond. The client must not
+//! look for its opens before they are disconnected. So at each tree connect, the sidecar checks whether any
+//! process is exiting. Asking the kernel about every process would get slower as the number of clients grows.
+//! It is enough to ask about the processes whose connection to this sidecar has closed, because a dying
+//! process closes that connection before the one to its client. The reason for this order is that the kernel
+//! closes descriptors from the highest number to the lowest, and the shim gives its own descriptor the
+//! highest number (`samba/shim/src/connection.rs`).
 //!
-//! The kernel does not guarantee this order. So a claim of an open always checks the process that had it,
-//! independently of this module
+//! The kernel does not guarantee the order in which it closes descriptors. So before an open is claimed, the
+//! sidecar always checks the open's previous process, without relying on this module
 //! ([`Capture::wait_for_previous_process`](crate::opens::capture::Capture::wait_for_previous_process)).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -57,7 +58,7 @@ impl UnconnectedProcesses {
         self.0.lock().without.remove(&process);
     }
 
-    /// Whether `is_wanted` is true for a process without a connection.
+    /// Returns whether `is_wanted` is true for at least one process that has no connection to this sidecar.
     pub(crate) fn any(&self, is_wanted: impl Fn(u32) -> bool) -> bool {
         // Copy the set, so that the lock is not held while `is_wanted` makes system calls.
         let processes: Vec<_> = self.0.lock().without.iter().copied().collect();

@@ -1,12 +1,15 @@
 //! Finds and ends an `smbd` that serves files of this node without Holdfast.
 //!
-//! Another node may serve the same files and grant conflicting opens. Then two clients would trust their
-//! caches of one file. A protected `smbd` is registered with this sidecar. An `smbd` that has the library but
-//! reaches no sidecar refuses its clients itself. Any other `smbd` serves clients as if it were alone.
+//! An `smbd` without Holdfast is dangerous, because another node may serve the same files and grant
+//! conflicting opens. Two clients would then both trust their caches of one file. There are three kinds of
+//! `smbd`. A protected `smbd` is registered with this sidecar. An `smbd` that has loaded the shim library but
+//! cannot reach a sidecar refuses its clients itself. Any other `smbd` serves clients as if no other node
+//! existed.
 //!
-//! Such an `smbd` is ended only if it should have been protected: it was started with some of the required
-//! settings, or this node has had a protected `smbd` before. Otherwise Holdfast is still being installed, and
-//! the existing `smbd` goes on until it is restarted.
+//! The sidecar ends an unprotected `smbd` only if that `smbd` should have been protected. This is the case if
+//! it was started with some of the required settings, or if this node has had a protected `smbd` before. If
+//! neither is true, Holdfast is still being installed, and the existing `smbd` keeps running until it is
+//! restarted.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

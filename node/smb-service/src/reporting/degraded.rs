@@ -37,7 +37,8 @@ pub struct Degraded {
 struct Inner {
     /// One tally for each reason, in the order of [`CloseReason::UNPROTECTED`].
     by_reason: [Tally; CloseReason::UNPROTECTED.len()],
-    /// The opens that have lost their protection, although their clients still consider them durable.
+    /// The opens that have lost their protection and may still be in use. Their clients still consider them
+    /// durable.
     in_use: BTreeSet<DurableFileId>,
 }
 
@@ -118,8 +119,9 @@ impl Degraded {
         opens.iter().for_each(|open| _ = inner.in_use.remove(open));
     }
 
-    /// Returns a status message for each recent cause of lost protection that affects all users. Adds a
-    /// further message if any unprotected opens are still in use.
+    /// Returns one status message for each cause that has recently made opens lose their protection. Causes
+    /// that affect only one user are left out. Adds a further message if any unprotected opens are still in
+    /// use.
     pub fn problems(&self) -> Vec<String> {
         let opens = self.in_use_len();
         let in_use = (opens > 0).then(|| {
@@ -128,8 +130,9 @@ impl Degraded {
         self.recent(false).into_iter().chain(in_use).collect()
     }
 
-    /// Returns a status message for each recent cause of lost protection that affects only one user. These
-    /// are only warnings, so that a single user cannot block a drain.
+    /// Returns one status message for each cause that has recently made opens lose their protection, if that
+    /// cause affects only one user. These messages count as warnings rather than problems, so that a single
+    /// user cannot block a drain.
     pub fn warnings(&self) -> Vec<String> {
         self.recent(true)
     }

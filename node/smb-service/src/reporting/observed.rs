@@ -24,9 +24,9 @@ use tracing::warn;
 /// How often the counts are updated.
 const COUNT_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The longest pause in lease renewals that is taken into account when recommending timeouts. A longer pause
-/// counts as an outage: tolerating it would need a failover timeout that is too long for clients, which are
-/// kept waiting for 15 s at most.
+/// The longest pause between lease renewals that is taken into account when recommending timeouts. A longer
+/// pause counts as an outage. To tolerate such a pause, the failover timeout would have to be too long for
+/// clients, which are kept waiting for 15 s at most.
 const COVERED_MAX_MS: u64 = 6000;
 
 /// The recommended duration of the service lease, as a multiple of the longest pause between its renewals.
@@ -56,8 +56,8 @@ impl Counts {
         self.longest_covered_ms = self.longest_covered_ms.max(covered.unwrap_or_default());
     }
 
-    /// Returns the command that raises `node_down_after_ms` enough to tolerate the observed pauses in lease
-    /// renewals, or `None` if the current setting is sufficient.
+    /// Returns a command line for the operator, which raises `node_down_after_ms` enough to tolerate the
+    /// observed pauses between lease renewals. Returns `None` if the current setting is sufficient.
     fn recommendation(&self, timing: &Timing) -> Option<String> {
         let lease_ms = MARGIN * self.longest_covered_ms;
         let covers = |timeout: &u64| TimingConfig::following(*timeout).self_fence_after_ms >= lease_ms;

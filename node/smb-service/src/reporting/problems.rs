@@ -100,7 +100,8 @@ impl Problems {
         self.refusals.lock().retain(|_, refusal| !refusal.shares.contains(share));
     }
 
-    /// Returns the refusals from the last minute that no successful tree connect has cleared.
+    /// Returns the refusals of tree connects from the last minute. A refusal is left out if a client has
+    /// entered the share since then.
     pub fn recent_refusals(&self) -> Vec<Finding> {
         let refusals = self.refusals.lock();
         let recent = refusals.iter().filter(|(_, refusal)| refusal.at.elapsed() < SHOWN_FOR);

@@ -1,6 +1,6 @@
-//! Reports individual `smbd` processes that their self-fence timer has killed while the node's service lease
-//! was still valid. If the lease itself expires, all processes are killed, and `cluster::service_lease`
-//! reports the expiry instead.
+//! Reports each `smbd` process that was killed by its own self-fence timer while the node's service lease was
+//! still valid. If the lease itself expires, all processes are killed, and `cluster::service_lease` reports
+//! the expiry instead.
 
 use std::time::{Duration, Instant};
 

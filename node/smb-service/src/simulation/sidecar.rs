@@ -1,4 +1,5 @@
-//! The real sidecar of one node, and the three interfaces through which it sees the [`World`](super::World).
+//! Runs the real sidecar code for one node. This module also implements the three interfaces through which
+//! that code accesses the simulated [`World`](super::World).
 
 use std::ffi::CString;
 use std::sync::{Arc, RwLock};

@@ -1,7 +1,9 @@
-//! A model of Samba 4.17 with the shim. It stores real records in Samba's order, and sends real frames.
+//! A model of Samba 4.17 with the shim. The model stores records in Samba's real format, and in the same
+//! order as Samba. It sends real protocol frames to the sidecar.
 //!
-//! A process serves one client, which has one file. The client's open denies all sharing, and has an RWH
-//! lease. Only the [`READER`] has an RH lease, and shares its file with a writer.
+//! Each process serves one client, and each client uses one file. The client opens the file with an RWH
+//! lease, and denies all sharing. The exception is the [`READER`], which has an RH lease and shares its file
+//! with a writer.
 
 use std::io::{ErrorKind, Read, Write as _};
 use std::os::unix::net::UnixStream;
@@ -80,7 +82,8 @@ struct Smbd {
     id: u32,
     open: Option<OpenGlobal>,
     is_deferred: bool,
-    /// Whether the process has announced changes that it has not yet reported as synced.
+    /// True if the process has told the sidecar that it is changing the file, and has not yet reported that
+    /// those changes are synced.
     is_changing: bool,
 }
 
@@ -195,8 +198,8 @@ impl Smbd {
         entry.lease_key = self.lease_key();
         entry.client_guid = Default::default();
         open.client_guid = Default::default();
-        // Give each open a unique open time, because the time is what tells apart the share-mode entries of
-        // one process.
+        // Give each open a unique `open_time` and `entry.time`. Share-mode entries that belong to the same
+        // process are distinguished by this time.
         entry.time.seconds += id;
         open.open_time.0 += id * 10_000_000;
         let mut lease = LeaseRecord::decode(LAYOUT, &sample(Leases)).unwrap();
@@ -306,8 +309,9 @@ impl Smbd {
         self.file(|file| file.acknowledged = file.begun);
     }
 
-    /// Models another client that writes to the reader's file and breaks the reader's lease. The writer's
-    /// open does not purge the reader's open, as if both had existed all along.
+    /// Models another client that writes to the reader's file and breaks the reader's lease. The reader's
+    /// open is not purged when the writer opens the file. The model acts as if both clients had had the file
+    /// open all along.
     async fn write_beside(&mut self) {
         self.lock(Locking).await;
         let Some(before) = self.locking() else { return };
@@ -414,7 +418,8 @@ impl Smbd {
         self.put(database, value);
     }
 
-    /// Stores the record of the open. Returns false if a claim is refused.
+    /// Stores `open` in the `OpenGlobal` database. Returns false if `intent` is `Claim` and the sidecar
+    /// refuses the claim.
     async fn store_open(&mut self, mut open: OpenGlobal, intent: Intent) -> bool {
         self.lock(Database::OpenGlobal).await;
         let disconnects = intent == Intent::Disconnect;

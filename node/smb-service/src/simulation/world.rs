@@ -55,7 +55,7 @@ pub(super) fn below(end: u64) -> u64 {
     rand::random_range(0..end)
 }
 
-/// Suspends a [`Task`] until the next tick, and during faults sometimes for longer.
+/// Suspends a [`Task`] until the next tick. While faults are being injected, the pause is sometimes longer.
 pub(super) async fn pause() {
     for _ in 0..=world(|world| world.delay_ms()) / TICK_MS {
         futures::pending!();
@@ -163,7 +163,7 @@ pub(super) struct File {
     pub may_be_lost: bool,
     /// Whether another client has opened the file since this client got its handle.
     pub is_stale: bool,
-    /// The last break of a read lease that a writer has begun.
+    /// The most recent lease break that a writer has started against a read lease on this file.
     pub lease_break: Option<LeaseBreak>,
 }
 
@@ -263,7 +263,8 @@ impl World {
         (log_id, outcome)
     }
 
-    /// Starts a child of the node's `smbd` for a client, or a new main process.
+    /// Starts a simulated `smbd` process on `node`, and returns its id. If `has_client` is true, the process
+    /// is a child of the node's main process. Otherwise it becomes the new main process.
     pub(super) fn fork(&mut self, node: u64, has_client: bool) -> u32 {
         self.next_pid += 1;
         let pid = self.next_pid;
@@ -331,8 +332,8 @@ impl World {
         }
     }
 
-    /// Models the failure detector, which declares a silent node down, and the node's storage client, which
-    /// attaches and releases the storage.
+    /// Models two components for `node`. The failure detector declares the node down if it is silent. The
+    /// node's storage client attaches and releases the storage.
     fn follow(&mut self, node: NodeId) {
         let machine = &self.machines[&node.0];
         let is_up = self.state.is_service_up(node);

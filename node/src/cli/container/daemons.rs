@@ -17,8 +17,8 @@ use super::image::{Image, check_smb_conf, read_smb_conf};
 use super::processes::Processes;
 use super::{local_status, own_entry, retry};
 
-/// A run shorter than this suggests that a daemon is in a crash loop. After [`SHORT_RUNS_MAX`] short runs in
-/// a row, its restarts are spaced at least this far apart.
+/// If a daemon exits sooner than this after its start, it may be in a crash loop. Once that has happened
+/// [`SHORT_RUNS_MAX`] times in a row, the daemon's restarts are spaced at least this far apart.
 const SHORT_RUN: Duration = Duration::from_secs(1);
 const SHORT_RUNS_MAX: u32 = 3;
 
@@ -29,8 +29,8 @@ const SAMBA_GRACE: Duration = Duration::from_secs(25);
 /// How long a stopping sidecar may take to release the storage and its vote.
 const HOLDFAST_GRACE: Duration = Duration::from_secs(20);
 
-/// How long the children of a dead sidecar may take to exit. The time is short, because nothing renews the
-/// service lease of `smbd` until the sidecar is restarted.
+/// The time that the child processes of a dead sidecar get to exit before the sidecar is restarted. It is
+/// kept short, because nothing renews the service lease of `smbd` until the new sidecar runs.
 const RESTART_GRACE: Duration = Duration::from_millis(100);
 
 /// The pause after a failure of `HOLDFAST_PREPARE`.
@@ -137,7 +137,8 @@ impl Daemons<'_> {
         Ok(())
     }
 
-    /// Waits until `clusterd` serves the databases. A Samba program that started earlier would hang or exit.
+    /// Waits until `clusterd` serves the databases. If a Samba program were started before then, it would
+    /// hang or exit.
     async fn until_databases_serve(&self) {
         let Ok((paths, _)) = self.config.clusterd() else { return };
         let serve = async || {

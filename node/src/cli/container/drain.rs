@@ -26,8 +26,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(120);
 /// not involve this node.
 const QUIET_FOR: Duration = Duration::from_secs(1);
 
-/// How long a drain continues without a quorum or a node to take the clients. A short gap is normal, because
-/// draining the leader causes an election.
+/// A drain is abandoned if, for this long, the cluster has no quorum or no other node can take the clients. A
+/// shorter interruption is normal, because draining the leader causes an election.
 const NO_TARGET_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Tries to drain this node before it stops. If the drain fails or times out, the clients fail over when
@@ -94,9 +94,9 @@ async fn until_without_target(node: &Connection) -> anyhow::Error {
     }
 }
 
-/// Undoes the drain that this node requested when it last stopped. The drain may be committed late or never,
-/// so this function keeps polling for it, and never returns. Once the node is ready, the caller drops the
-/// future and calls [`forget`].
+/// Undoes the drain that this node requested when it last stopped. That request may be committed late or not
+/// at all, so this function keeps polling the status until the drain appears. It never returns, even after it
+/// has undone the drain. Once the node is ready, the caller drops the future and calls [`forget`].
 pub(super) async fn undo(config: &Config, volume: &Volume) -> Infallible {
     retry("the end of the last stop's drain", async || try_undo(config, volume).await).await;
     forget(volume);
@@ -132,7 +132,8 @@ async fn current_status(node: &Connection) -> anyhow::Result<StatusResponse> {
     Ok(status)
 }
 
-/// Removes the record of this node's own drain, so that any later drain counts as an operator's.
+/// Removes the note in `volume` which says that this node has requested its own drain. Any later drain is
+/// then treated as one that an operator requested.
 pub(super) fn forget(volume: &Volume) {
     if let Err(error) = volume.note_drain(None) {
         warn!(error = format!("{error:#}"), "failed to remove the note of the last drain");

@@ -1,9 +1,10 @@
 //! Determines the node id of a container whose volume is empty.
 //!
-//! The container asks the founders, which are the nodes in `HOLDFAST_PEERS`. If they already have a cluster,
-//! it takes the id that belongs to its name there, or adds itself as a new node. If they have none, a founder
-//! uses its position in the list as its id. This is safe even if an unreachable cluster exists, because the
-//! sidecars form a new cluster only if every founder responds and is new.
+//! The container contacts the founders, which are the nodes listed in `HOLDFAST_PEERS`. If they already have
+//! a cluster, the container takes the id that its name has in that cluster, or adds itself as a new node. If
+//! they have no cluster and the container is itself a founder, it uses its position in the list as its id.
+//! This is safe even if a cluster exists but is unreachable, because the sidecars form a new cluster only if
+//! every founder responds and is new.
 
 use std::future::pending;
 use std::path::Path;
@@ -65,9 +66,9 @@ pub(super) async fn find_id(environment: &Environment, volume: &Volume) -> anyho
     Ok(retry("a cluster to join", attempt).await)
 }
 
-/// A founding node with an empty volume assumes its `id` from its position in `HOLDFAST_PEERS`. This function
-/// returns if the assumption proves wrong, because a cluster already exists and has no member with that id.
-/// Otherwise it waits forever.
+/// Waits until `id` turns out to be wrong for this node, which may never happen. A founding node with an
+/// empty volume derives `id` from its position in `HOLDFAST_PEERS`. That id is wrong if a cluster already
+/// exists and has no member with that id.
 pub(super) async fn until_id_is_refuted(
     environment: &Environment,
     volume: &Volume,
@@ -100,8 +101,9 @@ fn of_founder(environment: &Environment) -> NodeFile {
     }
 }
 
-/// Contacts the other nodes in `HOLDFAST_PEERS`, and returns the first that reports a quorum. If none does,
-/// it returns any that belongs to a cluster, because that cluster may need this node to regain its quorum.
+/// Contacts the other nodes in `HOLDFAST_PEERS`, and returns the first node that reports a quorum. If no node
+/// reports one, returns any node that belongs to a cluster. That cluster may be unable to regain its quorum
+/// without this node.
 async fn find_cluster(environment: &Environment, tls: &Path) -> anyhow::Result<Contact> {
     let others = environment.founders.iter().filter(|founder| **founder != environment.own);
     let mut responses = FuturesUnordered::from_iter(others.map(|founder| ask(&founder.address, tls)));

@@ -26,13 +26,14 @@ pub(super) const PORT: u16 = 7480;
 /// Where the sidecar serves its own health and metrics.
 pub(super) const SIDECAR: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7481);
 
-/// How long a request waits for the sidecar, and the pause between two attempts.
+/// `SIDECAR_TIMEOUT` is how long a request waits for the sidecar. `RETRY_INTERVAL` is the pause between two
+/// attempts to reach the sidecar.
 const SIDECAR_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// If no node has been able to take over clients for this long, the container reports itself as ready anyway.
-/// Such a lasting problem is not a mere startup delay, and clients are better off with unprotected handles
-/// than without a server.
+/// A problem that lasts so long is not just a startup delay. It is then better to serve clients with
+/// unprotected handles than not to serve them at all.
 const UNPROTECTED_AFTER: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Copy, Default)]
@@ -103,8 +104,8 @@ pub(super) async fn until_able_to_take_over(config: &Config) {
         ensure!(own.up, "its smbd does not serve yet");
         if !own.can_take_over {
             let why = own.obstacles.join("; ");
-            // Keep waiting while other nodes have handles. Otherwise a rolling restart would stop a node
-            // whose handles no node could take over.
+            // Keep waiting if another node has handles. If this node reported itself as ready, a rolling
+            // restart would go on to stop that other node, and no node could take over its handles.
             let has_handles = |node: &NodeStatus| node.node_id != own.node_id && node.opens > 0;
             ensure!(
                 !status.nodes.iter().any(|node| node.up && (node.can_take_over || has_handles(node))),

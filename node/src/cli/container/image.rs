@@ -35,7 +35,8 @@ pub(super) struct Image {
     pub(super) smbd: PathBuf,
     /// The path of `winbindd`, or `None` if it should not run.
     pub(super) winbindd: Option<PathBuf>,
-    /// The storage of the shares, if it is recognised before the node starts.
+    /// The kind of storage that holds the shares, or `None` if it could not be detected before the node
+    /// starts.
     pub(super) storage: Option<StorageKind>,
 }
 
@@ -67,8 +68,8 @@ impl Image {
             clusterd: has_clusterd.then(ClusterdConfig::default),
             ..sample
         };
-        // Ignore a read error, because a configuration in Samba's registry cannot be read yet. It is checked
-        // again before Samba starts.
+        // Ignore a failure to read the Samba configuration. It may be stored in Samba's registry, which
+        // cannot be read yet. The configuration is checked again before Samba starts.
         let conf = read_smb_conf(&samba).ok();
         // Skip this check if there is a `HOLDFAST_PREPARE` command, which may still write `smb.conf`.
         if environment.prepare.is_none() {

@@ -57,7 +57,7 @@ impl Processes {
             setsid()?;
             Ok(prctl::set_pdeathsig(Signal::SIGKILL)?)
         };
-        // SAFETY: the closure makes two system calls, and neither allocates nor locks.
+        // SAFETY: `detach` only makes two system calls. It does not allocate memory or take a lock.
         #[expect(unsafe_code, reason = "the standard library cannot start a session")]
         let spawned = unsafe { command.pre_exec(detach) }.spawn();
         let child = spawned.with_context(|| format!("cannot start {}", command.get_program().display()))?;
@@ -67,8 +67,8 @@ impl Processes {
         Ok(Session { leader, ended })
     }
 
-    /// Reaps exited children after each SIGCHLD. Children in this process's own session, such as `testparm`,
-    /// are skipped, because the code that started them waits for them.
+    /// Reaps exited child processes after each SIGCHLD. It skips children that are in the same session as
+    /// this process, such as `testparm`. The code that started such a child waits for it itself.
     pub(super) async fn reap(&self, mut ended_children: unix::Signal) {
         let own = getsid(None);
         while ended_children.recv().await.is_some() {
@@ -87,7 +87,8 @@ impl Processes {
 }
 
 impl Session {
-    /// Waits until the program exits, and fails unless it has succeeded. Its descendants may run on.
+    /// Waits until the program exits, and returns an error unless its exit code is 0. The program's
+    /// descendants may still be running afterwards.
     pub(super) async fn wait(&mut self) -> anyhow::Result<()> {
         match (&mut self.ended).await {
             Ok(WaitStatus::Exited(_, 0)) => Ok(()),

@@ -11,7 +11,8 @@ use serde_json::{Map, Value};
 /// The placeholder for text that is not on the allow-list.
 const OMITTED: &str = "…";
 
-/// The fixed parts of Holdfast's own messages, one on each line. `node/build.rs` collects them.
+/// The literal text of Holdfast's own messages, without the values that are inserted at run time. There is
+/// one phrase per line. `node/build.rs` collects the phrases.
 const PHRASES: &str = include_str!(concat!(env!("OUT_DIR"), "/phrases.txt"));
 
 /// Messages that systemd and the Rust runtime print when a process dies. Like Holdfast's own messages, they
@@ -65,8 +66,8 @@ const NAME_OPTIONS: [&str; 7] =
 /// Redacts all text in a report that is not on an allow-list.
 pub(super) struct Filter {
     with_names: bool,
-    /// The allowed phrases, indexed by their first word. A phrase sorts before its prefixes, so the longest
-    /// one matches.
+    /// The allowed phrases, indexed by their first word. `Reverse` makes a phrase sort before any shorter
+    /// phrase that is a prefix of it, so a search finds the longest match first.
     phrases: BTreeMap<String, BTreeSet<Reverse<String>>>,
 }
 
@@ -85,9 +86,9 @@ impl Filter {
         self.phrases.entry(first_word(phrase).to_owned()).or_default().insert(Reverse(phrase.to_owned()));
     }
 
-    /// Redacts the strings in a JSON document that this program has produced. `field` is the key under which
-    /// `value` is stored. With `--with-names`, the values of name fields are added to the allow-list, so that
-    /// they are also kept in text that is filtered later.
+    /// Redacts the strings in `value`, a JSON document that this program has produced. `field` is the key
+    /// under which `value` is stored. With `--with-names`, each string in one of the `NAME_FIELDS` is kept
+    /// and added to the allow-list. That name is then also kept in any text that is filtered later.
     pub(super) fn document(&mut self, field: &str, value: &mut Value) {
         match value {
             Value::Object(fields) => fields.iter_mut().for_each(|(field, value)| self.document(field, value)),
@@ -154,7 +155,8 @@ impl Filter {
         kept + &self.text(rest)
     }
 
-    /// Adds the names in a log line's fields to the allow-list. A field's value extends to the next field.
+    /// Adds the values of the `NAME_FIELDS` in a log line to the allow-list. A value may contain spaces, so
+    /// it is taken to end where the next `key=value` field begins.
     fn admit_names_of(&mut self, line: &str) {
         let words = Vec::from_iter(line.split(' '));
         for field in words.chunk_by(|_, next| !next.contains('=')) {

@@ -24,7 +24,7 @@ pub struct DfsConfig {
     /// target.
     #[serde(default = "yes")]
     pub failover: bool,
-    /// Whether a link fails back to a preferred node when no client uses the share.
+    /// Whether a link switches back to a preferred node once no client is using the share.
     #[serde(default = "yes")]
     pub failback: bool,
     /// The sites in which servers and clients are located. If there are none, all servers count as equally
@@ -34,7 +34,8 @@ pub struct DfsConfig {
     /// The connections between sites, with their costs.
     #[serde(default)]
     pub site_links: Vec<SiteLink>,
-    /// Whether targets are limited to servers in this node's site, and those with priority `first` or `last`.
+    /// If true, servers outside this node's site are not used as targets, unless their priority is `first` or
+    /// `last`.
     #[serde(default)]
     pub exclude_other_sites: bool,
 }
@@ -128,7 +129,8 @@ impl DfsLink {
 }
 
 impl DfsConfig {
-    /// Whether a link keeps its first target as long as that target can be used.
+    /// Whether a link's current first target stays first for as long as it is usable. This is the case if
+    /// `failover` or `failback` is off.
     pub fn keeps_first_target(&self) -> bool {
         !(self.failover && self.failback)
     }

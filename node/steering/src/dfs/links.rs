@@ -1,6 +1,7 @@
 //! The DFS links on disk: symbolic links such as `msdfs:files1\data,files2\data`.
 //!
-//! `smbd` reads a link for each referral, so a link is replaced atomically. Other files are never touched.
+//! `smbd` reads a link from disk each time it sends a referral, so this module replaces links atomically. It
+//! never touches a file that is not a DFS link.
 
 use std::fs;
 use std::io::ErrorKind;

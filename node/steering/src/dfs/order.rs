@@ -1,11 +1,12 @@
-//! The order of a link's targets, in which clients try them.
+//! Sorts the targets of a DFS link. Clients try the targets in this order.
 //!
-//! The serving node comes first, because only it admits clients. The other live nodes follow in the order
-//! that Windows uses (MS-DFSC 3.2.1.2): by site cost, and randomly at equal cost. The random order is stable
-//! and the same on all nodes, because a changed link sends clients to another node.
+//! The node that serves the share comes first, because no other node admits that share's clients. The other
+//! live nodes follow in the order that Windows uses (MS-DFSC 3.2.1.2): by site cost, and randomly at equal
+//! cost. This random order is stable, and is the same on all nodes. Otherwise the link would change, which
+//! would send clients to another node.
 //!
-//! Nodes that are down come last, but stay listed. Clients cache a referral for ten minutes, and within that
-//! time the dead node may return, and its replacement may fail.
+//! Nodes that are down come last, but stay in the list, because clients cache a referral for ten minutes.
+//! Within that time, a node that was down may return, and the node that replaced it may fail.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,7 +30,8 @@ pub struct Services {
 pub(crate) enum Rank {
     /// The server is currently serving the share.
     Serving,
-    /// The target is first in the link now, and stays first because failover or failback is off.
+    /// The target is currently the link's first target. It keeps that position because `failover` or
+    /// `failback` is off.
     Kept,
     /// The server is configured with priority `first`.
     First,
@@ -72,7 +74,8 @@ impl Target<'_> {
     }
 }
 
-/// The ordered targets of a link on a node in `site`. `first` is the link's current first target.
+/// Returns the targets of `link` in the order in which clients should try them. `site` is the site of the
+/// node that hands out the referral. `first` is the link's current first target.
 pub fn targets<'a>(
     dfs: &'a DfsConfig,
     link: &'a DfsLink,
@@ -109,7 +112,7 @@ pub fn targets<'a>(
     targets
 }
 
-/// The live servers with the lowest cost from a site.
+/// Returns the servers that are up and have the lowest cost from `site`.
 pub fn nearest<'a>(dfs: &'a DfsConfig, site: &'a str, services: &Services) -> Vec<&'a DfsServer> {
     let costs = costs_from(site, &dfs.site_links);
     let cost = |server: &&DfsServer| costs.get(&*server.site);
@@ -118,8 +121,8 @@ pub fn nearest<'a>(dfs: &'a DfsConfig, site: &'a str, services: &Services) -> Ve
     up().filter(|server| lowest.is_some() && cost(server) == lowest).collect()
 }
 
-/// The tie-breaker between equally ranked servers. It differs per link, which spreads idle shares over the
-/// servers.
+/// Returns a hash that breaks ties between equally ranked servers. The hash includes the link's name, so
+/// shares that are not in use are spread over the servers.
 fn random_place(link: &DfsLink, server: &DfsServer) -> u32 {
     crc32fast::hash(format!("{}\n{}", link.name, server.host).as_bytes())
 }
@@ -198,7 +201,8 @@ mod tests {
 
     const NORMAL: Priority = Priority::Normal;
 
-    /// The sites are a hub, four sites linked to the hub, and one more site with the clients.
+    /// This test has six sites: a hub, four more sites with servers, and one site with the clients. Each of
+    /// the other five is linked to the hub.
     #[test]
     fn when_the_hub_is_down_clients_get_the_sites_around_it_by_their_costs() {
         let servers = ["hub", "a", "b", "c", "d"].map(|site| (site, NORMAL));

@@ -1,5 +1,5 @@
-//! Tracks the addresses that have moved to this machine, and finds the client connections that the move has
-//! broken.
+//! Tracks the server addresses that have moved to this machine, and finds the client connections that were
+//! broken by such a move.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -12,8 +12,8 @@ use super::connection::Connection;
 /// first packets may be lost until ARP caches are updated, and the peer's last client list may arrive late.
 const TOLD_FOR: Duration = Duration::from_secs(10);
 
-/// Tracks the server addresses that have moved to this machine. These are the addresses at which a peer has
-/// reported clients, and at which a local SMB server now listens.
+/// Tracks the server addresses that have moved to this machine. An address counts as moved if another
+/// node has reported connections to the address, and a local SMB server now listens on the address.
 #[derive(Debug, Default)]
 pub(super) struct Arrivals(BTreeMap<SocketAddr, Arrival>);
 
@@ -33,8 +33,8 @@ impl Arrivals {
         listed: impl Iterator<Item = &'a Connection> + Clone,
     ) -> (BTreeSet<Connection>, u64) {
         let servers: BTreeSet<_> = listed.clone().map(|connection| connection.server).collect();
-        // Send tickle ACKs only once the local SMB server is listening. A client that reconnected earlier
-        // would be refused, and might give up.
+        // Send tickle ACKs only once the local SMB server is listening. If a client tried to reconnect before
+        // then, its connection would be refused, and it might give up.
         let is_served = |server: &SocketAddr| {
             network.addresses.contains(&server.ip()) && network.sockets.has_listener(*server)
         };

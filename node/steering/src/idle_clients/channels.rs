@@ -1,9 +1,11 @@
 //! Clients with connections to several addresses of a node (SMB multichannel).
 //!
-//! Such a client reconnects only when it has lost its last channel. A tickle ACK cannot end a channel to the
-//! fixed address of a dead machine, because no machine responds there. But a RST can, if it has exactly the
-//! next sequence number (RFC 5961, 3.2). So each node lists that number, which stays the same while the
-//! channel is idle. A client that uses the channel notices the loss by itself.
+//! Such a client reconnects only when it has lost all its channels. A tickle ACK cannot end a channel to the
+//! fixed address of a dead machine, because no machine has that address, so nothing answers the client's ACK
+//! with a RST. Sending a RST directly does work, provided that it has exactly the next sequence number (RFC
+//! 5961, 3.2). Each node therefore reports the next sequence number of each channel to its peers. The number
+//! stays the same while the channel is idle. If the channel is not idle, the client notices by itself that
+//! the channel is dead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::{AsRawFd, RawFd};
@@ -18,8 +20,8 @@ use support::tcp_table::socket_descriptors;
 
 use super::connection::{self, Connection};
 
-/// The pause after a search for channels is this many times as long as the search took. Searching is
-/// expensive, because it reads all file descriptors of `smbd`.
+/// After a search for channels, the next search waits for `PAUSE_FACTOR` times the duration of that search.
+/// Searching is expensive, because it reads all file descriptors of `smbd`.
 const PAUSE_FACTOR: u32 = 20;
 
 /// One of the TCP connections of an SMB multichannel client.
@@ -47,8 +49,9 @@ impl Channel {
     }
 }
 
-/// Returns the remaining channels of each client that has a connection in `lost`. All `channels` must come
-/// from the same node, because clients are identified by process id.
+/// Finds the clients that have a connection in `lost`, and returns those of their channels that are not in
+/// `lost`. All `channels` must come from the same node, because a client is identified by the id of the
+/// process that serves it.
 pub(super) fn remaining(channels: &[Channel], lost: &BTreeSet<Connection>) -> Vec<Channel> {
     let (lost, others): (Vec<&Channel>, _) =
         channels.iter().partition(|channel| lost.contains(&channel.connection));
@@ -56,12 +59,13 @@ pub(super) fn remaining(channels: &[Channel], lost: &BTreeSet<Connection>) -> Ve
     others.into_iter().filter(|channel| processes.contains(&channel.process)).copied().collect()
 }
 
-/// The channels of this node's clients that use several addresses.
+/// Tracks the channels of those clients that are connected to more than one address of this node.
 #[derive(Debug, Default)]
 pub(super) struct OwnChannels {
-    /// The socket inodes that existed during each of the last two scans of `smbd`'s file descriptors. A new
-    /// socket triggers two scans, because the first may come too early: Samba passes a new channel to the
-    /// client's process only after NEGOTIATE.
+    /// The socket inodes that existed at each of the last two scans of `smbd`'s file descriptors. A socket
+    /// that is missing from either set triggers another scan, so each new socket is scanned twice. The first
+    /// scan may come too early, because Samba passes a new channel to the process that serves the client only
+    /// after NEGOTIATE.
     searched: [BTreeSet<u64>; 2],
     search_at: Option<Instant>,
     /// The process and the descriptor of each channel.
@@ -77,8 +81,9 @@ struct ChannelSocket {
 }
 
 impl OwnChannels {
-    /// Returns the channels among `connections`, which are keyed by socket inode. `main_process` is the main
-    /// process of their `smbd`. This call blocks.
+    /// Returns those of `connections` that are channels of multichannel clients. `connections` is keyed by
+    /// socket inode. `main_process` is the main process of the `smbd` that serves these connections. This
+    /// call blocks.
     ///
     /// # Errors
     ///
@@ -142,8 +147,8 @@ fn search(main_process: u32, connections: &BTreeMap<u64, Connection>) -> io::Res
     Ok(found)
 }
 
-/// Reads the next TCP sequence number of a connection, which the shim has made readable. `None` if the
-/// descriptor no longer belongs to this connection.
+/// Reads the next TCP sequence number that the server will send on `connection`. This is possible because the
+/// shim has prepared the socket for it. Returns `None` if `descriptor` no longer belongs to `connection`.
 fn next_sequence(process: u32, descriptor: RawFd, connection: Connection) -> io::Result<Option<u32>> {
     let Some(process) = i32::try_from(process).ok().and_then(Pid::from_raw) else { return Ok(None) };
     let copy = pidfd_getfd(pidfd_open(process, PidfdFlags::empty())?, descriptor, PidfdGetfdFlags::empty())?;

@@ -11,18 +11,19 @@ use super::channels::Channel;
 use super::connection::{self, Connection, LISTED_MAX};
 use super::{Network, REMEMBERED_FOR};
 
-/// How long a closed connection is remembered in case its server address then leaves this machine. CTDB's
-/// `releaseip` resets only the server's end before it removes the address, so the client may still consider
-/// the connection open. The value is CTDB's `EventScriptTimeout`.
+/// How long a closed connection is remembered, in case its server address leaves this machine soon
+/// afterwards. This happens with CTDB's `releaseip`, which first resets the connection and then removes the
+/// address. It resets only the server's end, so the client may still consider the connection open. The value
+/// equals CTDB's `EventScriptTimeout`.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The clients of this node's SMB service.
 #[derive(Debug, Default)]
 pub(super) struct OwnClients {
     established: BTreeSet<Connection>,
-    /// The connections that have ended, each with the time at which that was noticed. If their server address
-    /// has left this machine, they are still sent to the peers, because the clients may have seen no FIN or
-    /// RST.
+    /// The connections that have ended, each with the time at which this node noticed the end. If the server
+    /// address of such a connection has left this machine, the connection is still reported to the peers,
+    /// because its client may not have received a FIN or RST.
     ended: BTreeMap<Connection, Instant>,
     listed: BTreeSet<Connection>,
     channels: Vec<Channel>,

@@ -1,9 +1,10 @@
-//! The packets that end connections of a dead server.
+//! Builds and sends the packets that make clients drop their connections to a dead server.
 //!
 //! The tickle ACK is a TCP ACK with a wrong sequence number, sent from the address of the dead server. The
 //! client responds with an ACK of its own (RFC 9293, 3.10.7.4). The local kernel does not know the
-//! connection, and responds with a RST. So only the machine that now has the address can reset the
-//! connection, and a live connection is unharmed. CTDB does the same.
+//! connection, and responds with a RST. The client's ACK goes to whichever machine now has the server's
+//! address, so only that machine can reset the connection. A connection that is still alive is therefore
+//! unharmed. CTDB uses the same technique.
 //!
 //! The client's other [channels](super::channels) get a RST.
 
@@ -18,9 +19,9 @@ use tracing::debug;
 use super::channels::Channel;
 use super::connection::Connection;
 
-/// How many packets are sent before the socket is replaced. A packet stays in the send buffer until ARP
-/// resolves its destination, so clients that are switched off could fill the buffer. The smallest usual
-/// buffer holds about 270 packets.
+/// The number of packets that are sent through one raw socket before a new socket is opened. A packet stays
+/// in the socket's send buffer until ARP resolves its destination, so packets for clients that are switched
+/// off could fill the buffer. The smallest buffer size in common use holds about 270 packets.
 const PACKETS_OF_SOCKET: usize = 128;
 
 /// The usual IP TTL (hop limit).
@@ -34,8 +35,8 @@ const HOPS: u8 = 64;
 /// If this process cannot open raw sockets. This is checked even if there is nothing to send.
 pub(super) fn send(connections: &BTreeSet<Connection>, channels: &[Channel]) -> io::Result<()> {
     let mut sockets = Sockets::open()?;
-    // Send the RSTs before the tickle ACKs. Otherwise the client would retry its requests on another dead
-    // channel instead of reconnecting.
+    // Send the RSTs before the tickle ACKs. If a tickle ACK ended one channel first, the client would retry
+    // its requests on another dead channel instead of reconnecting.
     let resets = channels.iter().map(|channel| (&channel.connection, Some(channel.next_sequence)));
     let tickles = connections.iter().map(|connection| (connection, None));
     for (number, (connection, reset_at)) in (1..).zip(resets.chain(tickles)) {
@@ -113,7 +114,8 @@ mod tests {
             let (accepted, remote) = listener.accept().expect("a client has connected");
             let connection =
                 Connection { server: accepted.local_addr().expect("it is connected"), client: remote };
-            // From now on the kernel sends nothing when this socket is closed, like a machine without power.
+            // In TCP repair mode, the kernel sends nothing when the socket is closed. This simulates a server
+            // that has lost power.
             setsockopt(&accepted, sockopt::TcpRepair, &1).expect("root may do this");
             drop((accepted, listener));
 

@@ -85,8 +85,9 @@ mod tests {
 
     use super::*;
 
-    /// A script that creates a veth pair, whose far end has stale neighbour entries that point to a dead
-    /// machine. The IPv4 address gets a label, because some tools label their addresses.
+    /// A shell script that creates a veth pair. The end named `there` gets stale neighbour entries, which
+    /// point to a dead machine. The IPv4 address of the end named `here` gets a label, because some tools
+    /// label their addresses.
     const NETWORK: &str =
         "ip link add here type veth peer name there; ip link set here up; ip link set there up
         ip address add 192.0.2.1/24 dev here label here:1; ip address add 2001:db8::1/64 dev here nodad

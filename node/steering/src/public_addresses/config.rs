@@ -1,4 +1,5 @@
-//! The options of the public addresses, their checks, and their grouping.
+//! Defines the options of a public address, validates them, and groups the addresses that must stay on the
+//! same node.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -193,8 +194,8 @@ pub(crate) fn separate(addresses: &[PublicAddressConfig]) -> Vec<AddressGroup> {
     addresses.iter().map(AddressGroup::of).collect()
 }
 
-/// One message for each invalid value of `[cluster] public_addresses`. `members` are the nodes of the
-/// cluster. `are_separate` says that only one Samba at a time serves a share.
+/// Validates `[cluster] public_addresses`, and returns one message for each invalid value. `members` are the
+/// nodes of the cluster. `are_separate` is true if each share is served by only one node's Samba at a time.
 pub fn problems(addresses: &[PublicAddressConfig], members: &[Peer], are_separate: bool) -> Vec<String> {
     let mut problems = problems_in_any_cluster(addresses);
     problems.extend(addresses.iter().flat_map(|entry| entry.problems_with(members)));
@@ -227,8 +228,9 @@ pub(super) fn problems_in_any_cluster(addresses: &[PublicAddressConfig]) -> Vec<
     problems
 }
 
-/// Returns a message for each group of addresses that must stay on one node but have different preferred
-/// nodes. This matters only if each share is served by one node at a time.
+/// Finds the groups of addresses that must stay together on one node. Returns a message for each group in
+/// which the addresses have different preferred nodes. Such a conflict matters only if each share is served
+/// by one node at a time.
 pub(super) fn conflicting_preferences(addresses: &[PublicAddressConfig]) -> Vec<String> {
     let conflict = |group: &AddressGroup| {
         let together = addresses.iter().filter(|address| group.addresses.contains(&address.address));

@@ -20,7 +20,8 @@ use crate::idle_clients::ip_of;
 /// Timeout for `ip`, which normally takes milliseconds.
 const IP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Allows one `ip` process at a time. Otherwise a hung disk would block one more thread each second.
+/// Allows only one `ip` process at a time. `ip` is run every second to renew the addresses, so without this
+/// limit a hung disk would block one more thread each second.
 static ONE_AT_A_TIME: Semaphore = Semaphore::const_new(1);
 
 /// The network interface of this machine for one public address.
@@ -80,8 +81,9 @@ impl Interface {
         {
             return Err(io::Error::other("it is the broadcast address of its network"));
         }
-        // Refuse `lo` if another interface is in the same subnet. Adding a subnet to `lo` makes all of its
-        // addresses local, so other machines in it would become unreachable.
+        // Refuse to use `lo` if another interface is in the public address's subnet. Once a subnet is added
+        // to `lo`, the kernel treats every address in that subnet as local. The other machines in the subnet
+        // would then be unreachable.
         let mut of_others = all.iter().filter(|own| name_of(own) != name).filter_map(network_of);
         if name == "lo" && of_others.any(|network| public.contains(&network.addr())) {
             return Err(io::Error::other("on lo, it would cut this machine off from its network"));
@@ -111,8 +113,8 @@ impl Interface {
         if has_subnet && self.public.addr().is_ipv4() {
             self.promote_secondaries()?;
         }
-        // Skip IPv6 duplicate address detection: it takes a second, and the dead owner may still have the
-        // address.
+        // `nodad` skips IPv6 duplicate address detection. The detection takes a second, and it could find a
+        // duplicate, because the dead previous owner may still have the address.
         let (preferred, more): (&str, &[&str]) = match self.public {
             IpNet::V4(_) => (lifetime.as_str(), &[]),
             IpNet::V6(_) if has_subnet => ("0", &["nodad"]),
@@ -179,13 +181,13 @@ fn network_of(own: &InterfaceAddress) -> Option<IpNet> {
     IpNet::with_netmask(ip_of(own.address.as_ref()?)?, ip_of(own.netmask.as_ref()?)?).ok()
 }
 
-/// A link through which clients reach this machine.
+/// Identifies a network interface through which clients reach this machine.
 #[derive(Clone, Debug, Display)]
 pub enum Link {
     /// The interface that has this fixed address.
     #[display("address {_0}")]
     WithAddress(IpAddr),
-    /// An interface that needs no fixed address.
+    /// The interface with this name. It need not have a fixed address.
     #[display("interface {_0}")]
     Named(String),
 }

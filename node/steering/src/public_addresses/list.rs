@@ -3,9 +3,11 @@
 //! The list is part of the replicated state. It is read from there only through [`ClusterAddresses::accept`],
 //! and changed only through [`ClusterAddresses::proposal`].
 //!
-//! Each node saves the list that it has accepted. A restarted sidecar needs it before the state is loaded,
-//! and `holdfast quorum force` discards the state. While the state has no list, a node uses its saved one, or
-//! else `[cluster] public_addresses`, and a file server proposes that list.
+//! Each node saves the list that it has accepted to a file, for two reasons. A restarted sidecar needs the
+//! list before it has loaded the replicated state, and `holdfast quorum force` discards that state. While the
+//! replicated state has no list, a node uses its saved list. If it has not saved one, it uses `[cluster]
+//! public_addresses` from its configuration. A node that has Samba also proposes the list that it uses to the
+//! cluster.
 
 use std::io::ErrorKind::{NotADirectory, NotFound};
 use std::net::IpAddr;
@@ -33,8 +35,8 @@ pub const FILE: &str = "addresses.json";
 /// How long to wait after a list could not be accepted or saved.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The purpose string in the list's authentication tag. Without the tag, a voter could make a file server
-/// take any address.
+/// The string that is included in the address list's authentication tag to say what the tag is for. If the
+/// list had no tag, any Raft voter could forge a list, and so make a file server take any IP address.
 const PURPOSE: &str = "a list of public addresses";
 
 /// A checked list of public addresses.
@@ -134,12 +136,13 @@ impl ClusterAddresses {
         true
     }
 
-    /// Builds the address list for [`Command::SetAddressList`]. To avoid overwriting a concurrent change, the
-    /// caller must read `revision` before it reads the addresses on which `entries` is based.
+    /// Builds the address list for [`Command::SetAddressList`]. The caller must read `revision` first, and
+    /// only then read the current addresses from which it derives `entries`. In the opposite order, the
+    /// proposal could overwrite a concurrent change.
     ///
     /// # Errors
     ///
-    /// If the entries are invalid, and as for [`Self::check_may_change`].
+    /// Fails if `entries` is invalid, or if [`Self::check_may_change`] fails.
     pub fn proposal(&self, revision: u64, entries: &[PublicAddressConfig]) -> anyhow::Result<AddressList> {
         self.check_may_change()?;
         let entries = serde_json::to_vec(entries)?;
@@ -170,13 +173,14 @@ impl ClusterAddresses {
         Ok(())
     }
 
-    /// Returns a copy of the current list with `entry` added, or replacing the entry for the same address.
-    /// Because a mistake would reach all nodes at once, this also probes the network for a duplicate, which
-    /// takes half a second.
+    /// Returns a copy of the current list that includes `entry`. If the list already has an entry for the
+    /// same address, `entry` replaces it. This also probes the network for another machine that uses the
+    /// address, because a wrong entry would reach all nodes at once. The probe takes half a second.
     ///
     /// # Errors
     ///
-    /// If the entry does not fit the others, the nodes or this machine's interfaces, or the address is taken.
+    /// Fails if `entry` conflicts with the other entries or with the cluster's members, if it does not suit
+    /// this machine's network interfaces, or if its address is already in use.
     pub async fn with(
         &self,
         entry: &PublicAddressConfig,
@@ -195,16 +199,18 @@ impl ClusterAddresses {
         }
         let mut problems = config::problems_in_any_cluster(&entries);
         problems.extend(entry.problems_with(&Vec::from_iter(self.replica.members().entries())));
-        // If each share is served by one node at a time, the addresses of a share must prefer the same node.
-        // This can apply even with `clusterd`, which the servers may use only to share their user accounts.
+        // If each share is served by one node at a time, all addresses of a share must have the same
+        // preferred node. Running `clusterd` does not rule this case out, because separate servers may use
+        // `clusterd` only to share their user accounts.
         if !has_clusterd || self.replica.read(are_separate) {
             problems.extend(config::conflicting_preferences(&entries));
         }
         ensure!(problems.is_empty(), "{}", problems.join("; "));
         let interface = Interface::of(entry, &entries)
             .with_context(|| format!("clients could not connect to {address} at this node"))?;
-        // Check that a new address is unused, except in observe mode. There, a file server may already have
-        // the address, and keeps it when protection begins.
+        // Check that a newly added address is not in use yet. Skip the check in observe mode: a file server
+        // may then already have the address, and it keeps the address when Holdfast starts to protect
+        // handles.
         if position.is_none() && self.replica.read(State::protects) {
             check_is_unused(address, interface).await?;
         }
@@ -217,8 +223,9 @@ impl ClusterAddresses {
         tokio::join!(self.follow(), self.keep_saved(&data_dir), self.propose_first(), self.add_missing_tag());
     }
 
-    /// Proposes the replicated address list again with an authentication tag, if it has none. A cluster
-    /// upgraded from 0.2.0 may have committed the list before it had the key for computing tags.
+    /// If the address list in the replicated state has no authentication tag, proposes the same list again
+    /// with a tag. The tag can be missing in a cluster that was upgraded from release 0.2.0, because the
+    /// cluster may have committed the list before it had the key for computing tags.
     async fn add_missing_tag(&self) {
         let authenticator = self.replica.authenticator();
         while self.has_samba && !authenticator.is_required() {
@@ -271,9 +278,9 @@ impl ClusterAddresses {
 
     async fn propose_first(&self) {
         let known = self.known.borrow().clone();
-        // Skip an empty list only if it comes from the configuration file. An empty list saved from the
-        // cluster must be proposed, or a node with an old configuration file could bring removed addresses
-        // back.
+        // Do not propose an empty list that comes from the configuration file. Do propose an empty list that
+        // this node has saved from the cluster. Otherwise a node with an old configuration file could propose
+        // its own list, and bring back addresses that were removed.
         if !self.has_samba || (known.entries.is_empty() && !known.is_of_cluster) {
             return;
         }

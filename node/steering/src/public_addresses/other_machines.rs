@@ -1,7 +1,8 @@
 //! Detects a duplicate of a local IPv4 address by an ARP probe (RFC 5227, 2.1.1).
 //!
-//! IPv6 addresses are not checked, because a probe would have side effects: the response to an unspecified
-//! source is multicast, and would redirect all neighbours to the other machine (RFC 4861, 7.2.4).
+//! IPv6 addresses are not checked, because a probe would have side effects. The probe has the unspecified
+//! address as its source, so a machine with a duplicate address would answer by multicast. That answer would
+//! make all neighbours send their traffic for the address to that machine (RFC 4861, 7.2.4).
 
 use std::io::{self, ErrorKind, Read};
 use std::net::Ipv4Addr;

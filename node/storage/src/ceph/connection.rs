@@ -1,8 +1,9 @@
 //! Commands for Ceph's monitors and metadata servers.
 //!
-//! The `ceph` program takes a third of a second to start, and runs only one command. That is too slow with
-//! Samba's VFS module, where each SMB client has its own session to fence. A single Python helper process
-//! therefore runs all commands of a fence.
+//! The `ceph` program takes a third of a second to start, and runs only one command each time. That is too
+//! slow if Samba uses its VFS module for Ceph, because each SMB client then has its own CephFS session, and
+//! each session has to be fenced. A single Python helper process therefore runs all the commands that a fence
+//! needs.
 
 use std::process::Stdio;
 

@@ -1,4 +1,5 @@
-//! The receipt of a CephFS fence lists the blocklist entries that the fenced node removes when it returns.
+//! The receipt that a CephFS fence returns. It lists blocklist entries, which the fenced node removes when it
+//! comes back.
 //!
 //! A receipt consists of addresses separated by spaces, followed by an authentication tag. The tag is omitted
 //! while the cluster may still have a node of release 0.2.0.

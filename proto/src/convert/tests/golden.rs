@@ -1,4 +1,4 @@
-//! Data that a release has stored can still be read.
+//! Tests that data stored by any release can still be read.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -23,8 +23,9 @@ use crate::{refusal, tool};
 /// How long a new connection waits for this `clusterd` to join the cluster.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long a process may wait for a reply before it is disconnected. Samba itself has no timeout, and would
-/// hang for ever without a quorum. The limit is longer than it takes to expel a member and to fence its node.
+/// How long a Samba process may wait for a reply before `clusterd` disconnects it. Samba has no timeout of
+/// its own, so it would hang for ever if the cluster had no quorum. The limit is longer than the time that
+/// the cluster needs to expel a member and to fence that member's node.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// How many bytes of messages a process may leave unread before it is killed.
@@ -65,9 +66,10 @@ impl Client {
             let input = if key.0 == brlock && !has_backups { Input::Read } else { Input::Want };
             return Ok(records.input(key, input, Some(waiter))?);
         }
-        // A hold keeps the record on this node until the process has used it. Skip the hold if this node has
-        // no copy of the record yet, because other nodes rarely compete for such a record. If another node
-        // does take it away, Samba repeats the request, and then gets a hold.
+        // A hold keeps the record on this node until the process has used it. Set no hold if this node has no
+        // copy of the record yet, because other nodes rarely compete for such a record. If another node does
+        // take the record away, Samba repeats the request. This node has a copy by then, so the repeated
+        // request gets a hold.
         let is_new = !records.has(&key);
         let locks = (brlock, key.1.clone());
         waiter.hold = (!is_new).then_some(Hold::UntilChanged);
@@ -76,12 +78,15 @@ impl Client {
         if key == locks {
             self.locks = Some(locks);
         } else if key.0 == locking && records.is_attached(brlock) && needs_locks {
-            // This request for a file's share modes probably belongs to a first open or a LOCK, so prefetch
-            // the file's byte-range locks too. Keep the share modes on this node until the process releases
-            // them, because a LOCK changes them twice and no other node could use them in between.
+            // The process wants a file's share modes, probably because it is opening the file for the first
+            // time or is handling a LOCK request. So prefetch the file's `brlock.tdb` record too. Keep the
+            // share-mode record on this node until the process releases it, and not only until its first
+            // change. A LOCK request changes that record twice, and no other node could use it between the
+            // two changes.
             waiter.hold = waiter.hold.and(Some(Hold::UntilReleased));
-            // Fetch the `brlock.tdb` record without a hold. Otherwise one node could hold a file's share
-            // modes and another its byte-range locks, and each would wait for the other.
+            // Fetch the `brlock.tdb` record, but do not reserve it for the process (`hold: None`). Otherwise
+            // one node could reserve a file's share modes while another node reserves the file's byte-range
+            // locks, and each node would wait for the other.
             records.input(locks, Input::Want, Some(Waiter { request: None, hold: None, ..waiter }))?;
         }
         Ok(records.input(key, Input::Want, Some(waiter))?)
@@ -106,8 +111,8 @@ pub(super) struct EarlyClient {
 
 impl Clients {
     pub(super) fn accept(&mut self, stream: UnixStream, is_serving: bool, events: &mut Events) {
-        // Refuse a process whose pid is unknown. It would count as dead, and other nodes would remove its
-        // locks.
+        // Refuse a process whose pid is unknown. `clusterd` would report such a process as dead, and other
+        // nodes would then remove its locks.
         let Some(pid @ 1..) = stream.peer_cred().ok().and_then(|process| process.pid()) else {
             return error!("refusing a process of another PID namespace: run clusterd in that of Samba");
         };
@@ -149,8 +154,8 @@ impl Clients {
         self.remove(records, id);
     }
 
-    /// Refuses the connections that have been waiting at least `waited` for this `clusterd` to join the
-    /// cluster.
+    /// Refuses each queued connection that is at least `waited` old. The connections are queued because this
+    /// `clusterd` has not joined the cluster yet.
     pub(super) fn refuse_early(&mut self, waited: Duration, reason: &str) {
         while let Some(EarlyClient { stream, .. }) =
             self.early.pop_front_if(|early| early.connected_at.elapsed() >= waited)
@@ -206,9 +211,9 @@ impl Clients {
             if connection.queued() < QUEUED_MAX {
                 connection.send(packet::message(source, srvid, data));
             } else {
-                // The process has stopped reading, so kill it. Dropping the message is not safe, because it
-                // may be a lease break. Nor is disconnecting the process, which would then count as dead
-                // while it still runs.
+                // The process has stopped reading, so kill it. Dropping the message would be unsafe, because
+                // the message may be a lease break. Merely disconnecting the process would be unsafe too,
+                // because it would then be reported as dead while it is still running.
                 let result = Pid::from_raw(pid.cast_signed()).map(|pid| kill_process(pid, Signal::KILL));
                 error!(pid, ?result, "killing a process of Samba that does not read its messages");
             }
@@ -244,9 +249,9 @@ impl Server {
             _ => false,
         };
         match request {
-            // The `ctdb` tool may only read, so terminate it if it sends any other request. An error reply
-            // would not do, because the tool ignores some errors and waits for ever for the replies to some
-            // messages.
+            // The `ctdb` tool is only allowed to read, so terminate it if it sends any other request. An
+            // error reply would not be enough. The tool ignores some errors, and after sending certain
+            // messages it waits for ever for their replies.
             _ if known.is_command && !only_reads => {
                 if let Some(pid) = Pid::from_raw(known.pid.cast_signed()) {
                     tokio::spawn(refusal::terminate(pid, tool::failure(tool::SEE_GUIDE)));
@@ -305,8 +310,9 @@ impl Server {
             let reply = self.reply_to(query, id, self.clients.connected[&caller.client].is_command);
             return self.clients.respond(caller.client, reply);
         }
-        // Release 0.1.0 exits if it receives a forwarded query. Only later releases report their resources,
-        // so forward the query only if every member has sent such a report.
+        // A `clusterd` of release 0.1.0 exits if it receives a forwarded query, so forward the query only if
+        // no member runs that release. Only later releases send a `Resources` report, so check that every
+        // member has sent one.
         let is_known = self
             .members
             .resources_of_all(&self.databases.paths)

@@ -28,8 +28,8 @@ use crate::protocol::{Input, MemberId, Message, Record, Request};
 use crate::records::{Output, Purpose, RecordKey, Value, Waiter};
 use crate::{Key, Paths};
 
-/// The databases in which each record begins with a list of the processes that are waiting for the record's
-/// `g_lock`.
+/// The databases whose records each contain a `g_lock`. Such a record begins with a list of the processes
+/// that are waiting for its lock.
 const WATCHED: [&str; 2] = ["locking.tdb", "g_lock.tdb"];
 
 /// The size in bytes of one entry in a record's list of waiting processes. An entry consists of a server id
@@ -48,12 +48,13 @@ struct Peer {
     resources: Option<pb::Resources>,
     /// How long ago the last batch from the peer arrived.
     silent: Duration,
-    /// How long the peer's copy of the persistent databases has been behind this member's copy without making
-    /// progress.
+    /// The time for which the peer has lagged behind this member in writing the persistent databases, and has
+    /// made no progress.
     behind: Duration,
 }
 
-/// This member, the view, and the channels to the other members.
+/// The membership as this `clusterd` knows it: its own identity, the current list of members, and the
+/// channels to the other members.
 pub(super) struct Members {
     pub(super) identity: Identity,
     pub(super) key_file: PathBuf,
@@ -123,8 +124,9 @@ impl Members {
         self.cluster.members.iter().filter_map(|member| Some((member, self.peers.get(&member.instance)?)))
     }
 
-    /// Whether this process has a working connection to every member. The process must not join before then,
-    /// because a member that cannot reach it would block on every pull.
+    /// Whether this `clusterd` has a working connection to every member. It must not join the cluster until
+    /// it has. A request for a record needs an answer from every member, so a member that could not reach
+    /// this `clusterd` would block on each such request.
     pub(super) fn reaches_all(&self) -> bool {
         self.others().all(|(_, peer)| peer.connection.is_some() && peer.silent <= 2 * TICK)
     }
@@ -233,7 +235,7 @@ impl Members {
         })
     }
 
-    /// Sends a message, unless the receiver is removed.
+    /// Sends `message` to the member `to`. Does nothing if that member has been removed from the cluster.
     pub(super) fn send(&mut self, to: MemberId, message: PeerMessage) {
         let Some(member) = self.cluster.members.iter().find(|member| member.joined_at == to) else { return };
         let message = PeerMessage { view: self.cluster.view, ..message };
@@ -322,9 +324,10 @@ impl Server {
             Some(Kind::Overwrite(copy)) => {
                 let (rsn, value) = numbered(copy);
                 receive(Message::Overwrite { rsn, value })?;
-                // Acknowledge the overwrite at once, even if it is only queued because our copy is locked.
-                // The writing process holds a chain lock on its own node, so waiting here could deadlock. The
-                // early answer is safe because the inputs for a record are handled in order.
+                // Acknowledge the overwrite at once, even if it has only been queued because a local process
+                // has locked our copy of the record. Waiting for that lock could deadlock, because the
+                // process that made the change holds a chain lock on its own node until we answer. The early
+                // answer is safe because the inputs for a record are handled in order.
                 self.members.answer(from, id, Kind::Answer(true));
             }
             Some(Kind::Deliver(pb::Delivery { srvid, data })) => {
@@ -444,8 +447,8 @@ impl Server {
 
     /// Cleans up one record after a member has been removed.
     fn after_departure(&mut self, database: DatabaseId, key: Arc<[u8]>, record: &Record<Value>) {
-        // Pull the record later, because the removed member may have owned it, and a record without an owner
-        // is never vacuumed.
+        // The removed member may have been the owner of this record, and a record without an owner is never
+        // vacuumed (deleted once it is empty). So schedule a request for ownership of the record.
         if !record.is_owned() {
             self.records.input_later((database, key), Input::Want);
         }

@@ -29,8 +29,8 @@ const IPREALLOCATED: u64 = 0xF302 << 48;
 const STARTUP: u32 = 4;
 const RUNNING: u32 = 5;
 
-/// Unused node numbers below this limit are listed as deleted nodes, because `ctdb` uses a node's number as
-/// an index into the list.
+/// `ctdb` uses a node's number as an index into the list of nodes, so gaps in the numbering are filled with
+/// entries for deleted nodes. Only numbers below this limit get such an entry.
 const DELETED_MAX: u32 = 1024;
 
 const NOWHERE: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
@@ -80,10 +80,10 @@ impl Overview {
 impl Server {
     pub(super) fn on_overview(&mut self, overview: pb::Overview) {
         self.overview.reported = overview;
-        // Tell Samba that the public addresses may have moved, but do not send RELEASE_IP as ctdbd would.
-        // That message aborts any request for which an `smbd` is waiting, and an aborted liveness check would
-        // make a live process look dead. Instead, the sidecar resets the connections to an address that has
-        // moved.
+        // Tell Samba that the public addresses may have moved, but do not send RELEASE_IP as ctdbd would. If
+        // an `smbd` receives RELEASE_IP while it waits for a reply, it aborts its request. If that request
+        // was a check of whether a process is alive, a live process would look dead. In place of RELEASE_IP,
+        // the sidecar resets the connections to an address that has moved.
         self.clients.deliver(self.members.pnn(), IPREALLOCATED, &[]);
         self.write_nodes_file();
     }
@@ -148,9 +148,10 @@ impl Server {
             Query::RunState if self.is_serving() || has_leader => RUNNING.to_ne_bytes().into(),
             Query::RunState => STARTUP.to_ne_bytes().into(),
             Query::NodeMap => {
-                // Without a sidecar or a leader, the nodes' health is unknown, so report them as unhealthy to
-                // the `ctdb` tool. Do not tell Samba the same, because its witness service would send clients
-                // away at each election or restart of the sidecar.
+                // If the sidecar is disconnected or there is no leader, the nodes' health is unknown. Report
+                // the nodes as unhealthy in that case, but only to the `ctdb` tool. If Samba got the same
+                // answer, its witness service would send clients away at each election and at each restart of
+                // the sidecar.
                 let is_unknown = is_command && !(self.sidecar.is_connected() && has_leader);
                 let nodes = self.overview.nodes(&self.members.identity, self.is_serving());
                 list(nodes.into_iter().map(|(number, (flags, address))| {
@@ -158,7 +159,8 @@ impl Server {
                     joined(&[number, flags], &[&packet::socket_address(address)])
                 }))
             }
-            // The generation is the view plus one, because CTDB treats the generations 0 and 1 as invalid.
+            // Report the view number plus one as CTDB's generation, because CTDB treats the generations 0 and
+            // 1 as invalid.
             Query::VnnMap => {
                 let members = self.members.cluster.members.iter();
                 let numbers = list(members.map(|member| joined(&[numbering.pnn(member.node)], &[])));

@@ -1,5 +1,6 @@
-//! Receives the replicated state from the sidecar. `clusterd` keeps serving while the sidecar restarts: only
-//! transactions, mirrored changes and changes of the view have to wait.
+//! Receives the replicated state from the sidecar. `clusterd` keeps serving while the sidecar restarts. Only
+//! three things have to wait for the sidecar: transactions, the mirroring of changed records to other nodes,
+//! and changes of membership.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
@@ -26,8 +27,9 @@ use crate::packet::database_id;
 use crate::persistent::{self, Contents, Write, Written};
 use crate::protocol::View;
 
-/// How long a reader of a database may block a transaction before the reader is killed. The limit is short
-/// because the whole cluster waits for the transaction, and would soon expel this member.
+/// How long a process that is reading a database file may block the write of a transaction. After this time,
+/// `clusterd` kills the process. The limit is short because the whole cluster waits for the write, and would
+/// soon expel this member.
 const READER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long to wait before refusing a Samba process when CTDB's databases have not been imported yet. Without
@@ -52,11 +54,11 @@ pub(super) struct Sidecar {
     /// How long the pending file writes have made no progress. A process that reads one of the files can
     /// block them.
     writes_stalled_for: Duration,
-    /// Instructions for the administrator. They are set while this process refuses to initialise the cluster
-    /// because CTDB's databases have not been imported.
+    /// Instructions that tell the administrator to import CTDB's databases. `Some` while that import is
+    /// outstanding and this `clusterd` therefore refuses to initialise the cluster's databases.
     import_due: Option<String>,
-    /// While this member initialises the cluster's databases from its own copy, the changes that it has yet
-    /// to propose.
+    /// The changes that this member has yet to propose in order to initialise the cluster's databases from
+    /// its local copy.
     initial: VecDeque<DatabaseChange>,
     /// A persistent database that another program has changed.
     modified_file: Option<String>,
@@ -121,9 +123,9 @@ impl Sidecar {
         self.tell(ToSidecar::Proposal(pb::Proposal { id, change: Some(change.into()) }));
     }
 
-    /// Whether a transaction of the process `pid` is still being committed. The process counts as alive until
-    /// the commit ends, so that the next writer cannot take over the transaction lock before the changes are
-    /// readable.
+    /// Whether a transaction of the process `pid` is still being committed. `clusterd` reports such a process
+    /// as alive until the commit ends, even if it has died. Otherwise the next writer could take over the
+    /// transaction lock before the changes are readable.
     pub(super) fn is_committing(&self, pid: u32) -> bool {
         let proposers = self.proposals.values().filter_map(|proposal| proposal.caller.as_ref());
         proposers
@@ -202,8 +204,9 @@ impl Server {
         match frame.map(pb::FromSidecar::decode).transpose()?.map(|frame| frame.message) {
             None => self.sidecar.connection = None,
             Some(Some(FromSidecar::Update(update))) => self.write_update(update)?,
-            // The worker thread may still be writing the decided transaction to the files. Pass the decision
-            // through that thread's queue, so that it is handled only after the write.
+            // This decision is about a proposed transaction, which the worker thread may still be writing to
+            // the files. Pass the decision through that thread's queue, so that it is handled only after the
+            // write.
             Some(Some(FromSidecar::Decision(decision))) => {
                 self.databases.run(|| Ok(Event::Decided(decision)))
             }
@@ -214,9 +217,10 @@ impl Server {
         Ok(())
     }
 
-    /// Writes the transactions in an update from the sidecar to the database files. Any membership change in
-    /// the update takes effect only afterwards. A process that takes over the transaction lock from a removed
-    /// node therefore sees everything that was committed there.
+    /// Takes the transactions from `update`, and writes them to the database files. If `update` also changes
+    /// the membership, that change takes effect only after the write. So when a process takes over the
+    /// transaction lock from a process on a removed node, it sees every transaction that the removed node
+    /// committed.
     fn write_update(&mut self, mut update: pb::Update) -> anyhow::Result<()> {
         let cluster = DatabaseCluster::try_from(update.cluster.take().unwrap_or_default())?;
         let origin = std::mem::replace(&mut self.sidecar.origin, cluster.origin);
@@ -293,9 +297,9 @@ impl Server {
         // This process may have joined and been removed between two updates, so that no update listed it as a
         // member. A message from a peer is then the only evidence of its membership.
         let was_member = self.records.view().own != 0 || self.members.was_addressed_until(cluster.view);
-        // Exit if this process has been removed from the list of members. Being marked as expelled is not
-        // enough: an expelled member keeps answering until its `smbd` has ended, so that the other members
-        // are not blocked in the meantime.
+        // Exit if this `clusterd` has been removed from the list of members. Do not exit if it is still
+        // listed and only marked as expelled. An expelled member keeps answering its peers until its `smbd`
+        // has ended, so that they are not blocked in the meantime.
         ensure!(
             own.is_some() || !was_member,
             "this clusterd was expelled or drained, and must be started again; the sidecars' logs say why"
@@ -365,8 +369,8 @@ fn read_initial_contents(libtdb: &Tdb, paths: &Paths, identity: &Identity) -> an
     for (name, contents) in databases {
         let records = contents.records.len();
         info!(database = name, records, "restoring a database from this node's copy");
-        // Split the database into small transactions. After `holdfast quorum force`, the cluster version may
-        // be too old for large transactions.
+        // Split the database into small transactions. After `holdfast quorum force`, the cluster version
+        // (which determines the features that nodes may use) may be too low to allow large transactions.
         let mut whole = contents.seal(&name, &identity.key);
         let mut sequence = 0;
         let mut rest = &std::mem::take(&mut whole.rows)[..];

@@ -1,9 +1,10 @@
 //! Handles a transaction on a persistent database, from Samba's request to the reply.
 //!
-//! A writer holds a g_lock during its transaction. If the writer is killed during the commit, the next writer
-//! must not get that lock before it can read the transaction. Processes on other nodes ask `clusterd` whether
-//! the writer is alive, and are told that it is. Local processes check the writer's pid themselves. To keep
-//! them from taking the lock, `clusterd` holds the chain lock of the g_lock's record during the commit.
+//! A Samba process that writes to a database holds a g_lock during its transaction. If that process is killed
+//! during the commit, the next writer must not get the g_lock until the committed changes are readable.
+//! `clusterd` ensures this in two ways. Processes on other nodes ask `clusterd` whether the lock's holder is
+//! alive, and it answers yes until the commit ends. Local processes check the holder's pid themselves, so
+//! `clusterd` blocks them by holding the chain lock of the g_lock's record during the commit.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -62,8 +63,9 @@ impl Caller {
 }
 
 impl Server {
-    /// Records which local process has a transaction open on each database. It is enough to read this node's
-    /// copy of each transaction lock, because local processes take and release the lock in that copy.
+    /// Updates the `writer` of each database: the local process, if any, that has a transaction in progress
+    /// on it. It is enough to read this node's copy of the transaction lock's record, because local processes
+    /// take and release the lock in that copy.
     pub(super) fn watch_writers(&mut self) -> anyhow::Result<()> {
         for (id, database) in &mut self.databases.attached {
             let holder = self.records.peek(&lock_of(*id))?.and_then(|lock| holder(&lock.bytes));
@@ -93,9 +95,9 @@ impl Server {
         self.databases.run(move || Ok(Event::Sealed(caller, seal())));
     }
 
-    /// Proposes the encrypted transactions to the cluster. For each, `clusterd` first locks the `g_lock.tdb`
-    /// record of the database's transaction lock. If that record is busy, the transaction waits for the next
-    /// call.
+    /// Proposes the encrypted transactions in `sealed` to the cluster. Before it proposes a transaction, it
+    /// locks the record in `g_lock.tdb` that represents the database's transaction lock. If another process
+    /// has locked that record, the transaction stays in `sealed` until this method is called again.
     pub(super) fn propose_sealed(&mut self) -> anyhow::Result<()> {
         for SealedTransaction { mut caller, transaction } in std::mem::take(&mut self.sealed) {
             let database = database_id(&transaction.database);
@@ -147,8 +149,9 @@ impl Server {
         Ok(())
     }
 
-    /// Replies to the transactions that all members have written to their files. A quorum is not enough,
-    /// because the next writer or logon reads the local file of whichever node it runs on.
+    /// Replies to each caller whose transaction has been written to the files of all members. Waiting for
+    /// only a quorum would not be enough. The next transaction or user logon may happen on any node, and
+    /// Samba reads that node's local file.
     pub(super) fn reply_to_committed(&mut self) {
         let everywhere = self.members.revision_of_all();
         while let Some(Committed { caller, .. }) =

@@ -1,16 +1,18 @@
 //! Checks that Samba's calls really reach the functions that this library interposes.
 //!
-//! The linker or another preloaded library may have bound a call to another function. The check cannot wait
-//! for actual calls: some happen only in a reclaim, and a standby node has no clients. So this module reads
-//! what the loader has written into the relocations of the calling library.
+//! The linker or another preloaded library may have bound one of Samba's calls to a function other than the
+//! shim's. The shim cannot detect this by waiting for the calls to arrive: some calls happen only when a
+//! client reclaims a handle, and a standby node has no clients. So this module inspects the relocations of
+//! the Samba library that makes the calls, and reads the addresses that the loader has written there.
 
 use std::ffi::{CStr, OsStr, c_char, c_int, c_void};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::{mem, ptr, slice};
 
-/// The functions that the shim interposes, grouped by the Samba library that calls them. The first element of
-/// each pair is a symbol that the calling library defines, by which we find that library.
+/// The functions that the shim interposes, grouped by the Samba library that calls them. In each pair, the
+/// first element is a symbol that the Samba library defines. We use that symbol to find the library. The
+/// second element lists the interposed functions that the library calls.
 const HOOKS: [(&CStr, &[&CStr]); 2] = [
     (
         c"smb_vfs_call_connect",
@@ -121,7 +123,8 @@ impl LinkMap {
     fn targets_of(&self, name: &CStr) -> Option<Vec<*const c_void>> {
         let names = self.table::<c_char>(DT_STRTAB)?;
         let symbols = self.table::<libc::Elf64_Sym>(DT_SYMTAB)?;
-        // SAFETY: the loader has mapped these tables, and has used them in the same way.
+        // SAFETY: the loader has mapped this library's string table, symbol table and relocation tables. The
+        // loader itself has followed the same indexes and offsets as the code below.
         unsafe {
             let tables = RELOCATIONS.into_iter().filter_map(|(table, len)| {
                 Some(slice::from_raw_parts(

@@ -1,5 +1,5 @@
-//! A decoded `struct vfs_default_durable_cookie`: what Samba keeps in the record of a durable open in order
-//! to open its file again.
+//! A decoded `struct vfs_default_durable_cookie`. Samba stores this cookie in the record of a durable handle,
+//! and uses it to reopen the file when the client reclaims the handle.
 
 use std::ffi::{CStr, c_char, c_int};
 use std::marker::PhantomData;
@@ -85,7 +85,7 @@ impl<'a> Cookie<'a> {
     ///
     /// # Safety
     ///
-    /// After Samba has freed the object, the result may still be compared, but must not be used otherwise.
+    /// After Samba has freed the cookie, the returned pointer may only be compared with other pointers.
     pub(crate) unsafe fn kept(self) -> Cookie<'static> {
         Cookie(self.0, PhantomData)
     }
@@ -118,7 +118,8 @@ impl<'a> Cookie<'a> {
         unsafe { (*self.0.as_ptr()).path = path.as_ptr() };
     }
 
-    /// The kernel's inode number. A VFS module may have put a different number into [`Self::file`].
+    /// The file's inode number, as the kernel reports it. The file id that [`Self::file`] returns may contain
+    /// a different number, because a VFS module can replace it.
     pub(crate) fn inode(self) -> u64 {
         // SAFETY: the cookie exists.
         unsafe { (*self.stat()).numbers[1] }

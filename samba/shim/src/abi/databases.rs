@@ -14,7 +14,8 @@ struct Slot {
     context: AtomicPtr<Context>,
     /// Whether the file belongs to CTDB.
     is_clustered: AtomicBool,
-    /// The error of the last call, if the shim refused that call instead of passing it to libtdb; else 0.
+    /// If the shim refused the last call on this database instead of passing it to libtdb, the `TdbError`
+    /// code of that refusal. Otherwise 0.
     refused: AtomicU8,
 }
 
@@ -41,7 +42,8 @@ pub(crate) fn file_of(context: *mut Context) -> Option<DatabaseFile> {
     Some(DatabaseFile { database, is_clustered: slot(database).is_clustered.load(Ordering::Relaxed) })
 }
 
-/// The open context of a database, and its file. Returns `None` if this process has not opened it.
+/// Returns this process's libtdb context for `database`, together with a description of the database's file.
+/// Returns `None` if this process has not opened the database.
 pub(crate) fn context_of(database: Database) -> Option<(*mut Context, DatabaseFile)> {
     let context = slot(database).context.load(Ordering::Relaxed);
     file_of(context).map(|file| (context, file))

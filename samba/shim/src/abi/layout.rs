@@ -1,9 +1,10 @@
 //! Verifies the offsets into Samba's private structures. A vendor's backport may have added a member.
 //!
-//! This module lets Samba's own functions fill in a connection, a handle and a name, and then checks that the
-//! values are at the expected offsets. It follows a pointer only after talloc has confirmed its target. A new
-//! member usually moves all later members, so checking the last member that the shim uses also covers the
-//! earlier ones.
+//! This module lets Samba's own functions fill in a `connection_struct`, a `files_struct` and an
+//! `smb_filename`. It then checks that the values are at the expected offsets. It dereferences a pointer from
+//! these structures only after talloc has confirmed that the pointer refers to an object of the expected
+//! type. A new member usually moves all later members, so checking the last member that the shim uses also
+//! covers the earlier ones.
 //!
 //! The check misses a new member that fits into padding. In particular, a new `bool` in front of `ipc` or
 //! `read_only` in `connection_struct` would move only those flags, and would go unnoticed.
@@ -54,8 +55,8 @@ impl Object {
         }
     }
 
-    /// Follows the pointer at offset `at`. Returns `None` unless it points to a talloc descendant of this
-    /// object whose talloc name is `name`.
+    /// Reads the pointer at offset `at`, and returns the object to which it points. Returns `None` unless
+    /// that object is a talloc descendant of `self` and has the talloc name `name`.
     fn child(self, at: usize, name: &CStr) -> Option<Self> {
         self.recognise(self.member(at)?, name)
     }
@@ -65,7 +66,8 @@ impl Object {
             found.push(child);
         }
         let mut children = Vec::new();
-        // SAFETY: only allocations of talloc are passed, and each has a name.
+        // SAFETY: `self.0` is a talloc allocation. `pointer` is passed to `talloc_get_name` only if it is
+        // among `children`, so it is a talloc allocation too. Every talloc allocation has a name.
         unsafe {
             talloc_report_depth_cb(self.0, 0, -1, visit, &mut children);
             (children.contains(&pointer) && CStr::from_ptr(talloc_get_name(pointer)) == name)
@@ -84,9 +86,9 @@ pub(crate) fn verify(release: &Release) -> Result<(), &'static str> {
     let mut server = zeros();
     let mut module = zeros();
     let module = module.as_mut_ptr().cast::<HandleStruct>();
-    // SAFETY: a zeroed server is enough, because `conn_new` only adds the connection to its list. Each offset
-    // is verified before this function writes to it. When the connection is freed, Samba calls the
-    // `free_data` of our fake module.
+    // SAFETY: `server` may be all zeros, because `conn_new` only adds the new connection to the list of
+    // connections in `server`. This function verifies each offset before it writes at that offset. When
+    // `conn` is freed, Samba calls the `free_data` callback of `module`, which is our fake VFS module.
     unsafe {
         let conn = Object(conn_new(server.as_mut_ptr().cast()));
         // If a check below fails, we return without freeing `conn`. Since `conn` points to `server`, we must
@@ -115,9 +117,10 @@ fn verify_handle(conn: Object, root: Object, release: &Release) -> Result<(), &'
     root.child(release.fsp_name_at, c"struct smb_filename").ok_or("files_struct.fsp_name")?;
     let name = verified_name(conn)?;
     let mut stored = null_mut();
-    // SAFETY: Samba has created all these objects, and frees them with the connection. Newer versions of
-    // `fsp_new` swap the first two arguments and return the handle, so the call passes `conn` twice and
-    // checks both possible results.
+    // SAFETY: Samba has created `conn`, `root`, `name` and the new handle, and frees them all with the
+    // connection. The signature of `fsp_new` depends on the version of Samba. Newer versions swap the first
+    // two arguments, so the call passes `conn` for both. Newer versions also return the handle instead of
+    // writing it to `stored`, so the code looks for the handle in both places.
     let fsp = unsafe {
         let made = [fsp_new(conn.0, conn.0, &mut stored), stored];
         let fsp = made
@@ -144,7 +147,8 @@ fn verify_handle(conn: Object, root: Object, release: &Release) -> Result<(), &'
 fn verified_name(parent: Object) -> Result<Object, &'static str> {
     let mut stat = zeros();
     let stream = c":stream";
-    // SAFETY: all-zero bytes are a valid `stat`, and the buffer is large enough for a `struct stat_ex`.
+    // SAFETY: all-zero bytes are a valid `libc::stat`, so `kernel` may be zeroed. The buffer `stat` is large
+    // enough for a `struct stat_ex`.
     let name = unsafe {
         let mut kernel: libc::stat = std::mem::zeroed();
         kernel.st_mtime = MARK.into();

@@ -78,7 +78,8 @@ pub(crate) unsafe fn fetch(tdb: *mut Context, key: &[u8]) -> Result<Option<Vec<u
             Some(error) => Err(error),
         };
     }
-    // SAFETY: `tdb_fetch` has returned a buffer of this length from malloc, which belongs to the caller.
+    // SAFETY: `fetched.dptr` points to `fetched.dsize` bytes that `tdb_fetch` has allocated with malloc. This
+    // function now owns that buffer.
     let value = unsafe { fetched.as_slice() }.to_vec();
     // SAFETY: the buffer comes from malloc, and is not used again.
     unsafe { libc::free(fetched.dptr.cast()) };

@@ -1,8 +1,9 @@
 //! The structures of `smbd` that a VFS module gets, and the functions of `smbd` that this library calls.
 //!
-//! The pointer types have safe methods. Each pointer has the lifetime of the callback or the [`Frame`] that
-//! it comes from, and keeping it longer is `unsafe`. `layout` verifies the offsets before their first use.
-//! `docs/internals/samba-versions.md` names the source of each structure and function.
+//! The pointer types have safe methods. A pointer is valid only during the callback that received it, or for
+//! as long as the [`Frame`] that it comes from. Keeping it longer is `unsafe`. The module `layout` verifies
+//! the offsets of the structures' members before their first use. `docs/internals/samba-versions.md` says
+//! where each structure and function comes from.
 
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::fs;
@@ -139,7 +140,8 @@ impl<'a> Name<'a> {
 
     /// Changes the write time in [`Self::stat`].
     pub(crate) fn set_write_time(self, time: libc::timespec) {
-        // SAFETY: `mtime` is at the same offset in all versions, and only this thread uses the name.
+        // SAFETY: `mtime` is at the same offset in all versions of Samba, and only this thread uses this
+        // `smb_filename`.
         unsafe { (&raw mut (*self.stat_at().cast_mut().cast::<Stat>()).mtime).write(time) };
     }
 
@@ -218,13 +220,13 @@ impl<'a> Conn<'a> {
     ///
     /// # Safety
     ///
-    /// After Samba has freed the object, the result may still be compared, but must not be used otherwise.
+    /// After Samba has freed the connection, the returned pointer may only be compared with other pointers.
     pub(crate) unsafe fn kept(self) -> Conn<'static> {
         Conn(self.0, PhantomData)
     }
 
     fn get<T>(self, member: impl FnOnce(&ConnStart) -> T) -> T {
-        // SAFETY: the connection exists, and Samba does not run during this call.
+        // SAFETY: the connection exists, and no Samba code runs while `member` holds the reference.
         member(unsafe { self.0.as_ref() })
     }
 
@@ -240,7 +242,7 @@ impl<'a> Conn<'a> {
     /// Whether the tree connect uses SMB1. With SMB2, the id on the wire equals the global id, so different
     /// ids mean SMB1.
     pub(crate) fn is_smb1(self) -> bool {
-        // SAFETY: both structures exist as long as the connection.
+        // SAFETY: `tcon` and `tcon.global` exist for as long as the connection does.
         let global = unsafe { self.get(|conn| conn.tcon).as_ref().and_then(|tcon| tcon.global.as_ref()) };
         global.is_some_and(|global| global.global_id != global.wire_id)
     }
@@ -290,13 +292,14 @@ impl<'a> Conn<'a> {
         self.get(|conn| conn.vfs_handles)
     }
 
-    /// The value of `holdfast:NAME` for the share, or else in `[global]`. Empty if it is not set.
+    /// Returns the share's value of the option `holdfast:NAME`. If the share does not set the option, returns
+    /// the value in `[global]`. The result is empty if neither sets it.
     pub(crate) fn option(self, name: &CStr) -> &'a CStr {
         self.option_of(c"holdfast", name)
     }
 
-    /// The value of the option `MODULE:NAME` for the share, or else in `[global]`. It is empty if the option
-    /// is not set.
+    /// Returns the share's value of the option `MODULE:NAME`. If the share does not set the option, returns
+    /// the value in `[global]`. The result is empty if neither sets it.
     pub(crate) fn option_of(self, module: &CStr, name: &CStr) -> &'a CStr {
         // SAFETY: the arguments are C strings, and so is the result.
         unsafe {
@@ -361,7 +364,7 @@ impl<'a> Conn<'a> {
 ///
 /// # Safety
 ///
-/// The names are used only until Samba reads its configuration again.
+/// The caller must not use the returned names after Samba has read its configuration again.
 pub(crate) unsafe fn modules_of<'a>(share: c_int) -> impl Iterator<Item = &'a CStr> {
     // SAFETY: the list is null, or consists of C strings and ends with a null pointer.
     unsafe {
@@ -391,8 +394,9 @@ pub(super) struct FspStart {
     pub(super) flags: [u8; 4],
 }
 
-/// The flags in Samba's `fsp_flags`. Each value is the flag's bit number before Samba 4.23. Later versions
-/// have two bits fewer for write time updates, and `place` adjusts the numbers for them.
+/// The flags in Samba's `fsp_flags`. Each value is the flag's bit number before Samba 4.23. Samba 4.23
+/// removed two flags that concerned write time updates, so `place` lowers the bit numbers of the subsequent
+/// flags for that version and later ones.
 #[derive(Clone, Copy)]
 pub(crate) enum Flag {
     /// The descriptor gives access only to the metadata.
@@ -437,13 +441,13 @@ impl<'a> Fsp<'a> {
     ///
     /// # Safety
     ///
-    /// After Samba has freed the object, the result may still be compared, but must not be used otherwise.
+    /// After Samba has freed the handle, the returned pointer may only be compared with other pointers.
     pub(crate) unsafe fn kept(self) -> Fsp<'static> {
         Fsp(self.0, PhantomData)
     }
 
     fn get<T>(self, member: impl FnOnce(&FspStart) -> T) -> T {
-        // SAFETY: the file is open, and Samba does not run during this call.
+        // SAFETY: the file is open, and no Samba code runs while `member` holds the reference.
         member(unsafe { self.0.as_ref() })
     }
 
@@ -470,13 +474,13 @@ impl<'a> Fsp<'a> {
         self.get(|fsp| fsp.access_mask)
     }
 
-    /// The allocation size that its client has set, in bytes.
+    /// The allocation size that the client has set through this handle, in bytes.
     pub(crate) fn allocation_size(self) -> u64 {
         self.get(|fsp| fsp.initial_allocation_size)
     }
 
-    /// Whether the oplock or lease has SMB2_LEASE_WRITE_CACHING (MS-SMB2 2.2.13.2.8). Reads `leases.tdb`, so
-    /// the caller must not hold the lock of a record.
+    /// Whether the handle's oplock or lease has SMB2_LEASE_WRITE_CACHING (MS-SMB2 2.2.13.2.8). This function
+    /// reads `leases.tdb`, so the caller must not hold a lock on any database record.
     pub(crate) fn has_write_caching(self) -> bool {
         // SAFETY: the handle exists.
         unsafe { fsp_lease_type(self) & 0x04 != 0 }

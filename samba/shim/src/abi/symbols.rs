@@ -1,13 +1,16 @@
 //! The functions and variables of other libraries that this library uses.
 //!
-//! Each declaration puts its [`Symbol`] into a dedicated linker section, which thus lists all symbols. If
-//! Samba lacks any of them, it counts as an unknown version and gets no VFS module.
+//! Each declaration puts its [`Symbol`] into a dedicated linker section, so that section is a list of all
+//! declared symbols. If the running Samba lacks any of them, the shim treats that Samba as an unknown
+//! version, and does not register its VFS module.
 //!
-//! Code that also runs in an unknown Samba must check [`Symbol::exists`] before it calls a private function.
-//! No check is needed for the stable ABI of libc, libtdb, libtalloc and libtevent, or to forward a call that
-//! Samba itself has made.
+//! Some code also runs in an unknown version of Samba. That code must check [`Symbol::exists`] before it
+//! calls one of Samba's private functions. The check is unnecessary in two cases: the function belongs to the
+//! stable ABI of libc, libtdb, libtalloc or libtevent, or the shim is forwarding a call that Samba itself has
+//! made.
 //!
-//! Symbols are not looked up when this library is loaded, because their libraries may be loaded later.
+//! A symbol is not looked up when the shim is loaded, because the library that defines the symbol may be
+//! loaded later.
 
 use std::ffi::{CStr, c_void};
 use std::ptr::{self, NonNull};
@@ -131,7 +134,7 @@ macro_rules! real {
 
         /// # Safety
         ///
-        /// As for the function of this name in its library.
+        /// The caller must meet the requirements of the C function of the same name.
         #[allow(non_snake_case, reason = "it is Samba's name")]
         #[allow(clippy::too_many_arguments, reason = "one of Samba's functions has so many")]
         #[allow(clippy::unused_unit, reason = "some of Samba's functions return nothing")]

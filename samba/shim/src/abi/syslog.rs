@@ -1,7 +1,9 @@
-//! Writes a line to syslog if the library cannot work, or if a sync has failed. It has no other output.
+//! Writes a line to syslog if the shim cannot work, or if a sync has failed. The shim produces no other
+//! output.
 //!
-//! The C library's `syslog` waits while the reader hangs, and takes a lock that may stay locked after a fork.
-//! So the line is sent as one non-blocking datagram, and is dropped if the reader's queue is full.
+//! The C library's `syslog` function is not used, for two reasons. It blocks while the syslog daemon hangs,
+//! and it takes a lock that may stay locked after a fork. Instead, the line is sent as one non-blocking
+//! datagram, which is dropped if the daemon's queue is full.
 
 use std::ffi::CStr;
 use std::io;

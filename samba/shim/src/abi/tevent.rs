@@ -10,7 +10,8 @@ use std::time::{Duration, SystemTime};
 use super::status::Status;
 use super::{Opaque, real};
 
-/// Shown in Samba's reports as the name and source location of this library's allocations.
+/// The string that this library passes as the name and the source location of its allocations. It appears in
+/// Samba's reports.
 const NAME: *const c_char = c"holdfast".as_ptr();
 
 /// A `struct tevent_context`: an event loop.
@@ -88,8 +89,8 @@ impl Events {
         unsafe { global_event_context() }
     }
 
-    /// Calls `action` whenever a descriptor, which must stay open, is readable. Returns false if there is not
-    /// enough memory.
+    /// Calls `action` whenever `descriptor` is readable. The caller must keep `descriptor` open. Returns
+    /// false if there is not enough memory.
     pub(crate) fn when_readable(self, descriptor: c_int, action: fn()) -> bool {
         /// TEVENT_FD_READ.
         const READ: u16 = 1;
@@ -113,7 +114,7 @@ impl Events {
         }
         let at = (SystemTime::now() + delay).duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let at = libc::timeval { tv_sec: at.as_secs().cast_signed(), tv_usec: at.subsec_micros().into() };
-        // SAFETY: the loop exists, and frees the timer after its call.
+        // SAFETY: the event loop exists. It frees the timer after it has called `handler`.
         !unsafe { _tevent_add_timer(self, self.0.as_ptr(), at, handler, action as Opaque, NAME, NAME) }
             .is_null()
     }
@@ -161,7 +162,8 @@ impl Request {
     /// `None` if there is not enough memory.
     pub(crate) fn then<F: FnOnce(Self) + 'static>(self, action: F) -> Option<()> {
         extern "C" fn callback<F: FnOnce(Request)>(request: Request) {
-            // SAFETY: the data were set below, and live as long as the request.
+            // SAFETY: the code below has set the request's callback data to an `Option<F>`, which lives as
+            // long as the request.
             let action = unsafe { (*_tevent_req_callback_data(request).cast::<Option<F>>()).take() };
             if let Some(action) = action {
                 action(request);
@@ -182,7 +184,8 @@ impl Request {
     /// Completes a request whose callback has not been set yet. The event loop runs the callback later.
     pub(crate) fn post(self, events: Events) {
         self.done();
-        // SAFETY: the request exists, because no callback could free it.
+        // SAFETY: the request still exists after `done`, because it has no callback yet that could have freed
+        // it.
         unsafe { tevent_req_post(self, events) };
     }
 

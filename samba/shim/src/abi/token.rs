@@ -1,7 +1,8 @@
 //! The token of a session: its SIDs, and its Unix groups.
 //!
-//! The NDR form of a token differs between Samba's versions, but the first members of its structures do not.
-//! These members are declared in Samba's public headers, and [`verify`] compares them with the running Samba.
+//! The NDR encoding of a token differs between Samba's versions. However, the C structures that make up a
+//! token begin with the same members in every version. Samba's public headers declare these members, and
+//! [`verify`] checks that the running Samba has them.
 
 use std::ffi::{c_char, c_int};
 use std::{ptr, slice};
@@ -117,10 +118,12 @@ pub(super) fn verify(fields_of: fn(&str) -> Option<String>) -> Result<(), &'stat
     Ok(())
 }
 
-/// The groups of the session that has opened a file. Options such as `force user` do not affect them.
+/// Returns the group SIDs of the session that opened `fsp`. Options such as `force user` do not affect the
+/// result.
 pub(crate) fn groups_of(fsp: Fsp) -> Option<Vec<Sid>> {
     let mut session = ptr::null_mut();
-    // SAFETY: the variable is null or points to the client. A session has a token with at least one SID.
+    // SAFETY: Samba's global variable `global_smbXsrv_client` is null or points to the client's structure.
+    // Every session has a token with at least one SID.
     unsafe {
         let client = *global_smbXsrv_client::SYMBOL
             .address()
@@ -142,7 +145,8 @@ pub(crate) fn groups_of(fsp: Fsp) -> Option<Vec<Sid>> {
 /// exist.
 pub(crate) unsafe fn add_groups(session: Opaque, groups: &[Sid]) -> Result<(), Status> {
     let succeeded = |is_done: bool| is_done.then_some(()).ok_or(INTERNAL_ERROR);
-    // SAFETY: Samba has allocated both tokens and their arrays with talloc. There is one id for each SID.
+    // SAFETY: Samba has allocated `token`, `unix_token` and their arrays with talloc. The vector `ids` has
+    // one element for each SID in `token`.
     unsafe {
         let SessionStart { token, unix_token } = session.cast::<SessionStart>().read();
         let sids = &raw mut (*token).sids;

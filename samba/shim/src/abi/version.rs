@@ -42,8 +42,8 @@ real! {
 pub(crate) struct Running {
     /// Its version, such as `4.17.12-Debian`. Empty if Samba does not say.
     pub(crate) name: String,
-    /// How the running Samba's symbols and structures differ from its entry in the table of versions. It is
-    /// empty if there is no entry.
+    /// Describes how the running Samba's symbols and structures differ from its entry in the table of
+    /// versions. The string is empty if the table has no entry for this Samba.
     pub(crate) differences: String,
     known: Option<&'static Release>,
     is_unknown: bool,
@@ -67,7 +67,8 @@ pub(crate) fn known() -> Option<&'static Release> {
     running().known
 }
 
-/// Whether this process is a Samba whose structures are unknown. This library must not access any of them.
+/// Whether this process runs a version of Samba whose structures the shim does not know. If so, the shim must
+/// not access any of Samba's structures.
 pub(crate) fn is_unknown() -> bool {
     running().is_unknown
 }
@@ -112,8 +113,8 @@ fn fields_of(structure: &str) -> Option<String> {
     }
     let print = address_of(&format!("ndr_print_{structure}"))?;
     let zeros = vec![0_u64; STRUCTURE_LEN_MAX];
-    // SAFETY: the function only reads the structure, and accepts null pointers in it. The result is a C
-    // string from talloc, or null.
+    // SAFETY: `ndr_print_struct_string` only reads the structure in `zeros`, and accepts null pointers in
+    // that structure. It returns null or a C string that talloc has allocated.
     unsafe {
         let text = ndr_print_struct_string(std::ptr::null_mut(), print, c"".as_ptr(), zeros.as_ptr());
         let printed = (!text.is_null()).then(|| CStr::from_ptr(text).to_string_lossy())?;

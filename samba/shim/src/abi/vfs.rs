@@ -1,8 +1,10 @@
-//! Samba's VFS: the table of a module's operations, and the calls of the next module.
+//! The interface to Samba's VFS: the table in which a module lists its operations, and the functions that
+//! pass an operation on to the next module.
 //!
-//! The slots of the operations in `struct vfs_fn_pointers` differ between versions. So they are not compiled
-//! in: [`Table::set`] finds each slot by probing Samba's own dispatcher. Samba calls a module through this
-//! table, so no linker flag can bypass the module.
+//! The slot of each operation in `struct vfs_fn_pointers` differs between Samba's versions, so the slots are
+//! not hard-coded. Instead, [`Table::set`] finds each slot at run time by probing Samba's own dispatcher.
+//! Samba always calls a module through this table, so the module is called regardless of the linker flags
+//! with which Samba was built.
 
 use std::cell::Cell;
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
@@ -77,7 +79,7 @@ impl<'a> Handle<'a> {
     ///
     /// # Safety
     ///
-    /// [`Self::set_data`] was called with this type, or not at all.
+    /// If [`Self::set_data`] has been called for this handle, its value must have had the type `T`.
     pub(crate) unsafe fn data<T>(self) -> Option<&'a T> {
         // SAFETY: the caller upholds this function's safety contract.
         unsafe { (*self.0.as_ptr()).data.cast::<T>().as_ref() }
@@ -111,9 +113,9 @@ thread_local! {
     static PARENT: Cell<Opaque> = const { Cell::new(ptr::null_mut()) };
 }
 
-/// The stub with which `place_of` fills a VFS table to find out which slot Samba calls for an operation.
-/// `HITS` is true for the slots being tested. The stub returns a dummy request, in case the operation is
-/// asynchronous.
+/// A stub for a VFS operation. `place_of` fills a VFS table with these stubs to find out which slot Samba
+/// calls for an operation. `HITS` is true for the stubs in the slots being tested. The stub returns a dummy
+/// request, in case the operation is asynchronous.
 extern "C" fn probe<const HITS: bool>() -> Option<Request> {
     IS_HIT.set(HITS);
     Request::new(PARENT.get(), 0_u8)
@@ -183,8 +185,9 @@ fn place_of(operation: &str) -> Option<usize> {
     };
     let is_below = |end: usize| {
         let table = Table(std::array::from_fn(|place| probes[usize::from(place < end)]));
-        // SAFETY: all-zero bytes are a valid handle. A dispatcher only passes its arguments on. For an
-        // asynchronous operation, it also uses the first argument as a talloc parent.
+        // SAFETY: all-zero bytes are a valid `HandleStruct`. Samba's dispatcher only passes its arguments on
+        // to the stub, with one exception: for an asynchronous operation, it also uses the first argument
+        // after `handle` as a talloc parent.
         unsafe {
             let mut handle = HandleStruct { table: &table, ..std::mem::zeroed() };
             let dispatch = std::mem::transmute::<NonNull<c_void>, Dispatcher>(dispatcher);

@@ -1,7 +1,8 @@
 //! The number of chain locks that this process holds, in any database.
 //!
-//! The reply to [`shim_protocol::Request::Look`] may wait for other processes. So sending that request under
-//! a chain lock could deadlock. Samba takes chain locks only with `tdb_chainlock`, and libtdb releases its
+//! The sidecar may delay its reply to [`shim_protocol::Request::Look`] until other processes have made
+//! progress. So a process could deadlock if it sent that request while holding a chain lock. Counting the
+//! locks from `tdb_chainlock` is enough: Samba takes chain locks in no other way, and libtdb releases its
 //! internal locks before each call returns.
 
 use std::sync::atomic::{AtomicU32, Ordering};

@@ -52,9 +52,9 @@ fn note_listener(socket: c_int) {
 /// Finds the SMB client's socket and sets its options. Returns the client's IP address as 4 or 16 bytes, or
 /// an empty vector if this process has no client.
 ///
-/// The client's socket is recognised by its local port, which is a port that `smbd` listens on. This rules
-/// out outgoing connections, such as one to LDAP. Children of this process inherit the socket, but count as
-/// having no client.
+/// The client's socket is recognised by its local port, which must be one of the ports that `smbd` listens
+/// on. This rules out outgoing connections, such as one to an LDAP server. A child of this process inherits
+/// the socket too, but this function treats such a child as having no client.
 pub(crate) fn begin() -> Vec<u8> {
     let accepting = LISTENING.with(mem::take);
     let is_accepted = |fd: &c_int| port_of(*fd).is_some_and(|port| accepting.contains(&port));
@@ -78,9 +78,10 @@ pub(crate) fn begin() -> Vec<u8> {
     }
 }
 
-/// Lets the sidecar read the connection's sequence number (TCP_QUEUE_SEQ). Another node needs that number to
-/// reset the connection if this node dies. The kernel exposes it once the send queue is selected in TCP
-/// repair mode. Repair mode would discard data, so it is used only here, before anything is sent. Needs root.
+/// Lets the sidecar read the TCP sequence number of the client's connection (TCP_QUEUE_SEQ). If this node
+/// dies, another node needs that number to reset the connection. The kernel exposes the number only after the
+/// socket's send queue has been selected, which is possible only in TCP repair mode. That mode would discard
+/// data, so the socket enters it only here, before anything has been sent. Requires root.
 fn show_sequence(fd: c_int) {
     const TCP_SEND_QUEUE: c_int = 2;
     const TCP_REPAIR_ON: c_int = 1;
@@ -106,8 +107,8 @@ pub(crate) fn reset() {
     }
     let is_channel = |fd: &c_int| port_of(*fd) == Some(port) && end_of(*fd, libc::getpeername).is_some();
     for fd in (0..DESCRIPTORS_MAX).filter(is_channel) {
-        // SAFETY: all-zero bytes are an address of the family AF_UNSPEC, with which connect(2) aborts a
-        // connection. The descriptor stays open.
+        // SAFETY: all-zero bytes are a valid `sockaddr` with the family AF_UNSPEC. Given such an address,
+        // connect(2) aborts the connection. The descriptor stays open.
         unsafe {
             let nowhere: libc::sockaddr = mem::zeroed();
             if libc::connect(fd, &nowhere, mem::size_of_val(&nowhere) as libc::socklen_t) != 0 {
@@ -129,10 +130,11 @@ fn port_of(fd: c_int) -> Option<u16> {
     Some(end_of(fd, libc::getsockname)?.port)
 }
 
-/// Closes the listening sockets inherited from the parent, in a child where Samba does not close them.
+/// Closes the listening sockets that this process has inherited from its parent. This is for child processes
+/// in which Samba does not close those sockets itself.
 pub(crate) fn close_listeners() {
     for fd in (0..DESCRIPTORS_MAX).filter(|fd| accepts(*fd) && end_of(*fd, libc::getsockname).is_some()) {
-        // SAFETY: this process never accepts a client.
+        // SAFETY: this process never accepts a client, so it does not use the listening socket `fd` again.
         unsafe { libc::close(fd) };
     }
 }
@@ -160,7 +162,8 @@ fn end_of(
     }
     match c_int::from(end.ss_family) {
         libc::AF_INET => {
-            // SAFETY: the family says which type the storage has, and it is large and aligned enough.
+            // SAFETY: the family is AF_INET, so `end` contains a `sockaddr_in`. A `sockaddr_storage` is large
+            // enough and sufficiently aligned for that type.
             let end = unsafe { &*(&raw const end).cast::<libc::sockaddr_in>() };
             // `s_addr` is already in network byte order, so its bytes are taken as they are.
             Some(End { address: end.sin_addr.s_addr.to_ne_bytes().into(), port: end.sin_port })
@@ -193,7 +196,8 @@ mod tests {
 
     use super::*;
 
-    /// A connection within this process: the connecting end, and the accepted one.
+    /// Connects to `listener` from within this process. Returns both ends of the connection: first the
+    /// connecting socket, then the accepted socket.
     fn connect(listener: &TcpListener) -> [TcpStream; 2] {
         let connecting = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         [connecting, listener.accept().unwrap().0]

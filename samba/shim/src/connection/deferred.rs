@@ -13,10 +13,12 @@
 //! # What must stay true
 //!
 //! - An open with a deferred report is the only durable open of its file.
-//! - A report may wait until after the response only if its open is dirty or has write caching. With write
-//!   caching, another client can access the data only after this process has handled a lease break. The break
-//!   stores one of the open's records, which sends the report.
-//! - The report is sent before any other request about its file, and before its open counts as clean.
+//! - A report may be delayed until after Samba's response to the client only if its open is dirty or has
+//!   write caching. With write caching, another client can access the data only after this process has
+//!   handled a lease break. While it handles the break, Samba stores one of the open's records, and that
+//!   makes the shim send the report.
+//! - A deferred report is sent to the sidecar before any other request about the same file. It is also sent
+//!   before the reported open is treated as clean.
 
 use std::cell::{Cell, RefCell};
 use std::mem::ManuallyDrop;
@@ -38,8 +40,8 @@ const DELAY: Duration = Duration::from_millis(5);
 /// after this delay anyway, so that operators can see the handle.
 const DIRTY_DELAY: Duration = Duration::from_secs(2);
 
-/// The maximum number of clean opens that one process defers. It is small, because the reports are committed
-/// one after the other.
+/// The maximum number of deferred reports that one process may hold for clean opens (opens without unsynced
+/// changes). The limit is small, because the cluster commits the reports one after the other.
 const CLEAN_MAX: usize = 4;
 
 /// The maximum number of deferred reports in one process. The queue must stay short, because it is scanned
@@ -66,9 +68,9 @@ thread_local! {
     /// the process exits.
     static QUEUE: ManuallyDrop<RefCell<Vec<Deferred>>> = const { ManuallyDrop::new(RefCell::new(Vec::new())) };
     static HAS_TIMER: Cell<bool> = const { Cell::new(false) };
-    /// Whether the cluster accepted the last new open. After a refusal, the next open will probably be
-    /// refused too, so its report is sent at once. Its client can then be told that the handle is not
-    /// durable.
+    /// Whether the cluster accepted the last new open that this process reported. If the cluster refused it,
+    /// it will probably refuse the next open too. That open is therefore reported at once instead of being
+    /// deferred, so that the client can be told that its handle is not durable.
     static IS_ACCEPTING: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -148,10 +150,10 @@ pub(crate) fn postpone(open: u32, file: [u8; 24], changed: Record, is_set_info: 
     let may_wait = is_set_info
         || changed.database == Database::Brlock
         || queue(|all| all.iter().any(|report| report.open == open && report.records.iter().any(is_minor)));
-    // Even a change that must be sent at once can be added to a queued report that holds an earlier value of
-    // the same record. That report would have to be sent first anyway, so combining the two saves a request.
-    // The report of a new open is excluded, because it cannot express which open has marked the file for
-    // deletion.
+    // Even if the change must be sent at once, we can add it to a queued report that holds an earlier value
+    // of the same record. That report would have to be sent first anyway, so combining the two saves a
+    // request. We do not add the change to the report of a new open, because such a report cannot express
+    // which open has marked the file for deletion.
     let takes_along =
         |report: &Deferred| report.open == open && !report.is_new() && report.records.iter().any(is_earlier);
     if !may_wait && !queue(|all| all.iter().any(takes_along)) {
@@ -184,9 +186,10 @@ fn edit_report(open: u32, file: [u8; 24], edit: impl FnOnce(&mut Deferred)) -> b
     })
 }
 
-/// Sends the deferred reports that must precede a change of this record. The report of an open that is being
-/// closed is dropped instead. `is_closing` gets the key of a file, and returns whether the client is closing
-/// it.
+/// Called before Samba changes the record `key` in `database`. Sends the deferred reports that the sidecar
+/// must receive before that change. If the client is closing the open that a report is about, the report is
+/// dropped instead. `is_closing` takes the key of a file, and returns whether the client is closing that
+/// file.
 pub(crate) fn before_change(database: Database, key: &[u8], is_closing: impl Fn(&[u8]) -> bool) {
     let is_affected = |report: &Deferred| {
         key == report.open.to_be_bytes()
@@ -215,8 +218,9 @@ pub(super) fn before_request(request: &Request) -> bool {
     is_merged
 }
 
-/// Applies `request` to the file state in the report of a new open, as the cluster would apply it. Returns
-/// false if the request has to go to the cluster.
+/// Merges `request` into `deferred`, if that is the report of a new open. The file state in the report is
+/// updated in the same way as the cluster would update it. Returns false if `request` cannot be merged, and
+/// has to be sent to the cluster.
 fn merge(request: &Request, deferred: &mut Deferred) -> bool {
     if !deferred.is_alone() {
         return false;
@@ -228,9 +232,9 @@ fn merge(request: &Request, deferred: &mut Deferred) -> bool {
             state.is_dirty |= *is_dirty;
             state.changing_until_ns = state.changing_until_ns.max(*until_ns);
         }
-        // A sync makes the open clean. We merge it into the queued report only if no handle state is queued
-        // too. Handle state is sent after the report, but the cluster must have it before it sees the open as
-        // clean.
+        // A `Synced` request marks the open as clean. We merge the request into the queued report only if
+        // `deferred.handle` is empty. The cluster must have the handle state before it sees the open as
+        // clean, but that state is sent only after the report.
         Request::Synced { opens, until_ns, synced, .. } if *opens == own && deferred.handle.is_none() => {
             state.is_dirty = false;
             state.synced = *synced;

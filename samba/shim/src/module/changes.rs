@@ -79,8 +79,9 @@ pub(super) fn add_to(table: &mut Table) -> Option<()> {
     add_simple_ones(table)
 }
 
-/// The file that a change through `fsp` affects, and the kind of change. A named stream counts as metadata of
-/// its base file. Returns `None` unless `fsp` belongs to a client's tree connect.
+/// Returns the file that is affected by a change through `fsp`, and the kind of change. A change to a named
+/// stream counts as a metadata change to its base file. Returns `None` unless `fsp` belongs to a client's
+/// tree connect.
 fn subject(fsp: Fsp, change: Change) -> Option<(FileId, Change)> {
     if !tree_connect::serves_files(fsp.conn()) {
         return None;
@@ -147,9 +148,9 @@ fn sets_only_write_time(times: &FileTimes) -> bool {
     [times.atime, times.create_time].iter().all(|time| time.tv_nsec == TIME_OMITTED)
 }
 
-/// Whether an `fntimes` call during a CLOSE only sets the write time that the file already has on stable
-/// storage. Samba before 4.23 makes such a call if the client has set the write time explicitly. Skipping the
-/// call saves the client from waiting for another sync.
+/// Whether this `fntimes` call is redundant: it is made during a CLOSE, and only sets the write time to the
+/// value that the file already has on stable storage. Samba before 4.23 makes such a call if the client has
+/// set the write time explicitly. Skipping the call saves the client from waiting for another sync.
 fn repeats_synced_time(fsp: Fsp, times: &FileTimes) -> bool {
     let time_ns = stamp::nanoseconds(times.mtime.tv_sec, times.mtime.tv_nsec);
     fsp.has(Flag::Closing)
@@ -178,8 +179,9 @@ unsafe extern "C" fn renameat(
     }
     super::deletion::before_open(from_in.conn());
     // Remember the file in `RENAMED`, so that the record changes caused by the rename can be reported to the
-    // sidecar together. `RENAMED` is cleared only at the end of a SET_INFO. We therefore set it only for a
-    // file with an exclusive open, which Samba never renames in any other request.
+    // sidecar together. `RENAMED` is cleared only at the end of a SET_INFO, so it must not be set during any
+    // other request. We therefore set it only if the file has an exclusive open, because Samba renames such a
+    // file only in a SET_INFO.
     let file = (from.stat().nlink != 0).then(|| from_in.conn().file_id(&from.stat()));
     files::RENAMED.set(file.filter(|file| files::is_exclusive(*file)));
     // SAFETY: the caller's arguments are passed through.
@@ -222,9 +224,9 @@ unsafe extern "C" fn unlinkat(handle: Handle, directory: Fsp, name: Name, flags:
 /// Starts a server-side copy. Any data that are copied after this call has returned go through
 /// [`pwrite_send`].
 ///
-/// The change is announced only if the handle has write access, which Samba has not checked yet at this
-/// point. Without this condition, a read-only user could make the cluster close other users' disconnected
-/// opens.
+/// The change is announced to the cluster only if the handle has write access. We check that here, because
+/// Samba has not checked it yet. Without this check, a read-only user could make the cluster close other
+/// users' disconnected opens.
 unsafe extern "C" fn offload_write_send(
     handle: Handle,
     parent: Word,
@@ -246,9 +248,9 @@ unsafe extern "C" fn offload_write_send(
 
 /// In a Samba cluster, breaks the read leases of a file before an asynchronous write begins.
 ///
-/// Samba sends the breaks only after it has submitted the write. If this node died in between, the file would
-/// change while a client of another node kept a stale cache. The shim's `messaging_send` waits until the
-/// breaks have arrived.
+/// Samba itself sends the lease breaks only after it has submitted the write. If this node died between those
+/// two steps, the file would change while a client of another node kept a stale cache. The shim interposes
+/// `messaging_send`, and waits there until the breaks have reached their receivers' nodes.
 fn break_read_leases(fsp: Fsp) {
     /// A value of `enum level2_contention_type`. Samba treats all values alike.
     const WRITE: c_int = 4;

@@ -1,12 +1,13 @@
 //! Syncs a changed file when a client closes it, whether or not the handle was durable.
 //!
-//! After a successful CLOSE, a client assumes that its file is saved, and has no handle through which it
-//! could learn of a loss. In addition, Linux renames and deletes files through opens that are never durable,
-//! and SQLite commits a transaction by deleting its journal.
+//! After a successful CLOSE, a client assumes that its file is saved. If the changes were lost later, the
+//! client would have no handle through which to learn of that. Handles that are not durable matter too: Linux
+//! clients rename and delete files through opens that are never durable, and SQLite commits a transaction by
+//! deleting its journal.
 //!
-//! So the CLOSE waits for the sync in a `strict` share, and wherever a storage fence or the self-fence can
-//! discard buffered data. Otherwise, a `relaxed` share syncs the file in the background within about a
-//! second.
+//! So the CLOSE waits for the sync in two cases: if the share is `strict`, and if a storage fence or the
+//! self-fence could discard buffered data. In the remaining cases, a file in a `relaxed` share is synced in
+//! the background within about a second.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,9 +33,9 @@ const DELETE: u32 = 0x1_0000;
 /// For how long closed files are collected for one background sync.
 const BATCH_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The maximum number of files in a batch that are synced individually. At 8 ms for each sync, these files
-/// and their directories take a quarter of a second. For more files, one syncfs(2) is cheaper, although it
-/// also writes the changes of other programs.
+/// The maximum number of files in a batch that are synced individually. At 8 ms per sync, syncing this many
+/// files and their directories takes a quarter of a second. For more files, one syncfs(2) is cheaper,
+/// although it also writes the changes of other programs.
 const BATCH_FILES_MAX: usize = 16;
 
 /// The files that were closed since the last background sync began.
@@ -100,8 +101,9 @@ pub(super) fn before_close(fsp: Fsp) -> Synced {
             Ok(()) => return Ok(()),
             Err(plan) => plan,
         },
-        // In a `strict` share, sync the file now unless each change was already synced before its response
-        // (write-through). In that case, at most Samba's own update of the write time is unsynced.
+        // In a `strict` share, sync the file now, unless `is_written_through` says that each change was
+        // already synced before its response. Such a file needs no sync, because the only change that can
+        // still be unsynced is Samba's own update of the write time.
         Some(_) if !is_written_through => plan_for(fsp),
         _ => return Ok(()),
     };
@@ -126,8 +128,9 @@ fn has_changes_to_keep(fsp: Fsp, is_written_through: bool) -> bool {
     if fsp.open().is_null() || self_fence::is_passive() {
         return false;
     }
-    // Skip handles outside a client's file share, and named streams that have no handle of their base file.
-    // Samba detaches a stream from its base file if the client leaves without a CLOSE.
+    // Skip a handle that does not belong to a client's tree connect to a file share. Also skip a named stream
+    // if the handle of its base file is missing. That happens when the client disconnects without a CLOSE,
+    // because Samba then detaches the stream from its base file.
     if !tree_connect::serves_files(fsp.conn()) || (fsp.name().stream().is_some() && fsp.base().is_none()) {
         return false;
     }
@@ -153,7 +156,7 @@ fn plan_for(fsp: Fsp) -> Plan {
     plan
 }
 
-/// Whether this CLOSE has removed the last name of its file, whose data then need no sync.
+/// Whether this CLOSE has removed the file's last name. If so, the file's data need no sync.
 fn is_deleted(fsp: Fsp) -> bool {
     // We cannot test the handle's delete-on-close flag, because Samba has already cleared it. Instead, we
     // rely on the fact that a deletion leaves an unsynced change to the file's directory entry.

@@ -1,8 +1,9 @@
 //! The create contexts of a CREATE by which a client reclaims an open.
 //!
-//! Linux clients add SMB2_CREATE_QUERY_ON_DISK_ID to every CREATE. Samba refuses a reclaim with any context
-//! besides the lease, so it would refuse every reclaim of these clients. This context only asks for the inode
-//! number, which the client knows already. So the shim removes the context from a reclaim.
+//! Linux clients add the context SMB2_CREATE_QUERY_ON_DISK_ID to every CREATE. Samba refuses a reclaim that
+//! carries any additional context other than the lease, so it would refuse every reclaim by these clients.
+//! The shim therefore removes SMB2_CREATE_QUERY_ON_DISK_ID from a reclaim. That context only asks for the
+//! inode number, which the client already knows.
 //!
 //! Samba decodes all create contexts with `smb2_create_blob_parse`, which is in a separate library and can
 //! therefore be interposed. Its signature has not changed since 4.0.
@@ -69,7 +70,8 @@ unsafe extern "C" fn smb2_create_blob_parse(
     status
 }
 
-/// If these are the contexts of a reclaim, removes `QFid` and returns the open that the client asks for.
+/// If `contexts` belong to a reclaim, removes the `QFid` context from them, and returns the id of the open
+/// that the client wants back.
 ///
 /// # Safety
 ///
@@ -78,8 +80,8 @@ unsafe fn prepare_reclaim(contexts: &mut CreateContexts) -> Option<u32> {
     // SAFETY: the caller upholds this function's safety contract.
     unsafe {
         let at = RECONNECTS.iter().find_map(|tag| position(contexts, tag))?;
-        // Read the open's id from the FileId, with which both versions of the reconnect context begin. If the
-        // context is too short, we use 0. That is harmless, because Samba refuses such a request.
+        // Read the open's id from the FileId. Both versions of the reconnect context begin with that field.
+        // If the context is too short, we use 0. That is harmless, because Samba refuses such a request.
         let open =
             (*contexts.first.add(at)).data.as_slice().first_chunk().copied().map_or(0, u32::from_le_bytes);
         remove(contexts, QUERY_ON_DISK_ID);
@@ -93,8 +95,8 @@ unsafe fn prepare_reclaim(contexts: &mut CreateContexts) -> Option<u32> {
 ///
 /// Samba has decoded `contexts`.
 unsafe fn remove(contexts: &mut CreateContexts, tag: &CStr) {
-    // SAFETY: the caller upholds this function's safety contract. The pointer is not null if there is a
-    // context.
+    // SAFETY: the caller upholds this function's safety contract. `contexts.first` is not null, because
+    // `position` has found a context.
     unsafe {
         if let Some(at) = position(contexts, tag) {
             slice::from_raw_parts_mut(contexts.first, contexts.count as usize).copy_within(at + 1.., at);

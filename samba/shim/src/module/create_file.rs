@@ -41,7 +41,7 @@ const MAY_DELETE: u32 = 0x0001_0000 | 0x0200_0000 | 0x1000_0000;
 /// What the cluster needs to know about a new durable open, beyond Samba's records.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct NewOpen {
-    /// The TreeId of its tree connect. Zero if this module has not seen the open.
+    /// The TreeId of the open's tree connect. Zero if the VFS module has not seen the open.
     pub(crate) tree_id: u32,
     /// Whether the open was made with FILE_DELETE_ON_CLOSE.
     pub(crate) deletes_file: bool,
@@ -64,8 +64,8 @@ thread_local! {
     static CREATOR: Cell<Option<Fsp<'static>>> = const { Cell::new(None) };
     /// The time of day at which the last CREATE began, in ns.
     static BEGAN_NS: Cell<i64> = const { Cell::new(0) };
-    /// The file of the newest durable open. It is set only if the open may be reported to the sidecar after
-    /// the response to its CREATE.
+    /// The file of the newest durable open, if the report of that open to the sidecar may be deferred until
+    /// after Samba has responded to the CREATE. Otherwise `None`.
     static DEFERRABLE: Cell<Option<FileId>> = const { Cell::new(None) };
     /// The open that most recently became durable.
     static NEW_OPEN: Cell<Option<NewOpen>> = const { Cell::new(None) };
@@ -100,9 +100,10 @@ pub(crate) fn groups_of_new_open() -> Option<Vec<u8>> {
     groups::of_open(PENDING.get()?.fsp)
 }
 
-/// Whether Samba has certainly changed nothing for the current request yet, so that the shim can safely fail
-/// a database call on an open's record. We know this in two cases: during the first step of a reclaim (the
-/// claim), and in a process that has no tree connect to a file share.
+/// Returns true if we are certain that Samba has not yet changed anything for the current request. The shim
+/// can then safely fail a database call on an open's record. We are certain in two cases: during the first
+/// step of a reclaim, in which this process claims the open, and in a process that has no tree connect to a
+/// file share.
 pub(crate) fn has_changed_nothing() -> bool {
     reclaim::is_claiming() || !tree_connect::any()
 }
@@ -112,7 +113,8 @@ pub(crate) fn is_opening() -> bool {
     IS_OPENING.get()
 }
 
-/// Makes an open non-durable. Returns false unless the current CREATE has just made this open durable.
+/// Makes `open` non-durable, provided that the current CREATE has just made it durable. Returns false for any
+/// other open.
 pub(crate) fn withhold_durability(open: u32) -> bool {
     let Some(PendingOpen { id, fsp, durable }) = PENDING.get() else { return false };
     // SAFETY: the CREATE has not ended, so its open exists.
@@ -129,8 +131,8 @@ pub(crate) fn is_in_progress() -> bool {
     PENDING.get().is_some()
 }
 
-/// Returns the key of the file that the current CREATE has opened, if Samba may respond before the open is
-/// replicated. Returns `None` if the response has to wait.
+/// If Samba may respond to the current CREATE before its open is replicated, returns the key of the opened
+/// file. Returns `None` if the response has to wait for the replication.
 pub(crate) fn deferrable() -> Option<[u8; 24]> {
     DEFERRABLE.get().map(|file| file.key())
 }
@@ -141,7 +143,7 @@ pub(crate) fn sync_new_open_during<R>(commit: impl FnOnce() -> R) -> (R, Result<
     durability::sync_during(new_open().file.filter(|file| durability::needs_first_sync(*file)), commit)
 }
 
-/// Notes the end of a CREATE that has failed, or whose open has become durable.
+/// Notes the end of a CREATE that has either failed or made its open durable.
 pub(super) fn end_create() {
     PENDING.set(None);
 }
@@ -268,9 +270,9 @@ fn report_not_granted(fsp: Fsp) {
     }
 }
 
-/// The VFS `openat` operation. If a client opens a file for writing or truncation, this cancels any deletion
-/// of the file that a dead process has left pending. That must happen before Samba closes the file's orphaned
-/// opens to admit the client, because closing them would trigger the deletion.
+/// The VFS `openat` operation. If a client opens a file for writing or truncation, this cancels any pending
+/// deletion of that file that a dead process has left behind. To admit the client, Samba goes on to close the
+/// file's orphaned opens. The deletion must be cancelled first, because closing those opens would trigger it.
 pub(super) unsafe extern "C" fn openat(
     handle: Handle,
     directory: Fsp,
@@ -281,9 +283,8 @@ pub(super) unsafe extern "C" fn openat(
     // SAFETY: the caller's arguments are passed through.
     let fd = unsafe { vfs::smb_vfs_call_openat(handle.next(), directory, name, fsp, how) };
     if fd != -1 && how.flags & libc::O_ACCMODE != libc::O_RDONLY && IS_OPENING.get() {
-        // Ask the sidecar to cancel any pending deletion of the file. If it is too late for that, we can
-        // still let the open proceed, because the process that deletes the file waits until this open is
-        // closed.
+        // Ask the sidecar to cancel any pending deletion of the file. If it is too late to cancel, the client
+        // may still open the file, because the deleter process waits until the client has closed it again.
         let _ = deletion::check_open(fsp.conn(), fsp.base().unwrap_or(fsp).name(), true);
     }
     fd
@@ -308,8 +309,8 @@ pub(super) unsafe extern "C" fn durable_cookie(
     let tree_id = fsp.conn().tree_id();
     let deletes_file = fsp.has(Flag::InitialDeleteOnClose);
     let id = own_opens(|own| own.last);
-    // A reclaim may also request a durable handle (MS-SMB2 3.3.5.9.7). Its open has already been handled by
-    // `reclaim`, so do not treat it as new.
+    // A client may request a durable handle even in a reclaim (MS-SMB2 3.3.5.9.7). In that case the module
+    // `reclaim` has already handled the open, so do not treat the open as new.
     if own_opens(|own| own.is_being_granted(id)) {
         return SUCCESS;
     }
@@ -334,7 +335,7 @@ pub(super) unsafe extern "C" fn durable_cookie(
     if let Some(file) = DEFERRABLE.get() {
         durability::check_later(file);
     }
-    // SAFETY: `end_create` forgets the handle when the CREATE ends.
+    // SAFETY: `fsp` is stored only in `PENDING`, which `end_create` clears when the CREATE ends.
     let fsp = unsafe { fsp.kept() };
     NEW_OPEN.set(Some(NewOpen { tree_id, deletes_file, file_state, file: Some(fsp.file_id()) }));
     PENDING.set(Some(PendingOpen { id, fsp, durable: DurableFlag::before(cookie as _) }));

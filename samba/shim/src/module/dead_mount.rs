@@ -23,8 +23,9 @@ const DISCONNECTED: [c_int; 5] =
 /// needs about 6 s to detect and confirm the fault, and clients wait at least 35 s for a response.
 const HELD_FOR: Duration = Duration::from_secs(15);
 
-/// After a process has waited in vain for a failover, it passes storage errors to its client without delay
-/// for this long. Waiting again would also block the client's requests to other shares.
+/// If a process has waited for a failover and none has come, it stops delaying storage errors for this long,
+/// and passes them straight to its client. Waiting again would also block the client's requests to other
+/// shares.
 const PASSES_FOR: Duration = Duration::from_secs(600);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

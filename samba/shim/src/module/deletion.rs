@@ -5,10 +5,11 @@
 //! and closes it. So the rights of the user, the share modes, the recycle bin and the audit log apply. If a
 //! deletion hangs, it blocks only its own deleter, and the sidecar requests another deleter.
 //!
-//! Until the deleter reaches a file, none of Samba's records marks the file for deletion. So the shim asks
-//! the sidecar when a client opens such a file. A writer that was admitted before the deletion became due is
-//! never refused afterwards, because Samba may already have truncated the file. Instead, the deleter opens
-//! the file without FILE_SHARE_WRITE, and so has to wait for that writer.
+//! Until the deleter gets to a file, none of Samba's records marks that file for deletion. So when a client
+//! opens such a file, the shim asks the sidecar whether the client may do so. If a client was allowed to open
+//! the file for writing before the deletion became due, the shim never refuses that client afterwards,
+//! because Samba may already have truncated the file. Instead, the deleter opens the file without
+//! FILE_SHARE_WRITE, and so has to wait until that client has closed the file.
 
 use std::cell::Cell;
 use std::ffi::{CStr, c_int};
@@ -54,9 +55,10 @@ thread_local! {
     static FORKED_FOR: Cell<u32> = const { Cell::new(0) };
 }
 
-/// Delays the first open or rename in a tree connect until the deletions that dead processes left unfinished
-/// in the share are done. Otherwise a reconnecting client could see a file that it has deleted, or rename
-/// another file to a name that is about to be unlinked. Call this before Samba looks up the path.
+/// Waits for any deletions that dead processes have left unfinished in the share. Only the first open or
+/// rename in a tree connect waits. Without the wait, a reconnecting client could see a file that it has
+/// deleted, or could rename another file to a name that is about to be unlinked. Call this before Samba looks
+/// up the path.
 pub(super) fn before_open(conn: Conn) {
     if let Some(share) = tree_connect::note_open(conn)
         && self_fence::page().is_some_and(|page| page.may_delete_file(&ANY_FILE))
@@ -65,8 +67,9 @@ pub(super) fn before_open(conn: Conn) {
     }
 }
 
-/// If the file may be due for deletion, asks the sidecar whether a client may open it. With `may_write`, the
-/// sidecar cancels the deletion, so set that flag only after Samba has checked the user's access.
+/// Asks the sidecar whether a client may open the file `name`, if a deletion of that file may be due. If
+/// `may_write` is true, the sidecar cancels the deletion. So pass true only after Samba has checked the
+/// user's access.
 pub(super) fn check_open(conn: Conn, name: Name, may_write: bool) -> Result<(), Status> {
     let stat = name.stat();
     let existing = (stat.nlink != 0).then(|| conn.file_id(&stat).key());
@@ -149,12 +152,13 @@ fn delete_as_user(frame: &Frame, deletion: &Deletion) -> Result<Deleted, Status>
     }
 }
 
-/// Checks that the share root recorded with a deletion matches this node's configuration. The check is made
-/// here because only `smbd` knows the paths of home directories and usershares. Returns `None` if the share's
-/// path is a link into storage that is not mounted.
+/// Checks that `recorded`, the share's root directory that was recorded with a deletion, matches this node's
+/// configuration. The shim makes this check because only `smbd` knows the paths of home directories and
+/// usershares. Returns `None` if the share's path is a link into storage that is not mounted.
 fn root_of(frame: &Frame, share: c_int, user: &CStr, recorded: &[u8]) -> Result<Option<ShareRoot>, Status> {
-    // SAFETY: the share exists. The results are null or C strings, which outlast this function: this process
-    // has no other thread that looks up users.
+    // SAFETY: the share exists. Each pointer passed to `bytes` is null or a C string that stays valid until
+    // this function returns. That is also true of `pw_dir` from `getpwnam`, because no other thread of this
+    // process looks up users.
     let configured = unsafe {
         let bytes = |text: *const libc::c_char| {
             if text.is_null() { &[][..] } else { CStr::from_ptr(text).to_bytes() }

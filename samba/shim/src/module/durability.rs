@@ -6,18 +6,22 @@
 //!   relaxed   announce, as dirty                                  sync, then report: the opens are clean
 //! ```
 //!
-//! An announcement covers the changes of the next [`ANNOUNCED_FOR_NS`], so a WRITE rarely waits for the
-//! cluster. If the file is tracked, every process announces its changes, even one that has no durable open of
-//! the file. So the cluster knows which clients have stale caches, regardless of the share or node through
-//! which the file is changed. Once the only open of a file is dirty and has write caching, its further
-//! changes need no announcement.
+//! Before a process changes a file, it announces the change to the cluster. One announcement covers all
+//! changes during the next `ANNOUNCED_FOR_NS`, so a WRITE rarely waits for the cluster. If the cluster tracks
+//! the file, every process announces its changes to that file, even a process that has no durable open of it.
+//! So the cluster knows which clients have stale caches, regardless of the share or node through which the
+//! file is changed. There are two exceptions. Once a file's only open is dirty and has write caching, further
+//! changes through that open usually need no announcement. And while a client is closing the file's only
+//! durable open, only changes to the data are announced.
 //!
 //! # What must stay true
 //!
-//! - No change is acknowledged unless it is synced, a quorum knows its opens as dirty, or no node knows them.
+//! - A change is acknowledged to the client only if one of three conditions holds: the change is synced, a
+//!   quorum knows that the file's opens are dirty, or no node knows of those opens.
 //! - The file state that is reported as synced was read before the sync began.
 //! - After a failed sync the opens of the file stay dirty, in both modes.
-//! - Only an error of the storage reaches the client, and only in a response about data: see [`sync_owed`].
+//! - The client is told of a failed sync only if the storage itself reported the error. The error is returned
+//!   only in a response that tells the client whether its data are safe: see [`sync_owed`].
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -43,7 +47,7 @@ use crate::{connection, self_fence};
 
 /// How long a process may go on changing a file after it has announced a change to the cluster. This is
 /// shorter than the timeout after which a node is declared down. If a local program changes the file within
-/// this period, its change is mistaken for the client's and goes unnoticed.
+/// this period, the program's change is attributed to the SMB client, and so goes unnoticed.
 const ANNOUNCED_FOR_NS: i64 = 250_000_000;
 
 /// The longest time that a change is expected to take to reach the file system. When a change begins, its
@@ -57,8 +61,9 @@ const IDLE_AFTER_NS: u64 = 1_000_000_000;
 /// the write, but we are never told when it finishes, so we assume a fixed duration.
 const CANCELLED_WRITE_NS: u64 = 1_000_000_000;
 
-/// How often changed files are checked for being idle. This is less than [`CHANGE_DURATION_MAX_NS`], so that
-/// the announcement of a slow write is renewed in time.
+/// How often this process checks whether its changed files have become idle. The interval is shorter than
+/// [`CHANGE_DURATION_MAX_NS`], so that the same check renews the announcement of a slow write before it
+/// expires.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How many files are synced in the background at the same time. Each takes a thread.
@@ -86,15 +91,16 @@ pub(super) enum Change {
 #[derive(Clone, Copy)]
 struct ChangedStream {
     fsp: Fsp<'static>,
-    /// Samba may detach a stream from its base file before it closes the stream, so the id is kept here.
+    /// The id of the stream's base file. It is stored here because Samba may detach the stream from its base
+    /// file before it closes the stream.
     base: FileId,
 }
 
 thread_local! {
     /// The files that have to be synced before the next response.
     static OWED: ManuallyDrop<RefCell<Vec<FileId>>> = const { ManuallyDrop::new(RefCell::new(Vec::new())) };
-    /// The latest change that this process has announced to the cluster for each file of which it has no
-    /// durable open.
+    /// This process's latest announcement to the cluster for each file that it has changed without having a
+    /// durable open of that file.
     static OTHERS: ManuallyDrop<RefCell<BTreeMap<FileId, Announced>>> =
         const { ManuallyDrop::new(RefCell::new(BTreeMap::new())) };
     /// The named streams that this process has changed and still has open.
@@ -148,8 +154,10 @@ pub(super) fn protect(
     let mut state =
         FileState { synced, changing_until_ns: until_ns, is_dirty, root_device: share.root_device };
     // On CephFS, a node whose clock is ahead may have given the file a change time in the future. CephFS may
-    // later show either that time or the time that we see now, and a reclaim must accept both. So we record
-    // the future time as the file's state, and cover the other time with `changing_until_ns`.
+    // later show either that future time or the change time that we see now, and a reclaim must accept both.
+    // So we record the future time as the synced change time. We also raise `changing_until_ns` to at least
+    // the change time that we see now, so that a reclaim treats that time as the result of an announced
+    // change.
     if let Some(time_ns) = storage_clock::future_time(file)
         && time_ns > until_ns.max(synced.change_time_ns)
         && created_after_ns.is_none()
@@ -174,8 +182,9 @@ pub(super) fn protect_reclaimed(fsp: Fsp, id: u32, share: Protected, known: &Fil
     add(fsp, id, share, found);
     storage_clock::note_if_future(file, found.change_time_ns.max(known.synced.change_time_ns));
     let is_unsynced = files::with(file, |known| {
-        // The cluster has not marked the reclaimed open as dirty, even if the file's other opens are. Clear
-        // our flag, so that `announce` does not skip the next announcement as redundant.
+        // The cluster has not marked the reclaimed open as dirty, even if it has marked the file's other
+        // opens. Clear `announced.is_dirty`, so that `announce` does not skip the next announcement as
+        // redundant.
         known.announced.is_dirty = false;
         known.changes != known.synced || known.has_failed
     });
@@ -231,8 +240,8 @@ fn read_clock(file: FileId, began_ns: i64, changed: FileStamp) {
 }
 
 /// Updates the estimate of the storage's clock with [`read_clock`], if [`before_change`] has started a
-/// measurement for this file. We use the file's new change time only if it is the highest seen so far,
-/// because on CephFS a lower time may come from another machine's clock.
+/// measurement for this file. We use the file's new change time only if it is higher than every change time
+/// that we have seen on the file. On CephFS, a lower time may come from another machine's clock.
 fn read_clock_after_change(file: FileId) {
     let before = files::with(file, |known| Some((known.clock_probe?, known.highest_change_time_ns)));
     if let Some((probe, highest_ns)) = before.flatten()
@@ -240,9 +249,10 @@ fn read_clock_after_change(file: FileId) {
             stamp_of(file).filter(|stamp| stamp.change_time_ns > probe.old_change_time_ns.max(highest_ns))
     {
         files::with(file, |known| known.clock_probe = None);
-        // On CephFS, ignore a change time in the future: CephFS uses this machine's clock, so our change
-        // cannot have produced it. Such a time comes either from another machine, or from a write time that a
-        // client has set (libcephfs reports the write time as the change time if it is later).
+        // On CephFS, ignore a change time in the future. CephFS takes the time of our changes from this
+        // machine's clock, so our change cannot have produced a future time. Such a time comes either from
+        // another machine, or from a write time that a client has set: libcephfs reports the later of the
+        // write time and the change time as the change time.
         let is_future = stamp.change_time_ns > time_of_day_ns();
         if !(is_future && keeping_errno(|| any_open(file).is_some_and(Fsp::may_be_on_cephfs))) {
             read_clock(file, probe.began_ns, stamp);
@@ -341,9 +351,9 @@ impl Drop for Forgets {
 /// change.
 pub(super) fn before_change(file: FileId, change: Change) {
     unsynced::note(file, Part::Inode);
-    // From time to time, we measure the storage's clock from the change time that this change gives the file.
-    // We do so only if the file has no writes in flight and no unsynced changes, since those could also set
-    // the change time.
+    // From time to time, we measure the storage's clock by reading the file's change time after the coming
+    // change. We do so only if the file has no writes in flight and no unsynced changes, because those could
+    // also set the change time.
     let is_at_rest = |known: &mut File| {
         known.clock_probe.is_none() && !known.is_writing() && known.changes == known.synced
     };
@@ -353,9 +363,9 @@ pub(super) fn before_change(file: FileId, change: Change) {
             stamp_of(file).map(|stamp| ClockProbe { began_ns, old_change_time_ns: stamp.change_time_ns });
         files::with(file, |known| known.clock_probe = before);
     }
-    // Repeat the announcement if it has expired, or is about to, by the time the cluster commits it, as can
-    // happen during an election. Each retry is valid for longer, so the loop ends even if every commit is
-    // slow.
+    // The cluster may take so long to commit an announcement that it has already expired, or is about to
+    // expire. This can happen during an election. In that case, announce the change again. Each new
+    // announcement is valid for longer than the one before, so the loop ends even if every commit is slow.
     let mut valid_for_ns = ANNOUNCED_FOR_NS;
     while announce_for(file, change, CHANGE_DURATION_MAX_NS, valid_for_ns) {
         valid_for_ns += valid_for_ns / 2;
@@ -399,7 +409,8 @@ pub(super) fn after_change(file: FileId, change: Change) {
     }
 }
 
-/// Like [`after_change`], for an asynchronous write. Completes `write` once it may be acknowledged.
+/// Like [`after_change`], for an asynchronous write. Completes the request `write` as soon as the write may
+/// be acknowledged to the client.
 pub(super) fn after_write(writing: Writing, write: Waiter) {
     let Writing { file, change } = *ManuallyDrop::new(writing);
     files::with(file, |known| known.writing = known.writing.saturating_sub(1));
@@ -490,10 +501,11 @@ fn announce_for(file: FileId, change: Change, within_ns: i64, valid_for_ns: i64)
     let is_covered = before.until_ns >= time_ns.saturating_add(within_ns)
         && (before.changes_data || !changes_data)
         && (before.is_dirty || !is_dirty);
-    // Skip the announcement if the file's only open has write caching and is already marked as dirty: no
-    // other client caches the file, and a dirty open cannot be reclaimed. We still announce if our clock is
-    // behind the file's change time, because a reclaim then relies on the announcement even after the sync
-    // (see `report`).
+    // Skip the announcement if the file's only open has write caching and is already marked as dirty. No
+    // other client caches the file then, and a dirty open cannot be reclaimed. This does not apply if our
+    // clock is behind the file's change time (`is_behind`), because a reclaim then relies on the announcement
+    // even after the file has been synced (see `report`). Also skip the announcement if the change leaves the
+    // file's data alone and a client is closing the file's only durable open (`closes_only_open`).
     let concerns_nobody = before.is_dirty
         && files::with(file, |known| known.is_behind) == Some(false)
         && files::is_exclusive(file);
@@ -537,8 +549,9 @@ pub(super) fn is_sync_owed() -> bool {
 /// Syncs the `strict` files that have changed since the last response to the client. An error means that the
 /// storage may have lost data.
 ///
-/// Only a request that is `about_data` gets the error. For any other request, such as a rename, an error
-/// would wrongly tell the client that nothing has changed. Such a request succeeds, the file's opens become
+/// The error is returned only if `about_data` is true, which means that the response tells the client whether
+/// its data are safe. For any other request, such as a rename, an error would wrongly tell the client that
+/// nothing has changed. So such a request succeeds even if the sync fails. The file's opens then become
 /// dirty, and the next FLUSH or CLOSE gets the error.
 pub(super) fn sync_owed(about_data: bool) -> Synced {
     let sync = |file| match for_client(file, sync_now(file)) {
@@ -564,9 +577,9 @@ fn for_client(file: FileId, synced: Synced) -> Synced {
     Ok(())
 }
 
-/// Called when a change could not be synced. If the file's opens could still be reclaimed after a failover,
-/// the change might be lost silently, so this terminates the process before the client gets an
-/// acknowledgement.
+/// Terminates this process if the file's opens could still be reclaimed after a failover. Call this when a
+/// change could not be synced. After a reclaim, the client might not notice that the change was lost, so the
+/// process must end before it acknowledges the change.
 fn end_unless_dirty(file: FileId) {
     let counts_as_clean = files::with(file, |known| {
         (known.is_persistent || !known.announced.is_dirty) && !known.opens.is_empty()
@@ -580,8 +593,8 @@ fn end_unless_dirty(file: FileId) {
 /// it covers, or `None` if the file is not protected.
 ///
 /// `through` is the caller's handle of the file or of one of its streams. Set `waits` if the caller will
-/// block until the sync has ended. Otherwise the plan avoids other handles that Samba is closing, because
-/// they could be freed during the sync.
+/// block until the sync has ended. If `waits` is false, the plan leaves out the handles that Samba is
+/// closing, except `through`, because Samba could free them during the sync.
 fn begin_sync(file: FileId, through: Option<Fsp>, waits: bool) -> Option<(Plan, u64)> {
     let is_usable = |fsp: &Fsp| waits || Some(*fsp) == through || !fsp.has(Flag::Closing);
     let fsp = files::with(file, |known| {
@@ -632,8 +645,8 @@ fn sync_now(file: FileId) -> Synced {
     sync_during(Some(file), || connection::deferred::send_for(&file.key())).1
 }
 
-/// Syncs `file`, if it is given, while `meanwhile` runs. This lets a request wait for its sync and its commit
-/// in parallel.
+/// Syncs `file`, if it is given, while `meanwhile` runs. This lets a client's request wait for the sync and
+/// for the cluster's commit at the same time.
 pub(super) fn sync_during<R>(file: Option<FileId>, meanwhile: impl FnOnce() -> R) -> (R, Synced) {
     let begun = file.and_then(|file| Some((file, begin_sync(file, None, true)?)));
     let Some((file, (plan, changes))) = begun else { return (meanwhile(), Ok(())) };
@@ -647,8 +660,9 @@ fn any_open(file: FileId) -> Option<Fsp<'static>> {
 
 /// Starts one sync for all waiting writes, in parallel with the syncs of earlier writes if possible.
 fn sync_waiting(file: FileId) {
-    /// A guard whose `drop` runs only if Samba cancels the sync. It queues the writes whose concurrent syncs
-    /// have already finished for another sync, because Linux may have reported their write error only to the
+    /// A guard whose `drop` runs only if Samba cancels this sync. Other syncs of the file may have run
+    /// concurrently and already finished. `drop` puts their writes back into `waiting`, so that they are
+    /// synced again. This is necessary because Linux may have reported an error in those writes only to the
     /// cancelled sync.
     struct Cancels(FileId);
     impl Drop for Cancels {
@@ -704,8 +718,8 @@ fn end_write_sync(file: FileId, writes: Vec<Waiter>, changes: u64, synced: Synce
 }
 
 /// Starts the sync for a client's FLUSH, as a talloc child of `parent`. After the sync, the file's opens are
-/// clean. If the file is not protected, or the sync is the shim's own, this returns the `flush` waiter, and
-/// the caller must pass the request to the next VFS module.
+/// clean. Returns `Some(flush)` without starting a sync in two cases: the file is not protected, or the shim
+/// itself has started this fsync. The caller must then pass the request to the next VFS module.
 pub(super) fn flush(parent: Opaque, events: Events, flush: Waiter) -> Option<Waiter> {
     if sync::is_own() {
         return Some(flush);
@@ -754,17 +768,19 @@ fn take_error(file: FileId) -> Synced {
     files::with(file, |known| known.unreported_error.take()).flatten().map_or(Ok(()), Err)
 }
 
-/// Reports to the cluster that a file is synced up to `point`. Does nothing if a client has changed the file
-/// since.
+/// Reports to the cluster that a file is synced up to `point`. Reports nothing if a client has changed the
+/// file since then, or if a sync of the file has failed (`has_failed`).
 fn report(point: SyncPoint) {
     let SyncPoint { file, changes, stamp: mut synced } = point;
     read_clock_after_change(file);
     // If a node whose clock is ahead changed the file before we did, CephFS may later show either that node's
-    // change time or ours, and a reclaim must accept both. So we report the higher time as the file's state,
-    // and leave our announcement in place so that the lower time is accepted too.
+    // change time or ours, and a reclaim must accept both. So we report the higher time as the synced change
+    // time. We also do not end our announcement of the change, so that a reclaim accepts the lower time as
+    // the result of an announced change.
     //
-    // We need a handle to check for CephFS. `any_open` will not do, because it skips handles that are being
-    // closed, and Samba also sets the write time while it closes a disconnected handle.
+    // `may_be_on_cephfs` needs a handle, so we take the file's first open. We cannot use `any_open`, because
+    // it skips handles that are being closed. Such a handle may be the only one here, because Samba also sets
+    // the write time while it closes a disconnected handle.
     let behind = files::with(file, |known| Some(known.opens.first().filter(|_| known.is_behind)?.fsp));
     let has_two_times = behind.flatten().is_some_and(Fsp::may_be_on_cephfs);
     let is_at_rest = files::with(file, |known| {
@@ -799,7 +815,7 @@ fn report(point: SyncPoint) {
 }
 
 /// Returns the file's current state, and whether that state may be unsynced. Returns `None` if the cluster
-/// already knows the state.
+/// already knows the state, if a sync of the file has failed (`has_failed`), or if the state cannot be read.
 fn unreported(fsp: Fsp) -> Option<(SyncPoint, bool)> {
     let file = fsp.file_id();
     let (changes, synced) =
@@ -854,16 +870,16 @@ fn end_settling(point: SyncPoint, synced: Synced) {
 }
 
 /// Schedules a check for changes that other `smbd` processes make to the file before our new open is
-/// replicated. Until then, the cluster does not track the file, so those processes do not announce their
-/// changes. They can also set times and attributes without breaking our lease. If such a change went
-/// unreported, a later reclaim would fail.
+/// replicated. Until the open is replicated, the cluster does not track the file, so those processes do not
+/// announce their changes. Our client's lease does not reveal the changes either, because setting times or
+/// attributes does not break a lease. If such a change went unreported, a later reclaim would fail.
 pub(super) fn check_later(file: FileId) {
     files::with(file, |known| known.was_untracked = true);
     poll_later();
 }
 
-/// Looks for changes that other processes made before our open was replicated, in the files that
-/// [`check_later`] has marked. This process then syncs and reports those changes as if they were its own.
+/// Examines each file that [`check_later`] has marked, and looks for changes that other processes made before
+/// our open was replicated. This process then syncs and reports those changes as if they were its own.
 fn adopt_untracked_changes() {
     let mut changed = Vec::new();
     files::all(|files| {

@@ -1,7 +1,8 @@
 //! Tracks the files on protected shares for which this process has a durable open.
 //!
-//! State is kept per file and not per open, because a client writes back its cache through any of its
-//! handles, durable or not. The table is never borrowed while Samba runs, because Samba re-enters the module.
+//! State is kept per file and not per open, because a client may write back its cache through any of its
+//! handles of the file, durable or not. The table `FILES` must never stay borrowed during a call into Samba,
+//! because Samba calls back into this VFS module.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -26,11 +27,11 @@ pub(super) struct Open {
     pub(super) is_disconnecting: bool,
 }
 
-/// What the cluster knows of the changes that this process makes to a file.
+/// The changes to a file that this process has announced to the cluster.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Announced {
-    /// When the announcement expires, by the file system's clock. It is 0 once all changes have been reported
-    /// as synced.
+    /// The expiry time of the announcement, on the file system's clock. It is 0 once all changes have been
+    /// reported as synced.
     pub(super) until_ns: i64,
     pub(super) changes_data: bool,
     /// Whether the file's opens were announced as dirty, meaning that they may have unsynced changes.
@@ -53,8 +54,8 @@ pub(super) struct SyncGroup {
     pub(super) error: Option<c_int>,
 }
 
-/// A file with durable opens. The struct is flat because each step of a sync in `durability` updates several
-/// counters and flags together.
+/// The state of a file that has durable opens. The fields are not grouped into smaller structs, because each
+/// step of a sync in `durability` updates several counters and flags together.
 #[derive(Default)]
 pub(super) struct File {
     pub(super) opens: Vec<Open>,
@@ -66,7 +67,8 @@ pub(super) struct File {
     /// Whether other processes may have changed the file without telling the cluster, while the replication
     /// of this process's open was still deferred.
     pub(super) was_untracked: bool,
-    /// The file's size and times as of the last synced state that this process observed or reported.
+    /// The size and times that the file had when this process last observed it, or reported it, in a synced
+    /// state.
     pub(super) reported: FileStamp,
     /// The highest change time that this process has seen on the file.
     pub(super) highest_change_time_ns: i64,
@@ -86,10 +88,11 @@ pub(super) struct File {
     pub(super) synced: u64,
     /// The time of the last change by a client, on the clock of [`shim_protocol::page::now_ns`].
     pub(super) changed_at_ns: u64,
-    /// When the file got its newest durable open, on the clock of [`shim_protocol::page::now_ns`].
+    /// The time at which the file got its newest durable open, on the clock of
+    /// [`shim_protocol::page::now_ns`].
     pub(super) opened_at_ns: u64,
-    /// When the module `unchanged` last checked that the file had not been modified. This uses the same clock
-    /// as `opened_at_ns`.
+    /// The time at which the module `unchanged` last checked that the file had not been modified. This uses
+    /// the same clock as `opened_at_ns`.
     pub(super) examined_at_ns: u64,
     /// Other directories to sync besides the file's parent, because a link, unlink or rename changed them.
     pub(super) directories: Vec<CString>,
@@ -133,8 +136,9 @@ pub(super) struct BackgroundSync {
     pub(super) point: SyncPoint,
 }
 
-/// Identifies the open and the file affected by a record change that need not be reported at once. The change
-/// is sent to the sidecar later, as part of that open's deferred report.
+/// Describes a change to a database record that need not be reported to the sidecar at once. `open` and
+/// `file` are the open and the file that the change affects. The change is sent later, as part of that open's
+/// deferred report.
 pub(crate) struct Postponable {
     pub(crate) open: u32,
     pub(crate) file: FileId,
@@ -205,12 +209,12 @@ pub(super) fn only_open(file: FileId) -> Option<(Fsp<'static>, u32)> {
     (!ends && deferred::is_alone(id, &file.key())).then_some((fsp, id))
 }
 
-/// Checks whether Samba may store this record now and leave it to a later report to inform the sidecar. If
-/// so, returns the open whose deferred report will include the change.
+/// Checks whether Samba may store this record before the sidecar is told of the change. If so, returns the
+/// open whose deferred report will tell the sidecar later.
 pub(crate) fn may_postpone(database: Database, key: &[u8]) -> Option<Postponable> {
     let file = match database {
-        // A change to a lease may be postponed only during a rename, because any other change could be a
-        // lease break.
+        // A change to a lease record may be postponed only during a rename. At any other time, the change
+        // could be a lease break.
         Database::Leases => RENAMED.get()?,
         Database::Locking | Database::Brlock => FileId::of_key(key.try_into().ok()?),
         Database::OpenGlobal | Database::TconGlobal => return None,
@@ -241,8 +245,9 @@ pub(super) fn is_disconnecting(fsp: Fsp) -> bool {
         == Some(true)
 }
 
-/// Whether the client has set the write time through this handle. The reported state is checked too, because
-/// during a CLOSE, Samba before 4.23 clears the handle's flag before it sets the time again.
+/// Whether the client has set the write time through this handle. The flag `WriteTimeForced` alone is not
+/// enough: during a CLOSE, Samba before 4.23 clears that flag and then sets the write time again. So we also
+/// check the handle state that was last reported to the cluster.
 pub(super) fn has_sticky_time(fsp: Fsp) -> bool {
     let was_sticky = |open: &Open| open.fsp == fsp && open.reported.is_write_time_sticky;
     fsp.has(Flag::WriteTimeForced)

@@ -1,15 +1,17 @@
 //! Encodes the groups that a user got at logon, so that they can be replicated with an open.
 //!
 //! A domain controller lists a user's groups only at logon, so another node cannot look them up. The rest of
-//! a token comes from the machine's own databases: local groups, privileges and Unix ids. Those parts are not
-//! replicated. Each node derives them as it would at a logon, so that a rehearsal reveals differences between
-//! the nodes.
+//! the user's security token comes from the machine's own databases: local groups, privileges and Unix ids.
+//! Those parts are not replicated. Each node derives them itself, as it would at a logon. A takeover
+//! rehearsal therefore reveals any differences between the nodes in those parts.
 //!
 //! # Encoding
 //!
-//! The encoding is stored, and is the same for all versions of Samba. Each domain has two lists: the numbers
-//! of its SID after `S-1-`, and the differences between its sorted RIDs. A list begins with its length. All
-//! numbers are in LEB128, so a group usually takes one or two bytes.
+//! The encoded groups are stored, and their format is the same for all versions of Samba. The groups are
+//! encoded by domain, with two lists for each domain. The first list contains the numbers that follow `S-1-`
+//! in the domain's SID. The second contains the RIDs of the groups in sorted order, each as the difference
+//! from the previous RID. A list begins with its length. All numbers are in LEB128, so a group usually takes
+//! one or two bytes.
 
 use std::collections::{BTreeMap, BTreeSet};
 

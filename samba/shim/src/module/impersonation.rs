@@ -22,7 +22,8 @@ pub(super) fn c_string(bytes: &[u8]) -> Result<CString, Status> {
 
 /// Looks up the number by which Samba identifies a share.
 pub(super) fn share_named(frame: &Frame, name: &[u8]) -> Option<c_int> {
-    // Validate the name, because Samba uses it in paths: for usershares, and as `%S`.
+    // Check that the share's name is a valid relative path, because Samba uses the name in paths: to find a
+    // usershare, and as the value of `%S`.
     let name = RelativePath::new(name)?;
     // SAFETY: the name is a C string, and the output pointer is writable.
     let share =
@@ -114,7 +115,7 @@ fn disable_token_log() {
     unsafe { smbd::lp_do_parameter(-1, c"log nt token command".as_ptr(), c"".as_ptr()) };
 }
 
-/// Runs `action` as the user with whose session the connection was made.
+/// Runs `action` as the user of `session`, which is the session that was used to make the connection `conn`.
 pub(super) fn as_user<R>(conn: Conn, session: Opaque, action: impl FnOnce() -> R) -> Result<R, Status> {
     disable_token_log();
     // SAFETY: the connection and the session exist.
@@ -139,8 +140,8 @@ pub(super) fn as_user<R>(conn: Conn, session: Opaque, action: impl FnOnce() -> R
 }
 
 /// Creates a `struct auth_session_info` for the user with the SID `owner`, and returns it with the user's
-/// name. `admin users` and `force group` are not applied yet. If this node cannot map the SID to a Unix user,
-/// it falls back to `known_uid`, but never to root.
+/// name. The options `admin users` and `force group` are not applied yet. If this node cannot map the SID to
+/// a Unix user, the function uses `known_uid` instead. It fails if that fallback would be root.
 ///
 /// If `groups_of_logon` is `None`, a domain user gets only the groups that this node knows.
 pub(super) fn session_of(

@@ -1,9 +1,10 @@
 //! Finds the new name of a file that was being renamed when its node died.
 //!
-//! Samba renames a file and then stores the new name. If the node dies in between, all records contain the
-//! old name. Then a reclaim does not find the file, and this module searches for its inode: first in the
-//! folder of the old name, then in the whole share. The search runs in the process that serves the client, as
-//! the user of the client. It goes through the share's modules.
+//! Samba first renames a file, and then stores the new name in its database records. If the node dies between
+//! those steps, all records still contain the old name, so a reclaim does not find the file. This module then
+//! searches for the file's inode: first in the folder of the old name, then in the whole share. The search
+//! runs in the process that serves the client, as the client's user, and goes through the share's VFS
+//! modules.
 
 use std::collections::{HashSet, VecDeque};
 use std::ffi::{CStr, CString, OsStr};
@@ -43,8 +44,9 @@ pub(super) fn entries(conn: Conn, folder: &Path, count: usize) -> Result<Vec<Ent
     let fsp = open(libc::O_NOATIME).or_else(|_| open(libc::O_RDONLY))?;
     let next = conn.top().next();
     let mut entries = Vec::new();
-    // SAFETY: Samba lists a directory with the same calls. An entry may be shorter than `libc::dirent`, so it
-    // is read through a raw pointer, and only until the next `readdir`. `closedir` closes the descriptor.
+    // SAFETY: Samba lists a directory with the same calls. An entry may be shorter than `libc::dirent`, so we
+    // read it through a raw pointer. We do not use an entry after the next call of `readdir`. `closedir`
+    // closes the descriptor.
     unsafe {
         let dir = vfs::smb_vfs_call_fdopendir(next, fsp, 0, 0);
         if !dir.is_null() {

@@ -1,20 +1,22 @@
 //! Lets Linux's client use its mount option `persistenthandles` with every share.
 //!
-//! By default, Linux reclaims a handle only at its next read or write. Until then the open is disconnected,
-//! so Samba gives its file to any other client, and the idle client loses its locks and its lease unnoticed.
-//! With `persistenthandles`, Linux reclaims all handles as soon as it has reconnected. With that option it
-//! still accepts durable handles, but refuses to mount unless the server advertises
-//! SMB2_GLOBAL_CAP_PERSISTENT_HANDLES.
+//! By default, a Linux client reclaims a handle only at its next read or write. Until then the open stays
+//! disconnected, so Samba lets any other client open the file. The idle Linux client then loses its locks and
+//! its lease without noticing. With the mount option `persistenthandles`, Linux reclaims all handles as soon
+//! as it has reconnected. It still accepts durable handles with that option, but refuses to mount unless the
+//! server advertises SMB2_GLOBAL_CAP_PERSISTENT_HANDLES.
 //!
 //! So the shim adds that capability to the NEGOTIATE response. The capability alone promises nothing, because
-//! a handle is persistent only on a continuously available share (MS-SMB2 3.3.5.9.10). It is added only for
-//! clients that offer the POSIX extensions, as Linux always does. Windows must not get it: Windows does not
-//! reconnect to a node with different capabilities, and the nodes would differ during an upgrade (MS-SMB2
-//! 3.2.5.2).
+//! a handle is persistent only on a continuously available share (MS-SMB2 3.3.5.9.10). The shim adds the
+//! capability only for clients that offer the POSIX extensions, as Linux always does. Windows must not get
+//! it, because during an upgrade some nodes would advertise it and others would not. Windows does not
+//! reconnect to a node whose capabilities differ from those of the previous node (MS-SMB2 3.2.5.2).
 //!
-//! The response must be changed before it enters the preauthentication integrity hash (MS-SMB2 3.3.5.4).
-//! Samba hashes the request and then the response, each as header, fixed body and rest, from the buffers that
-//! it sends. So the shim interposes `gnutls_hash`, and needs to know no structure of Samba.
+//! The shim must change the response before Samba adds it to the preauthentication integrity hash (MS-SMB2
+//! 3.3.5.4). Samba hashes the request and then the response. It hashes each in three parts: the header, the
+//! fixed part of the body, and the rest. The buffers that it hashes for the response are the ones that it
+//! then sends. So the shim interposes `gnutls_hash` and changes the response there, which requires no
+//! knowledge of Samba's structures.
 
 use std::cell::Cell;
 use std::ffi::c_int;

@@ -1,9 +1,10 @@
 //! Keeps one frozen mount from blocking the shares on other mounts.
 //!
 //! Whenever Samba's modules `fileid` and `glusterfs_fuse` see a new device, they look for its mount by
-//! calling `stat` on every mount of the machine. One frozen mount blocks that search. So the shim hides each
-//! cluster file system on which this process has seen no file since its last tree connect. The wanted device
-//! is never hidden, so the file ids stay the same.
+//! calling `stat` on every mount of the machine. One frozen mount blocks that search. So during the search,
+//! the shim hides unused cluster file systems from the mount table. A file system is unused if this process
+//! has seen no file on it since the last tree connect. The device that the module is looking for is never
+//! hidden, so the file ids stay the same.
 //!
 //! Limit: a frozen GPFS or Lustre still blocks all shares with `fileid`, as in plain Samba.
 
@@ -82,8 +83,8 @@ unsafe extern "C" fn next_mount(table: *mut libc::FILE) -> *mut libc::mntent {
             let devices = DEVICES.with(|devices| devices.borrow().clone());
             MOUNTS.with(|mounts| is_unused(mounts.borrow_mut().get_or_insert_with(read), &point, &devices))
         };
-        // An autofs entry may have to be hidden too, because a `stat` of it reaches the file system that is
-        // mounted on top.
+        // An autofs entry may have to be hidden too, because a `stat` of its mount point accesses the file
+        // system that is mounted on top of it.
         if !((kind == c"autofs" || can_freeze(&kind.to_string_lossy())) && keeping_errno(is_hidden)) {
             return mount;
         }

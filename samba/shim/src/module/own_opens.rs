@@ -1,12 +1,14 @@
 //! Tracks the durable opens of this process, in order to tell the sidecar why Samba stores an open's record.
 //!
-//! Samba calls the VFS module before it stores a new, reclaimed or disconnected open. The module records the
-//! [`Intent`] here, and the next store sends it to the sidecar.
+//! Samba calls the VFS module before it stores the record of a new, reclaimed or disconnected open. During
+//! that call, the module notes the [`Intent`] here. When Samba next stores the record, the shim sends that
+//! intent to the sidecar.
 //!
-//! A claim is the exception, because Samba stores it before any VFS call. The CREATE need not even look like
-//! a reclaim: Samba 4.25 also claims an open for a replayed CREATE. So any store of an open that this process
-//! does not have counts as a `Claim`. The sidecar ignores the intent if the record is not durable. The
-//! progress of the reclaim itself is kept in [`super::reclaim`].
+//! The exception is a claim, the first step of a reclaim, in which this process takes over the open. Samba
+//! stores the record for a claim before any VFS call. The CREATE need not even look like a reclaim, because
+//! Samba 4.25 also claims an open for a replayed CREATE. So whenever Samba stores the record of an open that
+//! this process does not own, the intent is `Claim`. The sidecar ignores the intent if the stored open is not
+//! durable. The progress of the reclaim itself is kept in [`super::reclaim`].
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -23,8 +25,9 @@ pub(crate) struct OwnOpens {
     /// The open whose record was stored last. This is the only way for the VFS module to learn the id of an
     /// open.
     pub(super) last: u32,
-    /// Whether the next open record that Samba writes is for a disconnect. This is a flag instead of an entry
-    /// in `next`, because Samba does not tell the VFS module the id of the open that it disconnects.
+    /// Whether Samba's next write of an open's record will mark that open as disconnected. This is a flag
+    /// instead of an entry in `next`, because Samba does not tell the VFS module the id of the open that it
+    /// disconnects.
     pub(super) disconnects: bool,
 }
 

@@ -1,8 +1,9 @@
 //! Keeps the byte-range locks of persistent handles while their clients are away.
 //!
-//! Samba 4.25 drops a conflicting lock whose process is dead, even a persistent one. The client then reclaims
-//! its handle without an error, and without the lock. So during a check for conflicts, the holder of a
-//! persistent lock counts as alive. Samba still removes the lock when the handle expires.
+//! When Samba 4.25 finds a conflicting lock that is held by a dead process, it drops that lock, even if the
+//! lock belongs to a persistent handle. The client then reclaims its handle without an error, but the lock is
+//! gone. So while Samba checks for conflicts, the shim tells Samba that the holder of a persistent handle's
+//! lock is alive. Samba still removes the lock when the handle expires.
 
 use std::cell::Cell;
 
@@ -33,8 +34,9 @@ pub(super) fn add_to(table: &mut Table) -> Option<()> {
     Some(())
 }
 
-/// Remembers the key of the `brlock.tdb` record that Samba is reading. Samba reads a file's locks before each
-/// conflict check that may drop a lock, so this tells us which file such a check is about.
+/// Remembers the key of the `brlock.tdb` record that Samba is reading. Before each conflict check that may
+/// drop a lock, Samba reads the record with the file's locks. So during such a check, the remembered key
+/// tells us which file is being checked.
 pub(crate) fn locks_are_read(key: &[u8]) {
     LAST_READ.set(key.try_into().ok());
 }

@@ -1,9 +1,10 @@
 //! Handles a reclaim: checks that the file is in the expected state, and reports a refusal to the sidecar.
 //!
-//! The record of an open contains a *cookie*, with the metadata that the file had when the client was
-//! disconnected. Samba refuses a reclaim if the file's metadata differ. A node that dies saves no such
-//! metadata. So the module compares the file itself ([`super::stamp`]), and then lets Samba's comparison
-//! succeed.
+//! The record of an open contains a *cookie*, which holds the metadata that the file had when the client was
+//! disconnected. Samba refuses a reclaim if the file's current metadata differ from the cookie. But a node
+//! that dies cannot save the metadata in the cookie. So this module itself compares the file with the state
+//! that the cluster has recorded ([`super::stamp`]). It then updates the cookie, so that Samba's comparison
+//! succeeds.
 //!
 //! ```text
 //!   tdb_store                               the claim: the open belongs to this process
@@ -62,11 +63,11 @@ struct Reclaim {
     conn: Conn<'static>,
     /// Samba's `struct smbXsrv_open`.
     open: Opaque,
-    /// The file state that the cluster has recorded. It is `None` for a persistent handle, whose file other
-    /// clients may have changed.
+    /// The file state that the cluster has recorded. It is `None` for a persistent handle, because other
+    /// clients may have changed the file of such a handle.
     known: Option<FileState>,
-    /// The decoded durable cookie. It is set once the file that the cookie names has passed the shim's
-    /// checks.
+    /// The decoded durable cookie. It is `None` until the shim has checked and accepted the file that the
+    /// cookie refers to.
     cookie: Option<Cookie<'static>>,
     /// The new handle, once Samba has opened the file.
     fsp: Option<Fsp<'static>>,
@@ -95,8 +96,9 @@ pub(super) fn rule_out_replay() -> bool {
     is_first
 }
 
-/// Notes the end of a CREATE request. If the request was a reclaim that Samba refused before it claimed the
-/// open, this tells the sidecar, which would otherwise never learn that the client has lost a handle.
+/// Notes the end of a CREATE request. If the request was a reclaim, and Samba refused it before claiming the
+/// open, this function reports the refusal to the sidecar. Otherwise the sidecar would never learn that the
+/// client has lost a handle.
 pub(super) fn end_create(status: Status) {
     if let Phase::Requested { open } = PHASE.replace(Phase::None)
         && status == OBJECT_NAME_NOT_FOUND
@@ -166,8 +168,9 @@ pub(super) unsafe extern "C" fn durable_reconnect(
             return reconnect();
         }
         (Some(conn), Some(known)) => (conn, known),
-        // Without both a connection and a claim, the shim cannot protect this open, and writes through it
-        // would not be synced. Kill the process instead, so that the client reconnects.
+        // `conn` is missing, or the cluster has not given the open to this process. The shim then cannot
+        // protect the open, so writes through it would not be synced. Kill the process instead, so that the
+        // client reconnects.
         _ => self_fence::end_process(),
     };
     // SAFETY: `conn` is kept only for the duration of the reclaim, which ends before this function returns.
@@ -207,9 +210,10 @@ impl Reclaim {
         let found = Found::of(fsp);
         let mut stamp = found.map_or(known.synced, |found| found.stamp);
         // Decide whether the storage itself has raised the file's write time, in which case we restore the
-        // old time. CephFS may do this when it evicts a client. Normally we recognise it because the change
-        // time is still the reported one, but that test fails after an unreported change. So if the client
-        // has set the write time explicitly, we attribute any increase to CephFS.
+        // old time. CephFS may raise the time when it evicts a client. Normally `has_lost_write_time` detects
+        // this, because the file still has the change time that was reported to the cluster. But that test
+        // fails if the file was changed after the last report. So if the SMB client has set the write time
+        // explicitly, we attribute any increase in the write time to CephFS.
         let is_raised = stamp.write_time_ns > known.synced.write_time_ns;
         let by_storage = found.is_some_and(|found| found.has_lost_write_time(known.synced))
             || (is_raised && fsp.has(Flag::WriteTimeForced) && fsp.may_be_on_cephfs());
@@ -220,8 +224,9 @@ impl Reclaim {
         sticky_time::restore(fsp, known.synced.write_time_ns, by_storage);
     }
 
-    /// Stores a refused open as disconnected again, and tells the sidecar why the reclaim was refused.
-    /// A persistent handle is left to Samba.
+    /// Undoes the claim after a refused reclaim: stores the open's record as disconnected again, and tells
+    /// the sidecar the reason for the refusal. Does nothing for a persistent handle, which Samba deals with
+    /// itself.
     fn give_back(&self, id: u32, status: Status) {
         if self.known.is_none() {
             return;
@@ -236,7 +241,8 @@ impl Reclaim {
         connection::ask(&Request::ReclaimRefused { open: id, tree_id: self.conn.tree_id(), refusal });
     }
 
-    /// Infers why Samba itself has refused the reclaim, from its status and from whether it opened the file.
+    /// Infers why Samba itself has refused the reclaim. The evidence is the `status` that Samba returned, and
+    /// whether Samba got as far as opening the file.
     fn refusal_of_samba(&self, status: Status) -> Refusal {
         if self.fsp.is_some() || ![OBJECT_NAME_NOT_FOUND, INVALID_PARAMETER].contains(&status) {
             Refusal::NotOpened
@@ -247,12 +253,13 @@ impl Reclaim {
         }
     }
 
-    /// Finds the file that a cookie names, and compares it with the known file state.
+    /// Finds the file that `cookie` refers to, and compares that file with the state that the cluster has
+    /// recorded.
     fn accept(&self, cookie: Cookie) -> Result<(), Refusal> {
         let Some(known) = &self.known else { return Ok(()) };
         let ids = (cookie.file(), cookie.inode());
         if let Some(moved) = locate(self.conn, cookie.share_path(), cookie.path(), ids, known)? {
-            // SAFETY: the name is kept until the reclaim has ended.
+            // SAFETY: `NEW_NAME` keeps the string `moved` alive until the reclaim has ended.
             unsafe { cookie.set_path(&moved) };
             NEW_NAME.set(Some(moved));
         }
@@ -260,7 +267,8 @@ impl Reclaim {
     }
 }
 
-/// Finds the file of a handle, and compares it with its known state. Returns its path if it was renamed.
+/// Finds the file that a durable handle refers to, and compares the file with `known`, the state that the
+/// cluster has recorded. Returns the file's new path if the file was renamed.
 pub(super) fn locate(
     conn: Conn,
     root: &CStr,

@@ -5,9 +5,10 @@
 //! NEGOTIATE. That process has the same configuration, mounts and limits as any client's process. A rehearsal
 //! touches neither the records of opens nor file data, so it breaks no lease.
 //!
-//! A rehearsal leaves no trace in a user's name. It makes no session and no tree connect, so there is no
-//! entry in utmp or `smbstatus`, and no `preexec`. It never calls PAM, where even the check of an account
-//! resets the count of failed logons. And it leaves out the [`OBSERVING_MODULES`].
+//! A rehearsal leaves no trace that could be attributed to a user. It makes no session and no tree connect,
+//! so it adds no entry to utmp or `smbstatus`, and runs no `preexec` command. It never calls PAM, because
+//! even PAM's account check resets the user's count of failed logons. It also does not load the VFS modules
+//! in [`OBSERVING_MODULES`].
 
 use std::ffi::{CStr, CString, OsStr, c_char, c_int};
 use std::net::IpAddr;
@@ -89,9 +90,9 @@ fn run() {
     }
 }
 
-/// Whether a rehearsal leaves out this entry of `vfs objects`, which is a module's name or path with an
-/// optional argument. A module that is not installed is kept, so that the rehearsal fails as a tree connect
-/// would.
+/// Whether a rehearsal omits `entry` from the share's `vfs objects`. `entry` is a VFS module's name or path,
+/// with an optional argument. A module that is not installed stays in the list, so that the rehearsal fails
+/// just as a tree connect would.
 pub(super) fn leaves_out(entry: &CStr) -> bool {
     let entry = entry.to_string_lossy();
     let module = Path::new(entry.split(':').next().unwrap_or_default());
@@ -218,8 +219,9 @@ fn describe_root(conn: Conn, result: &mut Rehearsed) -> Result<(), c_int> {
     Ok(())
 }
 
-/// Rehearses a reclaim as the handle's user. This repeats Samba's access checks for a tree connect, and the
-/// checks of `vfs_default_durable_reconnect` that do not need the open's records.
+/// Rehearses a reclaim as the handle's user. This repeats the access checks that Samba makes for a tree
+/// connect. It also repeats the checks in Samba's `vfs_default_durable_reconnect`, except those that need the
+/// open's database records.
 fn reclaim_as(conn: Conn, session: Opaque, job: &Rehearsal, directory: &CStr) -> Result<(), String> {
     let client = client_of(job);
     let path =
@@ -266,8 +268,8 @@ fn reclaim_as(conn: Conn, session: Opaque, job: &Rehearsal, directory: &CStr) ->
         .map_err(|_| "its \"force user\" or \"force group\" is unknown: see `getent`")?
 }
 
-/// Checks that the current user finds the handle's file unchanged, and may open it with the access mode in
-/// `flags`.
+/// Checks that the current user can find the handle's file, that the file is unchanged, and that the user may
+/// open it with the access mode in `flags`.
 fn try_open(conn: Conn, job: &Rehearsal, directory: &CStr, path: &CStr, flags: c_int) -> Result<(), String> {
     // SAFETY: the function takes no arguments.
     let uid = unsafe { libc::geteuid() };
@@ -300,9 +302,9 @@ fn try_open(conn: Conn, job: &Rehearsal, directory: &CStr, path: &CStr, flags: c
     opened.map_err(|error| denied(&format!("cannot open the file: {}", io::Error::from_raw_os_error(error))))
 }
 
-/// Checks that the share's virus scanner is reachable, if the share refuses opens without a scanner. No scan
-/// is requested, because a scan could quarantine the file. See vfs_virusfilter(8) for the options and their
-/// defaults.
+/// Checks that the share's virus scanner is reachable. The check applies only if the share is configured to
+/// refuse opens while the scanner is unavailable. No scan is requested, because a scan could quarantine the
+/// file. See vfs_virusfilter(8) for the options and their defaults.
 fn reach_virus_scanner(conn: Conn) -> Result<(), String> {
     let option = |name| conn.option_of(c"virusfilter", name).to_string_lossy();
     if !conn.has_module(c"virusfilter") {

@@ -1,8 +1,9 @@
 //! Syncs and reports a request's changes before the client gets the response.
 //!
-//! One SMB2 request may make many changes, and no VFS operation marks its end. But Samba completes each
-//! request through libtevent, and the type name of the request's state identifies the SMB2 command. So the
-//! shim interposes two functions of libtevent. For unrelated requests, they cost a few memory loads.
+//! One SMB2 request may make many changes, and no VFS operation marks the end of the request. But Samba
+//! completes each request through libtevent, and the type name of the request's state identifies the SMB2
+//! command. So the shim interposes two functions of libtevent. For requests that do not concern the shim, the
+//! interposed functions add only a few memory loads.
 
 use std::cell::Cell;
 use std::ffi::{CStr, c_char, c_int};
@@ -87,7 +88,9 @@ unsafe extern "C" fn _tevent_req_done(request: tevent::Request, location: *const
     unsafe { tevent::_tevent_req_done(request, location) }
 }
 
-/// Replaces the status of a tree connect that the sidecar has refused, and notes the end of a failed CREATE.
+/// Runs when Samba fails a request. If the request is a tree connect that the sidecar has refused, this
+/// replaces `status` with the status for that refusal. If the request is a CREATE, this notes that the CREATE
+/// has ended.
 ///
 /// # Safety
 ///
@@ -131,7 +134,7 @@ struct AffectedOpen {
     state: HandleState,
 }
 
-/// Finishes a SET_INFO by syncing its changes to the storage while they are committed to the cluster. For a
+/// Finishes a SET_INFO. Its changes are synced to the storage and committed to the cluster in parallel. For a
 /// dirty open, both the sync and the commit may be postponed.
 fn end_set_info() {
     let affected = affected_opens();
@@ -139,9 +142,9 @@ fn end_set_info() {
     let mut after_sync = Vec::new();
     for open in affected.iter().filter(|open| open.state != open.before) {
         let file = open.fsp.file_id();
-        // Never postpone the report if the handle had delete-on-close set, because the client may just have
-        // cleared it. Until the cluster knows that, a failover would delete the file, even if the open is
-        // dirty.
+        // Never postpone the report if the handle had delete-on-close set before this SET_INFO, because the
+        // client may just have cleared that flag. Until the cluster knows that the flag is cleared, a
+        // failover would delete the file, even if the open is dirty.
         let is_postponed = !open.before.has_marked_file
             && !sticky_time::must_be_reported(open.fsp)
             && files::only_open(file).is_some()
@@ -165,7 +168,8 @@ fn end_set_info() {
     }
 }
 
-/// Finds the opens that the current SET_INFO affects, and notes their states as reported.
+/// Returns the opens that the current SET_INFO affects. Also saves the current handle state of each open in
+/// its `reported` field.
 ///
 /// A changed file position is reported only for the handle that the SET_INFO targets. A READ moves the
 /// position too, but a commit for each READ would be too slow.

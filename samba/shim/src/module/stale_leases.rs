@@ -1,8 +1,8 @@
 //! Keeps the stale lease of a disconnected open from interfering with later opens by the same client.
 //!
-//! A lease record goes stale in two ways. Samba leaves the record behind when it purges a disconnected open,
-//! and does not update the path in the record when a directory is renamed. The sidecar detects both cases in
-//! its own module `stale_leases`.
+//! A record in `leases.tdb` can become stale in two ways. First, Samba leaves the record behind when it
+//! purges a disconnected open. Second, Samba does not update the path in the record when a directory is
+//! renamed. The sidecar detects both cases in its own module `stale_leases`.
 
 use std::cell::{Cell, RefCell};
 use std::mem::ManuallyDrop;
@@ -54,9 +54,9 @@ pub(crate) fn note_purged(key: &[u8], leases: &[u8]) {
     });
 }
 
-/// Runs a client's `open`, and retries it once if it failed because of a stale lease. Samba refuses a lease
-/// key that is in use for another file name (MS-SMB2 3.3.5.9.8). It does so before it changes anything, so
-/// the retry is safe.
+/// Calls `open`, which opens a file for a client, and retries it once if it failed because of a stale lease.
+/// A stale lease can cause a failure because Samba refuses a lease key that is in use for another file name
+/// (MS-SMB2 3.3.5.9.8). Samba makes that check before it changes anything, so the retry is safe.
 pub(super) fn around_open(conn: Conn, name: Name, has_lease: bool, open: impl Fn() -> Status) -> Status {
     FIRST_READ.set(None);
     let mut status = open();
@@ -64,9 +64,10 @@ pub(super) fn around_open(conn: Conn, name: Name, has_lease: bool, open: impl Fn
         remove_purged();
         status = open();
     }
-    // Do not remove the leases after SHARING_VIOLATION, because Samba may have deferred the open until a
-    // lease is broken. Waiting for the share-mode lock could then hang: the deferred open is first among the
-    // record's watchers, and would consume the wake-up. The leases are removed when Samba retries the open.
+    // Do not remove the purged leases after SHARING_VIOLATION, because Samba may have deferred the client's
+    // open until a lease is broken. `remove_purged` waits for the share-mode lock, and that wait could then
+    // hang. The deferred open is the first watcher of the share-mode record, so it would receive the wake-up
+    // instead of us. The leases are removed when Samba retries the open.
     if status != SHARING_VIOLATION {
         remove_purged();
     }

@@ -1,14 +1,16 @@
-//! Checks that a file has not changed without the knowledge of an open's client. This is the second defence
-//! against stale caches, after the revocation of cached reads.
+//! Checks that a file has not been changed in a way that the client of a durable open does not know about.
+//! This check is the second defence against stale client caches. The first is the revocation of cached reads.
 //!
-//! The check relies on the change time (`st_ctim`), which the file system sets at every change and no program
-//! can set. Every process announces its changes before it makes them, and reports the state of the file after
-//! syncing them. So any other change time means a foreign change or a rollback. The check does not depend on
-//! the gate, on share names or on paths.
+//! The check relies on the change time (`st_ctim`). The file system sets that time at every change, and no
+//! program can set it. Every `smbd` process announces its changes to the cluster before it makes them, and
+//! reports the file's state after it has synced them. So if neither an announcement nor the reported state
+//! explains the file's change time, another program has changed the file, or the file has been rolled back.
+//! The check does not depend on the gate that admits tree connects, on share names or on paths.
 //!
-//! The check has two limits. It misses a write that keeps the size, if the writer restores the write time and
-//! reads the file within 10 ms. And on CephFS, an eviction can bring back a change time from a node whose
-//! clock is ahead, so that a valid reclaim is refused.
+//! The check has two limits. First, it misses a write if the file's size stays the same, and the writer both
+//! restores the write time and reads the file within 10 ms. Second, when CephFS evicts a client, the file can
+//! revert to a change time that was set by a node whose clock is ahead. The check then refuses a valid
+//! reclaim.
 
 use shim_protocol::{FileStamp, FileState, Refusal};
 
@@ -35,8 +37,8 @@ pub(super) fn nanoseconds(seconds: i64, nanoseconds: i64) -> i64 {
     seconds.saturating_mul(1_000_000_000).saturating_add(nanoseconds)
 }
 
-/// Whether the node that announced a change to this file has a slower clock than the node that changed the
-/// file before. This shows as an announcement that expires before the file's last synced change time.
+/// Whether the announcement in `known` expires before the file's last synced change time. If so, the node
+/// that announced the change has a clock that is behind the clock of the node that changed the file before.
 pub(super) fn is_announced_behind(known: &FileState) -> bool {
     (1..known.synced.change_time_ns).contains(&known.changing_until_ns)
 }
@@ -52,7 +54,8 @@ impl Found {
         }
         let [access_time_ns, write_time_ns, change_time_ns] =
             [stat.atime, stat.mtime, stat.ctime].map(|time| nanoseconds(time.tv_sec, time.tv_nsec));
-        // Prefer the kernel's change time: older Samba versions overwrite its seconds with the write time's.
+        // Prefer the change time from the kernel, because older Samba versions replace the seconds of the
+        // change time with the seconds of the write time.
         let of_kernel = fsp.kernel_stat().map(|stat| nanoseconds(stat.st_ctime, stat.st_ctime_nsec));
         let change_time_ns = of_kernel.unwrap_or(change_time_ns);
         Some(Self {
@@ -79,7 +82,9 @@ impl Found {
             && write_time_ns <= change_time_ns.saturating_add(WRITE_BACK_MAX_NS)
     }
 
-    /// Checks that the file matches the known state, or differs only by announced changes or by an access.
+    /// Checks that the file matches `known`, the state that the cluster has recorded. A difference is
+    /// accepted only if it comes from a change that was announced to the cluster, or from an update of the
+    /// access time.
     pub(super) fn compare(&self, known: &FileState) -> Result<(), Refusal> {
         let found = self.stamp;
         let synced = known.synced;

@@ -1,8 +1,10 @@
-//! Preserves a *sticky* write time, which is one that a client has set, when a write is interrupted.
+//! Restores a file's *sticky* write time after an interrupted write. A write time is sticky if a client has
+//! set it explicitly.
 //!
-//! Since 4.23, Samba keeps a sticky write time only in the file itself, and sets it again after each write.
-//! If the node dies or the connection ends before Samba has done so, the file keeps the time of that write.
-//! So the time is reported to the cluster before such a write, and restored afterwards.
+//! Since 4.23, Samba keeps a sticky write time only in the file itself. Each write replaces that time, and
+//! Samba then sets the sticky time again. If the node dies or the connection ends between those two steps,
+//! the file keeps the time of the write. So the shim reports the sticky time to the cluster before such a
+//! write, and restores it afterwards.
 //!
 //! As a limitation, the restored time can overwrite a time that was set through another handle in the last
 //! second before a failover.
@@ -31,8 +33,8 @@ pub(super) fn before_write(fsp: Fsp) {
         return;
     }
     let Some((time_ns, _)) = write_time(fsp) else {
-        // The client has not fixed the write time on this handle, so the coming write is meant to change it.
-        // Forget the old time, so that it is not restored afterwards.
+        // This handle has no sticky write time, so the coming write is meant to change the file's write time.
+        // Forget the time that was last reported, so that it is not restored afterwards.
         files::with(fsp.file_id(), |known| known.write_time_ns = None);
         return;
     };
@@ -45,11 +47,11 @@ pub(super) fn before_write(fsp: Fsp) {
     }
 }
 
-/// Whether the file's write time must be reported before the handle's sticky flag. That is necessary in two
-/// cases:
+/// Whether the shim must report the file's write time to the cluster before it reports that the handle's
+/// write time is sticky. That is necessary in two cases:
 ///
-/// - The client has made the time of its last write sticky. If that time were not reported, a reclaim would
-///   mistake it for the result of an interrupted write.
+/// - The sticky time that the client has set equals the time of its last write. If that time were not
+///   reported, a reclaim would mistake it for the result of an interrupted write.
 /// - The file may be on CephFS, which can lose the time. A reclaim can restore only a time that was reported.
 pub(super) fn must_be_reported(fsp: Fsp) -> bool {
     matches!(write_time(fsp), Some((_, true))) || may_be_lost(fsp)
@@ -67,8 +69,9 @@ pub(super) fn report(fsp: Fsp) {
     before_write(fsp);
 }
 
-/// Sets the file's write time back to `reported_ns` if it has since been replaced, either by a write through
-/// a handle with a sticky write time or, as `by_storage` indicates, by the storage itself.
+/// Sets the file's write time back to `reported_ns` if that time has since been replaced. There are two such
+/// cases: a write through a handle with a sticky write time has replaced it, or the storage itself has
+/// replaced it. The caller indicates the second case with `by_storage`.
 pub(super) fn restore(fsp: Fsp, reported_ns: i64, by_storage: bool) {
     if !by_storage
         && !write_time(fsp).is_some_and(|(time_ns, is_of_write)| is_of_write && time_ns != reported_ns)

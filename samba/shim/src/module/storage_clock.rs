@@ -1,8 +1,9 @@
 //! Estimates the clock from which each file system takes the times of its files.
 //!
-//! Most storage uses the clock of the machine that changes the file, but NFS uses the server's clock. The
-//! estimate comes from the change times that this process causes. Older change times are not used, because
-//! another machine may have caused them.
+//! Most storage takes file times from the clock of the machine that changes the file, but NFS uses the
+//! server's clock. To estimate the clock, this process reads a file's change time after it has changed the
+//! file itself. The change times of earlier changes are not used, because another machine may have made those
+//! changes.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -56,9 +57,9 @@ fn slot_of(file: FileId) -> Option<(&'static [AtomicU64], u64)> {
     Some((FUTURE_TIMES.get()?.chunks(2).nth((hash ^ (hash >> 32)) as usize % FUTURE_TIMES_MAX)?, hash))
 }
 
-/// Remembers a file's change time if it lies in the future, which means that another node's clock is ahead.
-/// A write from this node replaces that time, but the file reverts to it if CephFS evicts this node. A
-/// reclaim must not mistake that for a change to the file.
+/// Remembers a file's change time if it lies in the future, which means that another node's clock is ahead. A
+/// write from this node replaces that future time. But if CephFS then evicts this node, the file's change
+/// time reverts to the future time. A reclaim must not conclude from this that the file has changed.
 pub(super) fn note_if_future(file: FileId, change_time_ns: i64) {
     if change_time_ns > now_ns(file)
         && future_time(file) < Some(change_time_ns)
@@ -69,8 +70,8 @@ pub(super) fn note_if_future(file: FileId, change_time_ns: i64) {
     }
 }
 
-/// Returns the latest time that [`note_if_future`] has recorded for a file, unless another file has taken its
-/// slot.
+/// Returns the latest future change time that [`note_if_future`] has recorded for `file`. Returns `None` if
+/// another file has since taken the same slot in `FUTURE_TIMES`.
 pub(super) fn future_time(file: FileId) -> Option<i64> {
     let (slot, hash) = slot_of(file)?;
     let time_ns = slot[0].load(Relaxed);

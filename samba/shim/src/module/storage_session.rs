@@ -1,9 +1,9 @@
 //! Finds the CephFS sessions through which this process reaches its files, and reports each session to the
 //! cluster before using it. The storage fence evicts only the reported sessions.
 //!
-//! Every CephFS client exposes its session in two virtual extended attributes of any file: ceph-fuse and
-//! libcephfs since Ceph 16, and Linux since 5.11. So the same method works for a mount, a VFS module and the
-//! libcephfs proxy.
+//! Every CephFS client exposes its session in two virtual extended attributes, which can be read on any file.
+//! ceph-fuse and libcephfs have these attributes since Ceph 16, and the kernel client has them since Linux
+//! 5.11. So the same method works for a mount, a VFS module and the libcephfs proxy.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -50,8 +50,9 @@ pub(super) fn forget(conn: Conn) {
 }
 
 /// Reports the CephFS session of the share's VFS module to the cluster, and returns false on error. Call this
-/// as soon as the module has connected, so that a fence can evict the session. Merely resolving the share's
-/// path acquires CephFS capabilities, which would block other CephFS clients if this node died.
+/// as soon as the module has connected, so that the storage fence can evict the session. Even resolving the
+/// share's path makes the session acquire CephFS capabilities. If this node died, those capabilities would
+/// block other CephFS clients.
 pub(super) fn examine_module(conn: Conn) -> bool {
     if !is_wanted() || !(conn.has_module(c"ceph") || conn.has_module(c"ceph_new")) {
         return true;
@@ -109,8 +110,9 @@ fn report(fsp: Fsp, mount_point: &str, ends_with_process: bool) -> Option<()> {
 }
 
 /// Reads one of the extended attributes that identify a CephFS session. Returns an empty value if the CephFS
-/// client does not support the attribute. Any other error returns `None`, so that the caller skips its
-/// report: reporting a dead mount without its session id would make the storage fence fail.
+/// client does not support the attribute. Returns `None` on any other error, so that the caller does not
+/// report the session. Such an error can come from a dead mount, and reporting that mount without its session
+/// id would make the storage fence fail.
 fn attribute(fsp: Fsp, name: &CStr) -> Option<Vec<u8>> {
     let mut value = [0_u8; 64];
     let buffer = value.as_mut_ptr().cast();

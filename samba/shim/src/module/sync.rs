@@ -6,10 +6,11 @@
 //! | the whole process | fsync(2) in threads, or else Samba's own blocking sync ([`Plan::run_during`]) |
 //! | nobody | fsync(2) of duplicated descriptors, which may outlive the tree connect ([`Detached`]) |
 //!
-//! This library has no event loop of its own, because a VFS module may assume that it always runs in the
-//! event loop of `smbd`.
+//! This library has no event loop of its own, because the share's other VFS modules may assume that they are
+//! always called from the event loop of `smbd`.
 //!
-//! Limit: with `vfs_ceph` and `vfs_glusterfs`, a background sync blocks the client.
+//! Limitation: with `vfs_ceph` and `vfs_glusterfs`, a sync cannot run in the background. The client is
+//! blocked until the sync has finished.
 
 use std::cell::{Cell, RefCell};
 use std::ffi::{CStr, CString, c_int};
@@ -48,7 +49,8 @@ pub(super) struct Waiter {
     request: Request,
     /// The handle of the operation. Samba keeps it open as long as the request exists.
     pub(super) fsp: Fsp<'static>,
-    /// Tracks whether `request` still exists: Samba frees pending requests when it loses the client.
+    /// Tells whether `request` still exists. Samba frees its pending requests when it loses the connection to
+    /// the client.
     exists: Weak<()>,
 }
 
@@ -74,8 +76,8 @@ impl Waiter {
         }
     }
 
-    /// Completes the operation later, from the event loop. Use this if the tevent request has not been
-    /// returned to Samba yet, and so has no callback.
+    /// Makes the event loop `events` complete the operation later. Use this if `request` has not been
+    /// returned to Samba yet, because until then it has no completion callback.
     pub(super) fn finish_in(self, events: Events) {
         self.request.post(events);
     }
@@ -136,7 +138,8 @@ impl Plan {
         if let Some(entry) = entry {
             plan.changes.push(entry);
             directories.push(directory.clone());
-            // The parent directories may be new too, so walk up the path and include each unsynced entry.
+            // The directories on the file's path may be newly created too. So walk up the path, and if a
+            // directory's own entry is unsynced, add its parent directory to the plan.
             while directory.as_c_str() != CURRENT {
                 let entry = id_of(conn, &directory).and_then(|id| unsynced::changes(id, Part::Entry));
                 directory = split(&directory).0;
@@ -161,9 +164,10 @@ impl Plan {
         plan
     }
 
-    /// Adds a named stream of the file to the plan. Some streams cannot be synced through the VFS modules. If
-    /// such a stream is a separate file, it is synced right here; if it is an extended attribute, the sync of
-    /// its base file covers it.
+    /// Adds a named stream of the file to the plan. Some streams cannot be synced through the VFS modules,
+    /// and are not added. If such a stream is stored as a separate file, this function syncs that file at
+    /// once. If it is stored as an extended attribute, it needs no sync of its own, because syncing the base
+    /// file includes it.
     pub(super) fn add_stream(&mut self, stream: Fsp) {
         // With `fruit:metadata = stream`, `vfs_fruit` panics if this stream is synced.
         const FINDER_INFO: &[u8] = b":AFP_AfpInfo";
@@ -195,9 +199,10 @@ impl Plan {
     pub(super) fn start(self, parent: Opaque, events: Events, done: impl FnOnce(Synced) + 'static) {
         let all: Vec<_> = self.handles.iter().chain(&self.opened).copied().collect();
         let request = Request::new(parent, 0_u8);
-        // Register the sync with each handle, so that a CLOSE of the handle waits for it. Skip handles that
-        // are already closing. Their CLOSE is waiting for the operation that caused this sync, and Samba
-        // would panic if another request were still registered when that operation ends.
+        // Register the sync with each handle, so that a CLOSE of the handle waits for the sync. Skip any
+        // handle that is already closing. The CLOSE of such a handle is waiting for the operation that caused
+        // this sync. When that operation ends, Samba would panic if the sync were still registered with the
+        // handle.
         for (fsp, request) in
             self.handles.iter().filter(|fsp| !fsp.has(Flag::Closing)).zip(request.iter().cycle())
         {
@@ -218,8 +223,8 @@ impl Plan {
         job.finish_if_last();
     }
 
-    /// Duplicates the descriptors, so that the sync can outlive Samba's handles. On failure, for example if a
-    /// file has no kernel descriptor, the plan is given back.
+    /// Duplicates the descriptors of the planned files, so that the sync can outlive Samba's handles. Returns
+    /// the plan itself as `Err` if that fails, for example because a file has no kernel descriptor.
     pub(super) fn duplicate(self) -> Result<Duplicates, Self> {
         let files: Option<Vec<_>> =
             self.handles.iter().chain(&self.opened).map(|fsp| fsp.duplicate()).collect();
@@ -297,8 +302,9 @@ fn sync_through_modules(fsp: Fsp<'static>) -> Synced {
 }
 
 /// Ties the VFS module `ceph_new` to Samba's main event loop, by starting an fsync of the share's root in
-/// that loop. The module completes all reads and writes in whichever loop its first asynchronous call used.
-/// Without this step, that could be the temporary loop of Samba's blocking sync.
+/// that loop. `ceph_new` remembers the event loop of its first asynchronous call, and completes all later
+/// reads and writes in that loop. Without this function, the first call could come from Samba's blocking
+/// sync, which uses a temporary event loop.
 fn bind_to_main_loop(conn: Conn<'static>) -> Synced {
     if BOUND.with(|bound| bound.borrow().contains(&conn)) || !conn.has_module(c"ceph_new") {
         return Ok(());
@@ -308,7 +314,8 @@ fn bind_to_main_loop(conn: Conn<'static>) -> Synced {
     unsafe { smbd::chdir_current_service(conn) };
     let root = open(conn, CURRENT, CURRENT).map_err(|_| NOT_STARTED)?;
     let frame = Frame::new();
-    // SAFETY: the directory is open. `ceph_new` syncs within the call, so the frame may free the request.
+    // SAFETY: `root` is an open handle. `ceph_new` finishes the sync before this call returns, so it is safe
+    // to free `request` straight away by dropping `frame`.
     let request = unsafe { vfs::smb_vfs_call_fsync_send(conn.top().next(), frame.as_parent(), events, root) };
     drop(frame);
     close(root);
@@ -398,9 +405,9 @@ impl Detached {
     }
 }
 
-/// A sync in progress. Each of its fsync requests holds a reference to the job. A cancelled job does not
-/// close the handles that it opened, but they do not leak: Samba cancels a sync only when it is about to
-/// close all files.
+/// An asynchronous sync in progress. Each of its fsync requests holds a reference to this `Job`. If Samba
+/// cancels the sync, the job does not close the handles in `plan.opened`. They do not leak, because Samba
+/// cancels a sync only when it is about to close all files anyway.
 struct Job {
     plan: Plan,
     /// The talloc parent of the individual fsync requests.
@@ -535,9 +542,9 @@ fn open_at<'a>(
             return Err(error);
         }
         smbd::fsp_set_fd(fsp, fd);
-        // Call fstat to fill in the handle's inode number. `kernel_descriptor` needs it to tell a real kernel
-        // descriptor from one that a VFS module made up. A directory already got its inode number when it was
-        // looked up.
+        // Call fstat to fill in the handle's inode number. `kernel_descriptor` needs that number to
+        // distinguish a real kernel descriptor from a fake descriptor that a VFS module has returned. A
+        // directory needs no fstat, because its inode number was filled in when it was looked up.
         if flags & libc::O_DIRECTORY == 0 {
             vfs::smb_vfs_call_fstat(conn.top().next(), fsp, fsp.name().stat_at().cast_mut().cast());
         }

@@ -1,4 +1,5 @@
-//! The gate, at which a tree connect waits until the sidecar lets the client into the share.
+//! Makes each tree connect wait until the sidecar admits the client to the share. This check is called the
+//! *gate*.
 //!
 //! ```text
 //!   Samba's checks     hosts allow, valid users, guest, encryption, max connections, the share's ACL
@@ -8,7 +9,8 @@
 //!   the end            LeaveShare, after `root postexec`
 //! ```
 //!
-//! So the sidecar never hears of a client that Samba's checks refuse. Printers have no VFS modules.
+//! Because Samba's own access checks come first, the sidecar never hears of a client that they refuse.
+//! Printer shares have no VFS modules, so they do not pass through the gate.
 //!
 //! In observe mode, no share is protected, and tree connects are not reported to the sidecar. When protection
 //! begins, each process asks the sidecar about the shares that its client is already using. If another node
@@ -44,9 +46,12 @@ const EXAMINE_AGAIN_AFTER: Duration = Duration::from_millis(500);
 pub(super) struct Protected {
     /// Whether changes are acknowledged before they are synced (`holdfast:durability = relaxed`).
     pub(super) is_relaxed: bool,
-    /// Whether the open being protected is a persistent handle, which can be reclaimed even if it is dirty.
+    /// Whether the open that the shim is about to protect is a persistent handle. A client can reclaim a
+    /// persistent handle even if it is dirty, that is, if it has acknowledged changes that are not synced
+    /// yet.
     pub(super) is_persistent: bool,
-    /// The device of the share's root, as in Samba's file ids. 0 if it is unknown.
+    /// The device number of the share's root directory, in the form that Samba uses in its file ids. 0 if the
+    /// number is unknown.
     pub(super) root_device: u64,
 }
 
@@ -65,10 +70,12 @@ struct TreeConnect {
     tree_id: u32,
     share: Vec<u8>,
     gate: Cell<Gate>,
-    /// The incarnation that was current when this tree connect was reported to the sidecar. `None` if it has
-    /// not been reported, for example because the node was in observe mode.
+    /// The incarnation (the cluster's number for this run of `smbd`) under which this tree connect was
+    /// reported to the sidecar. `None` if the tree connect has not been reported, for example because the
+    /// node was in observe mode.
     known_to: Cell<Option<u64>>,
-    /// Whether the client has opened or renamed a file. A reclaim does not count.
+    /// Whether the client has opened or renamed any file through this tree connect. Reclaiming a durable
+    /// handle does not count as opening a file.
     has_opened: Cell<bool>,
 }
 
@@ -137,10 +144,10 @@ impl Unavailable {
         }
     }
 
-    /// Whether to reset the connection instead of sending STATUS_SHARE_UNAVAILABLE. Windows retries after
-    /// that status (MS-SMB2 3.2.5.5). But a reconnecting macOS client unmounts the volume after any error
-    /// status, and retries only after a reset. A client with other shares is never reset: it would lose its
-    /// non-durable opens there.
+    /// Whether to reset the client's connection instead of sending STATUS_SHARE_UNAVAILABLE. That status is
+    /// enough to make Windows retry (MS-SMB2 3.2.5.5). But a reconnecting macOS client retries only after a
+    /// reset, and unmounts the volume if it gets any error status. The connection is never reset if the
+    /// client also uses other shares, because the client would lose its non-durable opens in those shares.
     fn resets(self, has_other_shares: bool, is_reconnecting: bool) -> bool {
         !has_other_shares && (is_reconnecting || self == Self::NotReady)
     }
@@ -178,8 +185,8 @@ pub(super) fn protection(conn: Conn) -> Option<Protected> {
     }
 }
 
-/// Reports the CephFS sessions that were not reported at their tree connect, for example because the node was
-/// in observe mode.
+/// Tells the sidecar about the CephFS sessions that the shares' VFS modules use. This covers sessions that
+/// were not reported during their tree connect, for example because the node was in observe mode.
 fn report_storage_sessions() {
     IS_EXAMINATION_DUE.set(false);
     TREE_CONNECTS.with(|all| all.borrow().clone()).into_values().for_each(examine_module);
@@ -206,14 +213,16 @@ pub(super) fn note_refusal(reply: Option<&Reply>) {
     REFUSAL.set(Some(Unavailable::of(reply)));
 }
 
-/// Forgets a refusal that was caused by a DFS referral, so that it is not applied to a later tree connect.
+/// Clears `REFUSAL` after a DFS referral request. Samba connects to a share temporarily to answer such a
+/// request, and the sidecar may refuse that connection. The refusal must not be applied to a later tree
+/// connect.
 pub(super) fn forget_refusal() {
     REFUSAL.set(None);
 }
 
-/// Called after a tree connect has failed and Samba has freed it. If the sidecar refused the tree connect,
-/// returns the status for the client, and may reset the connection. Samba's own status would say that the
-/// share does not exist.
+/// Called after a tree connect has failed and Samba has freed it. If it failed because the sidecar refused
+/// it, returns the status to send to the client, and may also reset the client's connection. That status
+/// replaces Samba's own, which would say that the share does not exist.
 pub(super) fn failed(has_other_shares: bool) -> Option<Status> {
     if REFUSAL.take()?.resets(has_other_shares, IS_RECONNECTING.get()) {
         client::reset();
@@ -241,9 +250,9 @@ fn begin_following() {
     }
 }
 
-/// Asks the sidecar to admit each tree connect that has not been reported under the current incarnation, and
-/// resets the client's connection if one is refused. The event loop calls this whenever the incarnation
-/// changes, so that idle clients are covered too.
+/// Finds the tree connects that have not been reported under the current incarnation, and asks the sidecar to
+/// admit each of them. If the sidecar refuses one, resets the client's connection. The event loop calls this
+/// whenever the incarnation changes, so the check also happens if the client sends no requests.
 fn follow_incarnation() {
     self_fence::changes::acknowledge();
     let all = TREE_CONNECTS.with(|all| all.borrow().clone());
@@ -260,8 +269,8 @@ pub(super) fn serves_files(conn: Conn) -> bool {
     gate_of(conn).is_some()
 }
 
-/// Notes that the client opens or renames a file. On the first call for a tree connect to a protected share,
-/// returns the share's name.
+/// Notes that the client is opening or renaming a file through the tree connect `conn`. Returns the share's
+/// name if the share is protected and this is the first such call for `conn`. Otherwise returns `None`.
 pub(super) fn note_open(conn: Conn) -> Option<Vec<u8>> {
     let connect = tree_connect_of(conn).filter(|connect| matches!(connect.gate.get(), Gate::Entered(_)))?;
     (!connect.has_opened.replace(true)).then(|| connect.share.clone())
@@ -291,9 +300,10 @@ pub(super) fn entered(conn: Conn) -> Result<Option<Protected>, Status> {
     }
 }
 
-/// Checks that this node serves the path that consists of `parts`. If a wide link leads out of the share,
-/// this node must serve the target directory too. `may_move` says that the request may rename, replace or
-/// delete the path.
+/// Checks that this node may serve the path that results from joining `parts` to the share's root. The path
+/// may lead out of the share through a symbolic link (Samba's `wide links`). In that case, this node must
+/// also be the one that serves the directory to which the link leads. `may_move` says whether the client's
+/// request may rename, replace or delete the path.
 pub(super) fn enter_for(conn: Conn, parts: &[&CStr], may_move: bool) -> Result<(), Status> {
     /// MAXSYMLINKS of Linux.
     const LINKS_MAX: usize = 40;
@@ -302,12 +312,12 @@ pub(super) fn enter_for(conn: Conn, parts: &[&CStr], may_move: bool) -> Result<(
     }
     let root = Path::new(OsStr::from_bytes(conn.directory().to_bytes()));
     let path = parts.iter().fold(root.to_owned(), |path, part| path.join(OsStr::from_bytes(part.to_bytes())));
-    // Follow the final symbolic links by hand, because `canonicalize` fails if their target does not exist
-    // yet.
+    // If the path ends in a symbolic link, follow that link and any further ones by hand. `canonicalize`
+    // would fail if the final target does not exist yet.
     let targets = std::iter::successors(Some(path), |link| Some(link.parent()?.join(link.read_link().ok()?)));
     let directory = targets.take(LINKS_MAX).last().and_then(|path| match path.is_dir() {
-        // This node has to serve a directory only if the request may move it. Merely listing a directory does
-        // not access the files in it.
+        // The path names a directory. This node has to serve that directory only if the request may rename,
+        // replace or delete it. Merely listing the directory does not access the files in it.
         true => path.canonicalize().ok().filter(|_| may_move),
         false => path.parent()?.canonicalize().ok(),
     });

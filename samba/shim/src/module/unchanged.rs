@@ -1,14 +1,17 @@
-//! Periodically tells the cluster that a file on CephFS is still unchanged, so that an eviction does not make
-//! its reclaim fail.
+//! Periodically tells the cluster that a file on CephFS is still unchanged. Without these reports, a reclaim
+//! of the file's handle could fail after CephFS has evicted a client.
 //!
-//! When the MDS evicts a client, it sets the times of each file that was open for writing to the latest
-//! modification time of the file's RADOS objects. That time is often later than the last real change, because
-//! the MDS writes a file's path into its first object when it trims its journal. The result looks exactly
-//! like a write by another program.
+//! When the CephFS metadata server (MDS) evicts a client, it updates the timestamps of each file that was
+//! open for writing. It sets them to the latest modification time of the file's RADOS objects. That time is
+//! often later than the last real change, because the MDS itself modifies the first object: it writes the
+//! file's path there when it trims its journal. The new timestamps make it look exactly as if another program
+//! had written to the file.
 //!
-//! However, once the shim has seen the file unchanged at some moment, it knows that no other program wrote to
-//! it earlier. It reports that moment as the expiry of an announcement, so that a reclaim accepts any earlier
-//! change time. It does so when the file is opened, and afterwards at growing intervals.
+//! However, if the shim sees that the file is still unchanged at some moment, it knows that no other program
+//! wrote to the file before that moment. It reports this with an announcement (`Request::Changing`) that
+//! expires at that moment. A reclaim accepts any change time before the expiry, because an announcement
+//! normally means that `smbd` itself is changing the file. The shim sends such a report when the file is
+//! opened, and afterwards at growing intervals.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -22,13 +25,14 @@ use crate::abi::smbd::{FileId, Flag, Fsp};
 use crate::abi::tevent::Events;
 use crate::{connection, self_fence};
 
-/// When a file is reported as unchanged up to now, this safety margin is subtracted from the current time. It
-/// is needed because another program's later change may get its timestamp from a clock that is coarse or
-/// slightly behind.
+/// A safety margin. The shim reports a file as unchanged only up to the current time minus this margin. The
+/// margin is needed because a later change by another program may get its timestamp from a clock that is
+/// coarse or slightly behind.
 const MARGIN_NS: i64 = 250_000_000;
 
-/// An idle file is reported as unchanged at growing intervals. Each pause is the file's idle time divided by
-/// this number, but at least `PAUSE_MIN_NS`. So a file that stays open for a day costs about 40 commits.
+/// An idle file is reported as unchanged at growing intervals. The pause before each report is the file's
+/// idle time divided by this number, but at least `PAUSE_MIN_NS`. So a file that stays open for a day causes
+/// about 40 Raft commits.
 const PAUSE_DIVISOR: u64 = 4;
 const PAUSE_MIN_NS: u64 = 5_000_000_000;
 
@@ -42,8 +46,9 @@ thread_local! {
     static IS_POLLING: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Returns the state of a handle's file, and the time of day up to which the file is known to be unchanged.
-/// That time is 0 if it need not be reported, for example because no eviction can change the file's times.
+/// Returns the `FileStamp` of the handle's file, and the wall-clock time up to which the file is known to be
+/// unchanged. The returned time is 0 if there is no need to report it to the cluster, for example because no
+/// CephFS eviction can change the file's timestamps.
 pub(super) fn examine(fsp: Fsp) -> Option<(FileStamp, i64)> {
     let until_ns = time_of_day_ns() - MARGIN_NS;
     let stamp = Found::of(fsp)?.stamp;
@@ -69,7 +74,8 @@ fn report_due() {
     due.into_iter().for_each(|(file, fsp)| report(file, fsp));
 }
 
-/// If the file is due to be examined, records the attempt and returns a writable handle to use for it.
+/// Decides whether it is time to check again that the file `known` is unchanged. If so, sets `examined_at_ns`
+/// to the current time, and returns a writable handle of the file to use for the check.
 fn take_turn(known: &mut File) -> Option<Fsp<'static>> {
     let idle_since_ns = known.changed_at_ns.max(known.opened_at_ns);
     let last_ns = known.examined_at_ns.max(idle_since_ns);

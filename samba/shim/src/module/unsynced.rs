@@ -1,12 +1,14 @@
 //! Tracks which files have unsynced changes, across all processes of this `smbd`.
 //!
-//! A client may read such changes through its own durable open, and cache them. If a power cut undid the
-//! changes, the client would reclaim its lease with a stale cache. So a file that is listed here is synced
-//! when it gets a durable open. Other files are not synced, so merely reading them costs nothing.
+//! A client may read unsynced changes through its own durable open, and cache the data. If a power cut then
+//! undid the changes, the client would reclaim its lease and keep using a stale cache. So if a file is
+//! tracked here as unsynced, the shim syncs it when a client opens it with a durable handle. Other files are
+//! not synced, so merely reading them costs nothing extra.
 //!
-//! The list is a hash table in memory that all processes of the instance share. Each slot has the time of the
-//! last change, and a tag of its file. After a collision, a slot matches every file until it expires. So a
-//! file may wrongly count as unsynced, which costs one sync.
+//! The unsynced files are kept in a hash table, in memory that all processes of this `smbd` share. Each slot
+//! holds a tag that identifies a file, and the time of that file's last change. If two files collide in a
+//! slot, the slot matches every file that hashes to it, until the slot expires. So a file may wrongly count
+//! as unsynced, which costs one unnecessary sync.
 
 use std::ptr;
 use std::sync::OnceLock;
@@ -46,7 +48,8 @@ pub(super) enum Part {
 #[derive(Clone, Copy)]
 pub(super) struct Changes {
     slot: Option<&'static AtomicU64>,
-    /// The value of the slot at the time of the snapshot. `None` if the slot was shared with other files.
+    /// The value of `slot` at the time of the snapshot. `None` if several files had collided in the slot, or
+    /// if there is no table.
     value: Option<u64>,
 }
 
@@ -74,14 +77,16 @@ pub(super) fn note(file: FileId, part: Part) {
     let Some((slot, tag)) = slot_of(file, part) else { return };
     let _ = slot.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |before| {
         let tag = if is_current(before) && tag_in(before) != tag { ALL_FILES } else { tag };
-        // Add a microsecond if the slot already has the current time. Each change must alter the slot's
-        // value, so that `are_synced` notices a change during a sync.
+        // If the slot already holds the current time, store a time one microsecond later. Every change of the
+        // file must alter the slot's value, because that is how `are_synced` notices that the file has
+        // changed during a sync.
         let time = now_us() + u64::from(before >> TAG_BITS == (now_us() << TAG_BITS) >> TAG_BITS);
         Some(time << TAG_BITS | tag)
     });
 }
 
-/// The changes of a file that may not be synced. Returns `None` if there are none.
+/// Returns a snapshot of the changes to this `part` of `file` that may still be unsynced. Returns `None` if
+/// there are no such changes.
 pub(super) fn changes(file: FileId, part: Part) -> Option<Changes> {
     let Some((slot, tag)) = slot_of(file, part) else { return Some(Changes { slot: None, value: None }) };
     let value = slot.load(Ordering::SeqCst);
@@ -91,7 +96,8 @@ pub(super) fn changes(file: FileId, part: Part) -> Option<Changes> {
 }
 
 impl Changes {
-    /// Marks these changes as synced. The file stays listed if it has changed since.
+    /// Marks the changes in this snapshot as synced, by clearing the file's slot in the shared table. If the
+    /// file has changed again since the snapshot, the slot is kept, and the file still counts as unsynced.
     pub(super) fn are_synced(self) {
         if let Some((slot, value)) = self.slot.zip(self.value) {
             let _ = slot.compare_exchange(value, 0, Ordering::SeqCst, Ordering::SeqCst);

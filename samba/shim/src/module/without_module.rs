@@ -1,14 +1,16 @@
 //! Controls access to shares on a Samba version whose structures the shim does not know. Such a Samba still
 //! serves clients, but their handles are not protected.
 //!
-//! No VFS module is registered, and no record is read. The self-fence works as usual, and one node at a time
-//! serves the protected shares, without durable handles. This needs only Samba's functions that return the
-//! options of a share. If even those are missing, every share is treated as protected.
+//! On such a Samba, the shim registers no VFS module and reads no database records. The self-fence works as
+//! usual. Only one node at a time serves the protected shares, and it grants no durable handles on them. For
+//! this, the shim needs only the Samba functions that return a share's options. If even those functions are
+//! missing, the shim treats every share as protected.
 //!
-//! The gate is in `lp_vfs_objects`, which Samba calls after the access checks of a tree connect. The share's
-//! directory is unknown at that point, so the node asks to serve `/`. The shim does not see the end of a tree
-//! connect either, so the node keeps serving until the client's process exits. A DFS referral also calls
-//! `lp_vfs_objects`, and enters the share for the duration of the request.
+//! The shim asks the sidecar to admit a client from within `lp_vfs_objects`, which Samba calls after the
+//! access checks of a tree connect. The share's directory is unknown at that point, so the node asks to serve
+//! `/`. The shim does not see the end of a tree connect either, so the node keeps serving until the client's
+//! `smbd` process exits. Samba also calls `lp_vfs_objects` to answer a DFS referral request. In that case the
+//! client is admitted to the share only until the request ends.
 
 use std::cell::{Cell, RefCell};
 use std::ffi::{CStr, c_char, c_int};
@@ -46,7 +48,7 @@ thread_local! {
     /// The shares that the client has entered. A share's index serves as its TreeId. The list is never
     /// dropped, because Samba may read options while it exits.
     static SHARES: ManuallyDrop<RefCell<Vec<Share>>> = const { ManuallyDrop::new(RefCell::new(Vec::new())) };
-    /// Whether the current request has added the last entry of `SHARES`.
+    /// Whether the last entry of `SHARES` was added during the current SMB request.
     static HAS_ADDED: Cell<bool> = const { Cell::new(false) };
     static IS_POLLING: Cell<bool> = const { Cell::new(false) };
 }
@@ -84,8 +86,9 @@ pub(super) unsafe fn vfs_objects(number: c_int) -> *const *const c_char {
     unsafe { smbd::lp_vfs_objects(number) }
 }
 
-/// Called when a request ends. If the request entered a share but did not result in a tree connect, this
-/// leaves the share again.
+/// Called when an SMB request ends. If the request added a share to `SHARES` but did not result in a tree
+/// connect (`has_connected` is false), this removes the share again. If the share is protected, this also
+/// tells the sidecar that the client has left it.
 pub(super) fn end_request(has_connected: bool) {
     if HAS_ADDED.take() && !has_connected {
         let (left, index) = SHARES.with(|shares| {
@@ -103,9 +106,9 @@ pub(super) fn has_shares() -> bool {
     SHARES.with(|shares| shares.borrow().iter().any(|share| !share.name.eq_ignore_ascii_case(b"IPC$")))
 }
 
-/// Turns `durable handles` off for protected shares if the Samba version is unknown. The shim could not
-/// replicate such handles, so after a disconnect another node could serve the file while the handle still
-/// exists here.
+/// Turns `durable handles` off for protected shares if the Samba version is unknown. The shim cannot
+/// replicate the durable handles of such a Samba. If it allowed them, another node could serve a file while a
+/// disconnected handle of that file still exists on this node.
 #[unsafe(no_mangle)]
 extern "C" fn lp_durable_handles(number: c_int) -> bool {
     let is_protected = || {

@@ -19,13 +19,13 @@ pub(crate) enum TdbWrite {
 
 /// Whether the sidecar has to be asked before this change.
 ///
-/// Without a page there is no sidecar yet, so no client is connected to a share, and there should be no
-/// changes. A change that happens anyway has to wait for the sidecar.
+/// If `page` is `None`, there is no sidecar yet. No client can be connected to a share then, so no record
+/// should change. If one changes nevertheless, this returns true, so that the change waits for the sidecar.
 pub(crate) fn must_ask(page: Option<&PageReader>, database: Database, key: &[u8], change: TdbWrite) -> bool {
     let Some(page) = page else { return true };
     match database {
-        // Only four-byte keys belong to opens, and `global_id` rejects all other keys. Newer versions of
-        // Samba also keep their replay cache in this database.
+        // The key of an open is four bytes long, and `global_id` returns `None` for any other key. Other keys
+        // occur because newer versions of Samba also keep their replay cache in this database.
         Database::OpenGlobal => global_id(key).is_some_and(|persistent_id| {
             let may_be_durable = match change {
                 TdbWrite::Store { value_len } => value_len >= page.open_global_durable_min_len(),
@@ -35,8 +35,8 @@ pub(crate) fn must_ask(page: Option<&PageReader>, database: Database, key: &[u8]
         }),
         Database::Locking | Database::Brlock => page.may_track_file(key),
         Database::Leases => page.may_track_lease(key),
-        // Tree connects need no request here, because the VFS module asks the sidecar after Samba has
-        // admitted the client.
+        // The sidecar need not be asked about the record of a tree connect. The shim's VFS module asks the
+        // sidecar instead, after the client has passed Samba's access checks.
         Database::TconGlobal => false,
     }
 }
@@ -44,10 +44,11 @@ pub(crate) fn must_ask(page: Option<&PageReader>, database: Database, key: &[u8]
 /// Whether the sidecar has to be asked before `smbd` locks this record to read it. Every reclaim begins with
 /// such a read.
 ///
-/// - Under CTDB, the shim asks about opens that may have belonged to another node, and about share modes in
-///   which orphans may be missing.
-/// - Without CTDB, it asks about tracked opens, except for those of this process
-///   (`is_own`).
+/// - Under CTDB, the shim asks before `smbd` reads the record of an open that may have belonged to another
+///   node. It also asks before `smbd` reads a file's share modes, if orphaned opens may still be missing from
+///   them.
+/// - Without CTDB, the shim asks before `smbd` reads the record of an open that the sidecar tracks. It does
+///   not ask if this process holds the open itself (`is_own`).
 ///
 /// Without a page, no client is connected to a share yet, so there is nothing to reclaim.
 pub(crate) fn must_ask_before_read(
@@ -67,8 +68,9 @@ pub(crate) fn must_ask_before_read(
 }
 
 /// Whether a change of a clustered record must be copied to the other nodes, because they need it if this
-/// node dies. The other nodes need share modes and leases, which contain the names and deletion marks for all
-/// opens of a file. They also need the records of a persistent handle, which outlive the handle's process.
+/// node dies. They need share-mode and lease records, because these hold the file names and delete-on-close
+/// marks for all opens of a file. They also need the records of a persistent handle, because those records
+/// outlive the process that holds the handle.
 pub(crate) fn must_mirror(database: Database, flags: CtdbFlags) -> bool {
     let concerns_others = matches!(database, Database::Locking | Database::Leases)
         || flags.has(CtdbFlags::PERSISTENT | CtdbFlags::IN_PROGRESS);
@@ -84,9 +86,10 @@ pub(crate) fn must_report_break(page: Option<&PageReader>, message: &[u8]) -> bo
     page.zip(message.get(..FILE_KEY_LEN)).is_some_and(|(page, file)| page.may_track_file(file))
 }
 
-/// Whether two values of `locking.tdb` describe the same opens. The prelude, which lists the record's
-/// watchers and lock holders, is ignored. A value with only zeros after the prelude has no opens, and so
-/// equals a missing record, which is passed as an empty slice.
+/// Whether two values of `locking.tdb` describe the same opens. The comparison ignores the prelude, which is
+/// the first part of a value and lists the record's watchers and lock holders. A missing record is passed as
+/// an empty slice. A value with only zeros after the prelude describes no opens, so it counts as equal to a
+/// missing record.
 pub(crate) fn describes_same_opens(prelude: Prelude, stored: &[u8], new: &[u8]) -> bool {
     let [stored, new] = [stored, new].map(|value| prelude.rest_of(value));
     let is_nothing = |rest: &[u8]| rest.iter().all(|byte| *byte == 0);
@@ -98,9 +101,10 @@ pub(crate) fn version_and_locks(lock_len: usize, value: &[u8]) -> (&[u8], &[u8])
     value.split_at(value.len() % lock_len)
 }
 
-/// Returns the byte-range locks that a store removes from a record of `brlock.tdb`, and the locks that it
-/// adds. They are found by stripping the common prefix and suffix from both values: `smbd` appends a new
-/// lock, and closes the gap when it removes a lock.
+/// Compares the `stored` and the `new` value of a `brlock.tdb` record, and returns the removed byte-range
+/// locks and the added ones, in that order. It finds them by stripping the common prefix and suffix from both
+/// values. That works because `smbd` appends a new lock at the end, and closes the gap when it removes a
+/// lock.
 pub(crate) fn changed_locks<'a>(lock_len: usize, stored: &'a [u8], new: &'a [u8]) -> [&'a [u8]; 2] {
     let is_same = |(one, other): &(&[u8], &[u8])| one == other;
     let both = stored.chunks_exact(lock_len).zip(new.chunks_exact(lock_len));
@@ -123,8 +127,8 @@ pub(crate) fn may_track_locks(page: &PageReader, lock_len: usize, locks: &[u8]) 
 /// Returns a fake record that keeps Samba from allocating the persistent id `key`, if that id is reserved for
 /// another node or belongs to a tracked open. Returns `None` if this node may use the id.
 ///
-/// Samba 4.17 draws random 32-bit ids until it finds one without a record. With this record, two nodes never
-/// use the same id, although each sees only its own database.
+/// Samba 4.17 draws random 32-bit ids until it finds one that has no record. The fake record makes it draw
+/// again. So two nodes never use the same id, although the Samba of each node sees only its own database.
 pub(crate) fn in_use_record<'a>(
     page: Option<&PageReader>,
     key: &[u8],

@@ -1,11 +1,12 @@
 //! Reports requests to break an oplock or a lease, before one process of Samba sends them to another.
 //!
 //! Before a process changes a file, it sends a break message to each process whose client caches reads of the
-//! file. The sender does not wait. If a receiver dies before it has forwarded the break, its client never
-//! gets the break, and no record shows that one was due.
+//! file. The sender does not wait for a reply. If a receiving process dies before it has forwarded the break
+//! to its client, the client never gets the break. Samba's records would not show that a break was due.
 //!
-//! A message to another node would also be lost with the sender's node. So the sender waits until the
-//! receiver's node has the message, or has left the cluster.
+//! If the receiver is on another node, the message could also be lost when the sender's node dies. So the
+//! shim makes the sender wait until the receiver's node has got the message, or until that node has left the
+//! cluster.
 //!
 //! Samba sends all messages through `messaging_send`, which is in a separate library and can be interposed.
 //! Its signature has not changed since 4.2.
@@ -36,7 +37,8 @@ unsafe extern "C" fn messaging_send(
     data: *const libtdb::Data,
 ) -> u32 {
     let is_break = msg_type == BREAK_REQUEST && !crate::abi::version::is_unknown();
-    // SAFETY: a message is readable, or null. Talloc's blobs have the same layout as libtdb's.
+    // SAFETY: `data` is null, or points to a readable message. Samba passes the message as a talloc blob,
+    // which has the same layout as `libtdb::Data`.
     let message = unsafe { data.as_ref().map(|data| data.as_slice()) };
     let redirected = message.filter(|_| is_break).and_then(|message| report_break(server, message));
     let other_data = redirected.as_ref().map(|(_, message)| libtdb::Data::from_slice(message));
@@ -47,9 +49,9 @@ unsafe extern "C" fn messaging_send(
     let is_clustered = databases::context_of(Database::Locking).is_some_and(|(_, file)| file.is_clustered);
     if is_break && is_clustered && !self_fence::is_passive() {
         // Wait until the break message has reached the receiver's node. We do that by asking whether the
-        // receiver exists: the query travels behind the message on the same ordered channel, and has no
-        // timeout.
-        // SAFETY: the function only reads the id.
+        // receiving process exists. That query is sent after the message on the same ordered channel, so it
+        // cannot arrive before the message. The query has no timeout. SAFETY: `serverid_exists` only reads
+        // `server`.
         keeping_errno(|| unsafe { smbd::serverid_exists(&server) });
     }
     status

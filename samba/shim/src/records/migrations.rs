@@ -1,12 +1,14 @@
 //! Handles two consequences of records migrating between the nodes of a Samba cluster.
 //!
-//! **Caches.** Samba caches locks and lease states for as long as the sequence number of their database stays
-//! the same. But it reads that number *after* the record. If the record migrates in between, Samba would
-//! trust its cache while another node changes the record. In that case, the shim returns a fake sequence
-//! number that differs from the next one, so that Samba discards its cache.
+//! **Caches.** Samba caches byte-range locks and lease states for as long as the sequence number of their
+//! database stays the same. But it reads that number *after* it has read the record. If the record migrates
+//! to another node between the two reads, Samba would keep trusting its cache while that node changes the
+//! record. So in that case the shim gives Samba a fake sequence number. The next number that Samba reads
+//! differs from the fake one, which makes Samba discard its cache.
 //!
-//! **Holds.** When a record migrates back to this node, `clusterd` keeps it here until the requesting process
-//! has used it. The process releases this *hold* before it waits for its next event.
+//! **Holds.** When a record migrates back to this node, `clusterd` keeps it here until the process that
+//! requested it has used it. This is called a *hold*. The process tells `clusterd` to release the record
+//! before it waits for its next event.
 
 use std::cell::Cell;
 use std::ffi::c_int;
@@ -23,15 +25,17 @@ const NO_NODE: u32 = u32::MAX;
 const DMASTER: std::ops::Range<usize> = 8..12;
 
 thread_local! {
-    /// For each database, its sequence number just before Samba last read a record from it. `tdb_get_seqnum`
-    /// consumes the value to detect a change since that read.
+    /// For each database, the sequence number that it had just before Samba last read one of its records.
+    /// `tdb_get_seqnum` takes the value out and compares it with the current number, to detect whether the
+    /// database has changed since that read.
     static BEFORE_READ: [Cell<Option<c_int>>; Database::ALL.len()] = const { [const { Cell::new(None) }; _] };
     /// The offset that is added to a database's sequence number to make Samba discard its cache. It puts the
     /// fake number about 2^31 changes away from the real number, and grows with each use so that the fake
     /// numbers differ.
     static OFFSET: Cell<c_int> = const { Cell::new(c_int::MIN) };
-    /// Set to this process's pid while `clusterd` may be keeping records on this node for it. A boolean would
-    /// not be enough, because a forked child would inherit it although no records are kept for the child.
+    /// Holds this process's pid if `clusterd` may be keeping records on this node until this process has used
+    /// them. A boolean would not be enough: a forked child would inherit the value `true`, although
+    /// `clusterd` keeps no records for the child.
     static HOLDER: Cell<Option<u32>> = const { Cell::new(None) };
 }
 
@@ -73,9 +77,9 @@ pub(super) fn after_fetch(tdb: *mut Context, stored: &[u8]) {
     }
 }
 
-/// Before this process sleeps, tells `clusterd` that the records it was keeping here for the process may
-/// migrate again. Interposing `epoll_wait` covers every event loop, including the temporary loop in which
-/// Samba waits for a g_lock.
+/// Interposes `epoll_wait`. Before the process sleeps, tells `clusterd` that any records kept on this node
+/// for the process may migrate again. Every event loop calls `epoll_wait`, including the temporary loop in
+/// which Samba waits for a g_lock.
 ///
 /// # Safety
 ///

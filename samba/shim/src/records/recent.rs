@@ -1,7 +1,9 @@
 //! The keys of the share-mode record and the lease record that this process stored most recently.
 //!
-//! These records almost always belong to the next open that becomes durable, and the sidecar needs them. So
-//! they are sent with the request, which saves a round trip. A wrong guess costs that round trip.
+//! When an open becomes durable, the sidecar needs its share-mode record and its lease record. Those are
+//! almost always the records that were stored most recently. So the shim sends them along with its request
+//! for the new open, which saves a round trip. If they turn out to be the wrong records, the only cost is
+//! that extra round trip.
 
 use std::cell::Cell;
 
@@ -14,8 +16,9 @@ thread_local! {
     static LOCKED_FILE: Cell<Option<[u8; 24]>> = const { Cell::new(None) };
 }
 
-/// Remembers the key of a record that is about to be stored, or that a new open uses. A key that does not
-/// have the usual length for its database, such as Samba's migration marker, is ignored.
+/// Remembers `key` as the most recent key of `database`. Call this for a record that is about to be stored,
+/// or that belongs to a new open. The key is ignored if it does not have the usual length for its database,
+/// as is the case with Samba's migration marker.
 pub(crate) fn note(database: Database, key: &[u8]) {
     match database {
         Database::Locking => FILE.set(key.try_into().ok().or(FILE.get())),
@@ -30,15 +33,16 @@ pub(crate) fn is_of_last_file(condition: impl FnOnce(&[u8]) -> bool) -> bool {
     FILE.get().is_some_and(|file| condition(&file))
 }
 
-/// The keys of the records to send along with the store of a durable open.
+/// Returns the keys of the most recently noted share-mode record and lease record. The shim sends these
+/// records to the sidecar when it reports a new durable open.
 pub(crate) fn keys() -> Vec<RecordKey> {
     let file = FILE.get().map(|key| RecordKey { database: Database::Locking, key: key.to_vec() });
     let lease = LEASE.get().map(|key| RecordKey { database: Database::Leases, key: key.to_vec() });
     file.into_iter().chain(lease).collect()
 }
 
-/// Returns the `brlock.tdb` key of the file whose share modes were stored most recently, provided that this
-/// process has changed that file's byte-range locks since the previous call.
+/// Returns the `brlock.tdb` key of the file whose share modes were stored most recently. Returns `None`
+/// unless this process has changed that file's byte-range locks since the previous call of this function.
 pub(crate) fn take_locks() -> Option<RecordKey> {
     let key = LOCKED_FILE.take().filter(|key| FILE.get() == Some(*key))?;
     Some(RecordKey { database: Database::Brlock, key: key.to_vec() })

@@ -1,5 +1,5 @@
-//! Lets the self-fence thread wake `smbd`'s event loop when the incarnation changes, so that only one of the
-//! two threads has to poll the page.
+//! Lets the self-fence thread wake `smbd`'s event loop when the incarnation changes. The self-fence thread
+//! polls the shared page anyway, so the thread that runs the event loop need not poll it too.
 
 use std::os::fd::RawFd;
 use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
 /// The eventfd(2) that wakes `smbd`'s event loop, or -1 if it has not been created yet.
 static DESCRIPTOR: AtomicI32 = AtomicI32::new(-1);
 
-/// The arguments of [`note`] when it last signalled a change, packed into one word.
+/// The arguments that [`note`] received the last time that it woke the event loop, packed into one word.
 static KNOWN: AtomicU64 = AtomicU64::new(0);
 
 /// In a forked process, forgets the parent's descriptor, which the child may have closed.
@@ -15,8 +15,8 @@ pub(super) fn begin() {
     DESCRIPTOR.store(-1, Ordering::Relaxed);
 }
 
-/// Returns a descriptor that becomes readable whenever the incarnation changes, and stays readable until
-/// [`acknowledge`] is called. Call this only once in each process.
+/// Returns a descriptor that becomes readable whenever `note` reports a change, such as a new incarnation. It
+/// stays readable until [`acknowledge`] is called. Call `watch` only once in each process.
 pub(crate) fn watch() -> Option<RawFd> {
     // SAFETY: the call takes no pointers.
     let descriptor = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC | libc::EFD_NONBLOCK) };

@@ -27,7 +27,8 @@ impl Event {
         self.futex(libc::FUTEX_WAKE, i32::MAX.cast_unsigned(), None);
     }
 
-    /// Waits until the number of events differs from `times`, or until the timeout. It may return earlier.
+    /// Waits until the event's signal count differs from `times`, or until `timeout_ns` has passed. The call
+    /// may also return early for no reason.
     pub(crate) fn wait(&self, times: u32, timeout_ns: u64) {
         self.futex(libc::FUTEX_WAIT, times, Some(&timespec(timeout_ns)));
     }

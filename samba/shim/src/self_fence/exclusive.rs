@@ -1,8 +1,8 @@
 //! A fork-safe lock around a value.
 //!
-//! This is not a mutex of the C library or of Rust. A fork copies only the calling thread, so a mutex that
-//! another thread held at that moment would never be released in the child. The child can take over this lock
-//! instead.
+//! A mutex of the C library or of Rust would not be safe here. A fork copies only the calling thread, so if
+//! another thread held the mutex at that moment, it would never be released in the child. With this lock, the
+//! child can call `take_over` to release it by force.
 
 use std::cell::UnsafeCell;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -50,7 +50,8 @@ impl<T> Exclusive<T> {
     ///
     /// # Safety
     ///
-    /// This process has no other thread that uses the value, and starts none while the reference exists.
+    /// No other thread of this process may be using the value. The process must not start such a thread while
+    /// the returned reference exists.
     #[expect(clippy::mut_from_ref, reason = "the caller promises that there is no other reference")]
     pub(crate) unsafe fn take_over(&self) -> &mut T {
         self.taken.store(false, Ordering::Relaxed);

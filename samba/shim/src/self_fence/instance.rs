@@ -1,17 +1,19 @@
 //! Identifies one run of `smbd`, called an instance. An instance consists of the main process and the
 //! children that it [adopts](super::child).
 //!
-//! Only the daemon `smbd` becomes an instance, once it has locked its PID file. In any other program that
-//! loads this library, all calls pass through: in `smbstatus`, in a second `smbd` that is about to exit, or
-//! in an `smbd` started by inetd. If such a program became an instance, the sidecar would assume that `smbd`
-//! had restarted, and would kill the running instance.
+//! Only the `smbd` daemon becomes an instance, and only after it has locked its PID file. Other programs may
+//! load this library too, for example `smbstatus`, a second `smbd` that is about to exit, or an `smbd` that
+//! inetd has started. In those programs, the shim passes all calls through unchanged. If such a program
+//! became an instance, the sidecar would assume that `smbd` had restarted, and would kill the running
+//! instance.
 //!
-//! The random id is generated once and inherited by fork, so all processes of the instance use the same one.
-//! This library and its variables are then removed from the environment, so that the programs that `smbd`
-//! runs do not inherit them.
+//! An instance is identified by a random id. The main process generates the id once, and all its forked
+//! children inherit it. The main process then removes this library from `LD_PRELOAD`, and the library's
+//! variables from the environment, so that programs started by `smbd` do not inherit them.
 //!
-//! With an unusable run directory, there is no instance. The database calls are still interposed, so that
-//! tree connects are refused: an `smbd` that should be protected does not serve without protection.
+//! If the sidecar's run directory is configured but unusable, `smbd` does not become an instance. The shim
+//! still interposes the database calls, so that tree connects are refused. Thus an `smbd` that is meant to be
+//! protected never serves clients without protection.
 
 use std::ffi::{CStr, CString, OsStr, c_char};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -24,13 +26,13 @@ use super::child;
 use crate::abi::syslog::Problem;
 use crate::abi::{bindings, smbd};
 
-/// What all processes of an instance have in common.
+/// The data that all processes of one run of `smbd` (an instance) have in common.
 pub(crate) struct Process {
     /// Random bytes that identify the instance, and authenticate its processes to the sidecar.
     pub(crate) instance: [u8; 16],
     /// The main process, which generated `instance`.
     pub(crate) main_pid: u32,
-    /// When `instance` was generated, on the clock of the service lease.
+    /// The time at which `instance` was generated, measured with the same clock as the service lease.
     pub(crate) started_at_ns: u64,
     /// The path of the shared page.
     pub(crate) page_path: CString,
@@ -40,8 +42,8 @@ pub(crate) struct Process {
     user: libc::uid_t,
     /// The absolute path of the `smb.conf` that this `smbd` uses, or empty if the path is unknown.
     pub(crate) smb_conf: Vec<u8>,
-    /// The names of the functions that the shim has failed to interpose, so that Samba's calls do not reach
-    /// it.
+    /// The names of the functions that the shim has failed to interpose. Samba's calls to these functions
+    /// bypass the shim.
     pub(crate) unbound_hooks: Vec<u8>,
     /// The path of [`shim_protocol::OBSERVE_LINK`].
     observe_link: CString,
@@ -74,13 +76,13 @@ unsafe extern "C" fn pidfile_create(directory: *const c_char, name: *const c_cha
     }
 }
 
-/// Returns the `smbd` instance to which this process belongs. Returns `None` before `smbd` has opened its
-/// first watched database, or if it has no usable run directory.
+/// Returns the `smbd` instance to which this process belongs. Returns `None` if `smbd` has not yet opened any
+/// of the databases that the shim watches, or if `smbd` has no usable run directory.
 pub(crate) fn current() -> Option<&'static Process> {
     PROCESS.get()
 }
 
-/// Whether Samba's calls bypass this interposed function.
+/// Whether the shim has failed to interpose the function `name`, so that Samba's calls to it bypass the shim.
 pub(crate) fn lacks_hook(name: &CStr) -> bool {
     let name = name.to_bytes();
     current().is_some_and(|process| process.unbound_hooks.windows(name.len()).any(|part| part == name))
@@ -91,9 +93,10 @@ pub(crate) fn pid() -> u32 {
     std::process::id()
 }
 
-/// Makes this process and its future children an instance, if it is `smbd` and has a run directory. Only the
-/// first call has an effect. That call comes when `smbd` opens its first database, after it has daemonised
-/// and before it forks for clients. Returns whether `smbd` should be protected.
+/// If this process is the `smbd` daemon and has a run directory, makes it and its future children an
+/// instance. Only the first call has an effect. That call happens when `smbd` opens its first database, which
+/// is after it has daemonised and before it forks for any client. Returns true if this `smbd` is meant to be
+/// protected, that is, if a run directory is configured, even an unusable one.
 ///
 /// The arguments are passed on to [`child::start`].
 pub(crate) fn join(begin: fn(), disinherit: extern "C" fn()) -> bool {

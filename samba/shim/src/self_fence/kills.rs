@@ -5,9 +5,10 @@
 //! passed, it marks the child's entry. The self-fence thread of the main process sends the marked entries to
 //! the sidecar.
 //!
-//! If a parent takes longer than a lease to reap its child, an unrelated SIGKILL is counted too. That affects
-//! only the report, because the self-fence never reads this table. Nothing here blocks or allocates, because
-//! `waitpid` may run in a signal handler.
+//! If a parent takes longer than a service lease to reap its child, the child's deadline passes in the
+//! meantime. A child that got SIGKILL for another reason is then wrongly counted as killed by its timer. That
+//! affects only the report, because the self-fence never reads this table. No code in this module blocks or
+//! allocates, because `waitpid` may be called from a signal handler.
 
 use std::ffi::c_int;
 use std::ptr;
@@ -33,8 +34,8 @@ const PID_BITS: u32 = 22;
 /// not been told yet.
 const KILLED_MS: u64 = u64::MAX >> PID_BITS;
 
-/// How long after its deadline a table entry counts as abandoned, so that its slot may be reused. An entry is
-/// left behind if its process is reaped by a parent other than `smbd`, such as init.
+/// A table entry counts as abandoned once its deadline is this far in the past, and its slot may then be
+/// reused. Entries are abandoned when a process is reaped by a parent other than `smbd`, such as init.
 const ABANDONED_AFTER_MS: u64 = 600_000;
 
 const NS_PER_MS: u64 = 1_000_000;
@@ -53,8 +54,8 @@ pub(super) fn begin() {
     TABLE.get_or_init(Table::map);
 }
 
-/// Records when the timer of this process fires. Pass `None` if the timer is disarmed, or if the process is
-/// about to kill itself.
+/// Records in the shared table the time at which this process's kill timer will fire. Pass `None` if the
+/// timer is disarmed, or if the process is about to kill itself.
 pub(super) fn note_deadline(deadline_ns: Option<u64>) {
     if let Some(table) = table() {
         table.note(instance::pid(), deadline_ns.map(|ns| ns / NS_PER_MS), now_ns() / NS_PER_MS);
@@ -69,8 +70,8 @@ pub(crate) fn report(send: impl FnMut(u32) -> bool) {
     }
 }
 
-/// Interposes the C library's `waitpid`, with which Samba reaps its children, to detect the children that
-/// were killed by their timer.
+/// Interposes the C library's `waitpid`, which Samba calls to reap its children. This lets the shim detect
+/// which children were killed by their self-fence timer.
 ///
 /// # Safety
 ///
@@ -79,8 +80,8 @@ pub(crate) fn report(send: impl FnMut(u32) -> bool) {
 unsafe extern "C" fn waitpid(wanted: libc::pid_t, result: *mut c_int, options: c_int) -> libc::pid_t {
     let mut own_status = 0;
     let status = if result.is_null() { &raw mut own_status } else { result };
-    // SAFETY: the status is writable. `wait4` is used instead of the real `waitpid`, because looking that up
-    // needs `dlsym`, which a signal handler must not call.
+    // SAFETY: `status` is writable. This calls `wait4` instead of the real `waitpid`, because finding the
+    // real `waitpid` needs `dlsym`. This function may run in a signal handler, which must not call `dlsym`.
     let child = unsafe { libc::wait4(wanted, status, options, ptr::null_mut()) };
     if let Some(table) = table().filter(|_| child > 0) {
         // SAFETY: `wait4` has just written the status.

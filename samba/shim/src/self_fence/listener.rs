@@ -4,11 +4,12 @@
 //!
 //! - **A long backlog.** Samba's own backlog is 50, and the kernel drops the packets of further clients.
 //!   Those clients retransmit with exponential backoff, so their handles can expire while `smbd` is idle.
-//! - **A late timer.** A fork waits for kernel locks that a thousand other processes use too, and the
-//!   self-fence thread of the parent waits for the fork. If the timer killed the listener then, all clients
-//!   of a healthy node would lose their connections. The delay is safe because the listener has no open file,
-//!   and each child checks the lease before it serves its client. The self-fence thread still ends the
-//!   listener when the lease expires.
+//! - **A late timer.** The listener's kill timer fires some time after the service lease has ended. A fork
+//!   has to wait for kernel locks that a thousand other processes use too. Meanwhile the listener's
+//!   self-fence thread is blocked as well, and cannot postpone the timer. If the timer killed the listener
+//!   then, all clients of a healthy node would lose their connections. The delay is safe because the listener
+//!   has no file open, and each child checks the lease before it serves its client. The self-fence thread
+//!   itself still ends the listener when the lease expires.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -30,13 +31,14 @@ pub(crate) fn listens() -> bool {
     is_main
 }
 
-/// How long after the service lease expires this process's kill timer fires. Only the listening process gets
-/// a delay.
+/// Returns the delay between the expiry of the service lease and the moment at which this process's kill
+/// timer fires. The delay is 0, except in the process that only listens for connections.
 pub(super) fn timer_delay_ns() -> u64 {
     if ONLY_LISTENS.load(Ordering::Relaxed) { TIMER_DELAY_NS } else { 0 }
 }
 
-/// Notes that this process may serve a client. Returns whether it was the listener until now.
+/// Notes that this process may serve a client from now on, so that its kill timer is no longer delayed.
+/// Returns whether the process had only been listening for connections until now.
 pub(super) fn resign() -> bool {
     ONLY_LISTENS.swap(false, Ordering::Relaxed)
 }

@@ -1,8 +1,9 @@
-//! Whether this process is *passive*: it works as if this library were not loaded.
+//! Decides whether this process is *passive*. A passive process behaves as though this library were not
+//! loaded.
 //!
-//! A process is passive in observe mode, and if its `smbd` does not belong to this node. A passive process
-//! never waits for the sidecar, and gets `Proceed` for every request (`connection::ask`). None of its shares
-//! is protected (`module::tree_connect`).
+//! A process is passive in two cases: in observe mode, and when its `smbd` does not belong to this node. A
+//! passive process never waits for the sidecar: `connection::ask` returns `Proceed` for every request. None
+//! of the process's shares is protected (see `module::tree_connect`).
 //!
 //! | mode | passive | has a self-fence |
 //! |---|---|---|
@@ -17,7 +18,9 @@ use shim_protocol::{Mode, PageReader};
 /// Whether the sidecar has replied that this `smbd` does not belong to its node.
 static IS_STRANGER: AtomicBool = AtomicBool::new(false);
 
-/// Whether [`shim_protocol::OBSERVE_LINK`] existed at the last check.
+/// Whether to assume observe mode while the shared page specifies no mode. If the page has a mode, `refresh`
+/// remembers here whether that is observe mode. Otherwise `refresh` records whether the link
+/// [`shim_protocol::OBSERVE_LINK`] exists and points to the run directory.
 static IS_LINKED: AtomicBool = AtomicBool::new(false);
 
 pub(super) fn current(page: Option<&PageReader>) -> Mode {

@@ -1,12 +1,16 @@
 //! Real-time priority for the self-fence thread, and for a thread while it forks.
 //!
-//! After the death of a node, a thousand processes of `smbd` may need the processor at once. An ordinary
-//! thread then waits for longer than a lease lasts, and the timer would kill a healthy process:
+//! After a node has died, a thousand `smbd` processes on a surviving node may need the processor at once. A
+//! thread with normal priority can then wait for longer than a service lease lasts. If that happened to the
+//! self-fence thread, the kill timer would kill a healthy process. So the self-fence thread runs with
+//! real-time priority. Other threads get that priority briefly, in two situations:
 //!
-//! - The self-fence thread of a new process cannot raise its own priority before it has run. So it inherits
-//!   the priority from the thread that starts it.
-//! - A thread that forks holds the locks of its address space. If it were preempted during the fork, the
-//!   self-fence thread of the parent would wait at its next page fault.
+//! - The thread that starts the self-fence thread of a new process gets real-time priority, so that the
+//!   self-fence thread inherits it. The self-fence thread cannot raise its own priority before it has been
+//!   scheduled for the first time.
+//! - A thread gets real-time priority while it forks, because it then holds the kernel's locks on the
+//!   process's address space. If it were preempted during the fork, the parent's self-fence thread would
+//!   block on those locks at its next page fault.
 //!
 //! If real-time scheduling is not permitted, this module has no effect. The sidecar reads the resulting
 //! priority, and warns if `smbd` has a CPU limit.
@@ -14,8 +18,8 @@
 use std::cell::Cell;
 
 thread_local! {
-    /// Whether [`raise`] has changed the priority of this thread. A child inherits it from the forking
-    /// thread.
+    /// Whether [`raise`] has changed the priority of this thread. A forked child inherits this flag from the
+    /// thread that forked.
     static IS_RAISED: Cell<bool> = const { Cell::new(false) };
 }
 

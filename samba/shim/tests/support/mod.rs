@@ -76,8 +76,8 @@ impl Rig {
     pub(crate) fn bound_program(&mut self, lease: Duration) -> (Program, Connection) {
         let mut program = self.program();
         let connection = self.sidecar.bind(lease);
-        // Make one request. The shim reads the shared page when it gets the reply, so the program is sure to
-        // have seen its service lease when this call returns.
+        // Make the program send one request to the sidecar. The shim reads the shared page when it gets the
+        // reply. So by the time `bound_program` returns, the program is sure to have seen its service lease.
         self.sidecar.proceed(&mut program, &store(TRACKED, "00000001", "aa"));
         (program, connection)
     }
@@ -106,7 +106,8 @@ impl Rig {
     }
 }
 
-/// CTDB's header in front of a value. The shim only uses its length.
+/// A sample of the header that CTDB puts in front of each value, in hexadecimal. Its content is arbitrary,
+/// because the shim uses only its length.
 pub(crate) const CTDB_HEADER: &str = "0102030405060708090a0b0c0d0e0f101112131415161718";
 
 /// The file name of a database on a CTDB node.
@@ -214,8 +215,8 @@ impl FakeSidecar {
         let listener = UnixListener::bind(&self.socket).expect("socket");
         let sender = self.sender.clone();
         let open = self.open.clone();
-        // This thread runs until the test process exits. That is harmless, because `stop` removes its socket
-        // file.
+        // This thread runs until the test process exits. That is harmless: `stop` removes the socket file, so
+        // nothing can connect to this listener afterwards.
         std::thread::spawn(move || {
             while let Ok((stream, _)) = listener.accept() {
                 open.lock().expect("no thread panicked").push(stream.try_clone().expect("descriptor"));

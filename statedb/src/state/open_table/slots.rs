@@ -25,9 +25,9 @@ pub(super) struct Slots {
 
 /// A copy-on-write snapshot of all opens, so that slow readers do not delay commands.
 ///
-/// Copying a million opens takes a millisecond, because the copy shares its chunks with the state. While the
-/// copy exists, the state clones each chunk of `CHUNK_LEN` opens before changing it. So do not keep a copy
-/// for a reader that may stall.
+/// Taking a copy of a million opens needs only a millisecond, because the copy shares its chunks of
+/// `CHUNK_LEN` opens with the state. The cost comes later: while the copy exists, the state has to clone each
+/// shared chunk before it changes that chunk. So do not keep a copy on behalf of a reader that may stall.
 #[derive(Clone, Debug)]
 pub struct CopiedOpens(Vec<Chunk>);
 

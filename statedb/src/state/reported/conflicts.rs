@@ -1,10 +1,10 @@
 //! Conflict checks for the opens that SMB servers report. Each report is compared with the other opens of the
 //! file.
 //!
-//! Between separate SMB servers, conflicts should not occur, because a share has only one serving node. A
-//! conflict therefore means that the files are reachable by a second path, for example through two shares,
-//! and the reported open is refused. The servers of a Samba cluster resolve conflicts among themselves, so
-//! their reports are trusted and always recorded.
+//! SMB servers that do not share their records should never have conflicting opens, because only one node
+//! serves a share. If such a conflict does occur, the files must be reachable by a second path, for example
+//! through two shares. The reported open is then refused. The servers of a Samba cluster resolve conflicts
+//! among themselves, so their reports are trusted and always recorded.
 
 use crate::state::share_mode;
 use crate::state::{
@@ -12,8 +12,8 @@ use crate::state::{
 };
 
 impl State {
-    /// Refuses a reported open that conflicts with an open of another SMB server. Applies only to separate
-    /// SMB servers.
+    /// Refuses the `reported` open if it conflicts with an open of another SMB server. Never refuses a report
+    /// from a server in a Samba cluster.
     pub(crate) fn refuse_conflict(
         &mut self,
         owner: Owner,
@@ -33,9 +33,9 @@ impl State {
         Err(Rejection::SharingViolation { with })
     }
 
-    /// Emits an event for each existing open that is incompatible with the reported open. Unless the
-    /// reporting server is part of a Samba cluster, also closes any incompatible orphans, because their
-    /// clients' caches are now stale.
+    /// Emits an event for each existing open that conflicts with `reported`. If the reporting server is not
+    /// part of a Samba cluster, this also closes the conflicting orphans, because the data that their clients
+    /// have cached is now stale.
     pub(crate) fn record_contradictions(
         &mut self,
         owner: Owner,
@@ -56,10 +56,10 @@ impl State {
         }
     }
 
-    /// Whether `reported` updates an existing open without adding access rights or caching. Such an update
-    /// cannot cause a conflict, so callers skip their checks. This avoids a false alarm when Samba closes an
-    /// open: Samba first detaches the open from its lease, after which the open would appear to conflict with
-    /// the lease's other opens.
+    /// Whether `reported` is an update of an existing open that adds neither access rights nor caching. Such
+    /// an update cannot cause a conflict, so callers skip their conflict checks. Skipping them avoids a false
+    /// alarm when Samba closes an open. Samba first detaches the open from its lease, and the open would then
+    /// appear to conflict with the other opens of that lease.
     fn gains_nothing(&self, reported: &OpenDescription) -> bool {
         self.opens.get(reported.durable_file_id).is_some_and(|Open { description: before, .. }| {
             let cached = before.oplock.caching();

@@ -1,14 +1,18 @@
-//! How the announcements and sync reports of an SMB server change the [`FileState`] of opens.
+//! Updates the [`FileState`] of opens when an SMB server announces that it will change a file
+//! (`FileChanging`), or reports that it has synced the file (`FileSynced`).
 //!
-//! - An announcement is recorded in the opens of the announcing process, in opens with the same lease, and in
-//!   all opens whose records the same SMB server has. Other opens do not expect the change, so their reclaim
-//!   fails when the file is compared.
-//! - A change of the data affects every open of another client that caches reads. A disconnected one is
-//!   closed. A connected one is stale until it gives up read caching.
-//! - A sync report makes the opens of the reporting process clean. It ends the announcement, unless there is
-//!   a later one.
+//! - An announcement is recorded in three groups of the file's opens: the opens of the announcing process,
+//!   the opens that share a lease with them, and all opens for which the same SMB server has the records. The
+//!   file's other opens do not expect the change. A reclaim of one of those fails when the server compares
+//!   the file with the open's `FileState`.
+//! - A change to the file's data affects the opens of other clients, if those opens have read caching. If
+//!   such an open is disconnected, it is closed. If it is connected, it is marked as stale until it gives up
+//!   read caching.
+//! - A sync report clears the dirty mark on the opens of the reporting process. It also ends the
+//!   announcement, unless there is another announcement that expires later.
 //! - A dirty or stale open is closed when its connection is lost or its server dies.
-//! - If the log may have lost a dirty mark, all relaxed opens become dirty.
+//! - If the log may have lost an entry that marked an open as dirty, all opens with relaxed durability are
+//!   marked as dirty.
 
 use crate::state::{
     CloseReason, DurableFileId, FileChanging, FileKey, FileState, FileSynced, LeaseState, Open,
@@ -39,15 +43,15 @@ impl FileState {
 enum Relation {
     /// The process serves the open.
     Own,
-    /// The change comes from the open's own client. Either the process serves another open of the same lease,
-    /// or it used to serve this open. The second case occurs if a killed process's last request is committed
-    /// after its opens are disconnected.
+    /// The change comes from the open's own client. There are two cases. In the first, the process serves
+    /// another open with the same lease. In the second, the process used to serve this open: it was killed,
+    /// and its last request was committed only after its opens had been disconnected.
     SameClient,
     /// The open belongs to another client, but is visible to the SMB server that makes the change. That
     /// server has already decided whether to break the open's oplock or lease.
     Known,
-    /// The SMB server that makes the change cannot see the open, which is an orphan or belongs to a separate
-    /// server.
+    /// The SMB server that makes the change cannot see the open. The open is either an orphan, or belongs to
+    /// another server that does not share its records.
     Unknown,
 }
 
@@ -96,16 +100,17 @@ impl State {
         Outcome::Updated
     }
 
-    /// Whether all these opens use relaxed durability (false if there are none). If so, they may be marked as
-    /// dirty without waiting for a quorum to sync the log entry.
+    /// Whether `opens` is not empty and all of them use relaxed durability. If so, a log entry that marks
+    /// them as dirty may be acknowledged before a quorum has synced it.
     #[must_use]
     pub fn are_relaxed(&self, opens: &[DurableFileId]) -> bool {
         !opens.is_empty() && opens.iter().all(|id| self.open(*id).is_some_and(is_relaxed))
     }
 
-    /// Marks every open with relaxed durability as dirty. Called when the log may have lost entries, any of
-    /// which could have marked an open as dirty. This includes disconnected opens: a client may have
-    /// reclaimed one and written to it, and those entries may be lost too.
+    /// Marks every open with relaxed durability as dirty. Called when the log may have lost entries, because
+    /// a lost entry could have marked an open as dirty. Disconnected opens are marked too. A client may have
+    /// reclaimed such an open and written to it, and the entries that recorded this may be among the lost
+    /// ones.
     pub(crate) fn assume_lost_dirty_marks(&mut self) {
         let relaxed = self.opens().filter(|open| is_relaxed(open));
         for id in Vec::from_iter(relaxed.map(|open| open.description.durable_file_id)) {

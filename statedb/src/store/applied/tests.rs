@@ -85,7 +85,8 @@ fn a_lost_or_foreign_record_is_noticed() {
 }
 
 /// A damaged checkpoint must never load as a wrong state. It may load as empty, however, because sled rolls
-/// back when it finds damage. A real node would notice that loss later if its log had been purged.
+/// back when it finds damage. A real node would notice the missing checkpoint later, if entries had already
+/// been purged from its log.
 #[test]
 fn a_damaged_byte_leads_to_no_other_state() {
     // The distance between damaged bytes. It is a prime, so that the damage hits different parts of the

@@ -1,9 +1,9 @@
 //! The encodings of positions, votes and payloads in the write-ahead log.
 //!
-//! Every encoding begins with its own tag letter and contains a crc32, and no length is used before it is
-//! checked. A damaged byte therefore fails a checksum or tag check before the decoder reaches the end of the
-//! file, even if the damage changes the type of a record. So an unexpected end of file always means an
-//! incomplete write, and never damage. `log.rs` explains why that matters.
+//! Every encoding begins with its own tag letter and contains a crc32, and the decoders check each length
+//! before they use it. So a damaged byte makes a checksum or tag check fail before the decoder can reach the
+//! end of the file. That holds even if the damage changes the type of a record. An unexpected end of file
+//! therefore always means an incomplete write, and never damage. `log.rs` explains why that matters.
 
 use std::io;
 use std::sync::Arc;
@@ -144,10 +144,10 @@ impl Encode for Payload {
     /// Writes the length and a crc32 of the length, followed by the payload in a [`format`](mod@format)
     /// frame.
     ///
-    /// The length and its crc32 take eight bytes, the same as the checksum that `raft-log` appends to every
-    /// record. If damage makes a record without a payload appear to have one, there are thus still eight
-    /// bytes to read. The decoder then reports a bad crc32 instead of EOF, which would be mistaken for an
-    /// incomplete write.
+    /// The length and its crc32 take eight bytes, exactly as many as the checksum that `raft-log` appends to
+    /// every record. This matters if damage makes a record that has no payload look like a record that has
+    /// one. The decoder then takes the record's checksum for the length and its crc32, and reports a bad
+    /// crc32. It does not reach the end of the file, which would be mistaken for an incomplete write.
     fn encode<W: io::Write>(&self, mut writer: W) -> io::Result<usize> {
         let framed = format::seal(Kind::LogEntry, &[], &self.0);
         let len = u32::try_from(framed.len()).map_err(|_| invalid(format!("{} bytes", framed.len())))?;

@@ -91,9 +91,9 @@ fn a_reopened_log_is_as_it_was() {
 
 #[test]
 fn every_damaged_byte_is_found_and_reported() {
-    // Covers every type of record, in closed chunks and in the open one. Each byte is damaged twice, by
-    // flipping one bit and by flipping all bits, so that lengths, tags and types become both larger and
-    // smaller.
+    // The test log contains every type of record, both in closed chunks and in the chunk that is still being
+    // written. Each byte is damaged twice: once by flipping one bit, and once by flipping all bits. That way,
+    // the damage makes lengths, tags and record types both larger and smaller.
     let dir = tempfile::tempdir().expect("a directory");
     write_varied_log(dir.path());
     let files = chunk_files(dir.path());

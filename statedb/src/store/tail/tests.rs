@@ -51,7 +51,7 @@ fn changes(choices: &[(u8, u8)]) -> Vec<Change> {
                 purged = Some(upto);
                 changes.push(Change::Purge(upto));
             }
-            // A snapshot of a new leader replaces the log.
+            // A snapshot from a new leader replaces the log.
             2 => {
                 term += 1;
                 let upto = LogId { term, index: next(&entries, purged) + u64::from(amount % 3) };
@@ -72,8 +72,9 @@ fn changes(choices: &[(u8, u8)]) -> Vec<Change> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 50, ..ProptestConfig::default() })]
 
-    /// Simulates a process that is killed when only some of its changes have reached the log. The tail starts
-    /// at or before the first missing change, so restoring from it must yield the complete log.
+    /// Simulates a process that is killed after only some of its changes have reached the log. The tail
+    /// contains every change that the log lacks, and possibly some earlier ones. So restoring from the tail
+    /// must yield the complete log.
     #[test]
     fn a_tail_restores_the_log(choices in prop::collection::vec(any::<(u8, u8)>(), 1..60), cut: (u8, u8)) {
         let changes = changes(&choices);

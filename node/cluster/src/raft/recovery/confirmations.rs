@@ -43,8 +43,9 @@ impl Confirmations {
         }
     }
 
-    /// Commits a barrier for a recovering peer whose vote is in `term`. If this node cannot commit, it
-    /// reports its newest entry instead.
+    /// Handles a `Confirm` request from the recovering node `peer`, whose vote is in `term`. Tries to commit
+    /// a barrier (a no-op log entry). If this node cannot commit one, it reports its newest log entry
+    /// instead.
     pub(in crate::raft) async fn respond_to_confirm(
         &self,
         peer: u64,

@@ -1,5 +1,6 @@
-//! Switches early acknowledgement on while there is a quorum, and records on disk that it is on. After a
-//! crash, this record tells the node that it may have lost entries.
+//! Switches on early acknowledgement while there is a quorum, so that log entries are acknowledged before
+//! they are synced. A flag on disk records that early acknowledgement is on. After a crash, that flag tells
+//! the node that it may have lost entries.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,16 +39,16 @@ impl EarlyAcknowledgement {
         }
     }
 
-    /// Lets this node acknowledge log entries before they are on its disk, while there is a quorum. Never
-    /// returns.
+    /// While there is a quorum, lets this node acknowledge log entries before they are synced to its disk.
+    /// Never returns.
     pub(in crate::raft) async fn run(self: Arc<Self>) {
         loop {
             self.can_be_early_for_a_while().await;
             if let Err(error) = self.voting.write(|store| store.acknowledge_early(true)).await {
                 break warn!(%error, "failed to enable early acknowledgement; entries wait for the disk");
             }
-            // Keep early acknowledgement on only while the election store records it as on. The log storage
-            // clears that record when it appends a membership entry.
+            // Keep early acknowledgement on only while its flag is set in the election store. The log storage
+            // clears that flag when it appends a membership entry.
             while self.can_be_early() && self.voting.store().acknowledges_early() {
                 self.store.acknowledgements.set_early(true);
                 tokio::time::sleep(POLL_INTERVAL).await;

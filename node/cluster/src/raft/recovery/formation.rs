@@ -1,9 +1,9 @@
 //! How a new cluster is formed.
 //!
-//! In a *new cluster* all nodes have empty directories. The node with the lowest id asks all others whether
-//! they are new, too. If all are new, it tells them so and forms the cluster. If a node is not new, the
-//! asking node has lost its disk and must be rebuilt. If a node does not respond, the cluster is not complete
-//! yet.
+//! In a *new cluster* all nodes have empty data directories. The node with the lowest id asks all other nodes
+//! whether they are new, too. If they all are, it tells them that every node is new, and forms the cluster.
+//! If a peer is not new, a cluster already exists, so the asking node has lost its disk and must be rebuilt.
+//! If a peer does not respond, the cluster is not complete yet.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +25,8 @@ use crate::raft::watched::Watched;
 /// The pause between two attempts to form a new cluster.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How long to wait for the first leader before the cluster is formed again. An election takes far less.
+/// How long to wait for the first leader to be elected. If there is none by then, the formation of the
+/// cluster is repeated. An election takes far less time than this.
 const FIRST_LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a node of a new cluster may take to respond.

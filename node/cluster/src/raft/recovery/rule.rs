@@ -5,27 +5,31 @@
 //!
 //! # With a leader
 //!
-//! The leader commits a barrier without this node. This node then installs a snapshot that includes the
-//! barrier. When a quorum acknowledged the barrier, none of its members had voted in a later term. Therefore:
+//! The leader commits a barrier (a no-op log entry) without the help of this node, which is recovering. This
+//! node then installs a snapshot that includes the barrier. The barrier was acknowledged by a quorum, and at
+//! that time no member of the quorum had voted in a term later than the leader's. Therefore:
 //!
 //! - The leader has every entry that was committed with this node's acknowledgement.
-//! - A lost vote cannot elect a leader, because its candidate also needs the vote of a member of that quorum.
-//!   No member voted for the candidate before the barrier, or it would not have acknowledged the barrier.
-//!   After the barrier, each member refuses the candidate, whose log lacks the barrier.
+//! - A vote that this node has forgotten cannot elect a leader. The candidate that got the vote also needs a
+//!   vote from a member of the quorum that acknowledged the barrier. No member voted for the candidate before
+//!   the barrier, because that member would then not have acknowledged the barrier. After the barrier, each
+//!   member refuses the candidate, because the candidate's log lacks the barrier.
 //!
 //! # Without a leader
 //!
-//! A node that still has its synced log asks all peers for their newest entries, in two rounds. From then on
-//! it refuses candidates whose log is older than the newest reported entry. Let *e* be a committed entry that
-//! the node has acknowledged and lost.
+//! This case applies to a node that still has the synced part of its log. The node asks all peers for their
+//! newest entries, in two rounds. From then on it refuses every candidate whose log is older than the newest
+//! reported entry. To see why that is enough, let *e* be a committed entry that the node has acknowledged and
+//! then lost.
 //!
 //! - If *e* is committed before the second round, a quorum has it. Another member of this quorum reports it,
 //!   unless that member has lost it, too.
-//! - If *e* is committed later, the leader of *e* is still running, and did not restart between the rounds.
-//!   That leader had *e* before this node did, so it reports *e*.
+//! - If *e* is committed later, then the leader that commits *e* is still running, and did not restart
+//!   between the two rounds. That leader had *e* before the recovering node did, so it reports *e*.
 //!
-//! A peer that is unreachable for [`EXCLUDE_AFTER`] is excluded, if the others can elect a leader. Entries
-//! that only this peer has were never synced on a quorum, and are discarded.
+//! If a peer is unreachable for [`EXCLUDE_AFTER`] and the other nodes can elect a leader, the peer is
+//! *excluded*: recovery continues without it. Entries that only the excluded peer has are discarded. They
+//! were never synced on a quorum.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -33,8 +37,8 @@ use std::time::Duration;
 use super::{LogId, LostState};
 
 /// How long recovery waits for an unreachable peer, or for a candidate with the newest log, before it
-/// continues without them. The value equals the default timeout of a durable handle, after which most clients
-/// have stopped trying to reconnect.
+/// continues without them. The value equals the default timeout of a durable handle. After that timeout, most
+/// clients have stopped trying to reconnect.
 pub(crate) const EXCLUDE_AFTER: Duration = Duration::from_secs(60);
 
 /// The state of the recovering node itself.
@@ -90,12 +94,12 @@ pub(crate) enum Decision {
 /// What a recovering node remembers between rounds.
 #[derive(Debug, Default)]
 pub(crate) struct Recovery {
-    /// The unreachable peers, and when this set last changed. The value is `None` if the other nodes form no
-    /// quorum.
+    /// The unreachable peers, and the time at which this set last changed. The value is `None` while the
+    /// remaining nodes are too few to form a quorum.
     unreachable: Option<UnreachablePeers>,
-    /// The start number of each peer in the previous round, if that round was valid.
+    /// The start number that each peer reported in the previous round. Empty if that round was inconclusive.
     starts: BTreeMap<u64, u64>,
-    /// The newest entry that was reported in any valid round.
+    /// The newest entry that a peer has reported in any round, not counting inconclusive rounds.
     newest: Option<LogId>,
 }
 
@@ -123,9 +127,9 @@ impl Recovery {
         let mut may_exclude_all = true;
         for (&peer, response) in round {
             match *response {
-                // The barrier is not beyond our applied index, so this node has applied entries that the
-                // cluster has since discarded. Retry until the leader's log has grown past them, which it
-                // will because each retry commits another barrier.
+                // The barrier's index is not higher than our applied index. This means that this node has
+                // applied entries that the cluster has since discarded. Retry until the leader's log has
+                // grown past our applied index. It will, because each retry commits another barrier.
                 Response::Barrier(barrier) if applied >= Some(barrier.index) => return Decision::Wait,
                 Response::Barrier(barrier) => return Decision::Rebuild { leader: peer, barrier },
                 Response::Report { start, last, leads, needs_leader } => {
@@ -165,15 +169,17 @@ impl Recovery {
     }
 }
 
-/// Whether a node forms a quorum together with `voters` of its peers. `peers` is the total number of peers.
+/// Whether this node and `voters` of its peers together form a quorum. `peers` is the total number of its
+/// peers.
 fn form_quorum(voters: usize, peers: usize) -> bool {
     voters >= peers.div_ceil(2)
 }
 
-/// Whether recovery may continue without the unreachable `peer`. If only the link between the two nodes is
-/// broken, just the node with the lower id may exclude the other, so that they cannot exclude each other. No
-/// peer is excluded while the set of voters is reduced, because the peer may have been the sole voter and
-/// have the only copy of committed, synced entries.
+/// Whether recovery may exclude the unreachable `peer`, that is, continue without it. If other nodes can
+/// still reach `peer`, only the link between this node and `peer` is broken. In that case only the node with
+/// the lower id may exclude the other, so that the two cannot exclude each other. No peer is excluded while
+/// the set of voters is reduced. The peer may then have been the sole voter, and may have the only copy of
+/// entries that are committed and synced.
 fn may_exclude(own: &Own, peer: u64, is_unreachable_by_all: bool) -> bool {
     !own.knows_fewer_voters && (is_unreachable_by_all || own.id < peer)
 }
@@ -193,8 +199,8 @@ pub(crate) fn may_elect(own: &Own, last: Option<LogId>) -> bool {
 pub(crate) enum Unusable {
     /// The snapshot ends before the barrier.
     LacksBarrier,
-    /// The data directory is from another history of the cluster. If the snapshot were installed, openraft
-    /// would either keep the conflicting local entries, or stop.
+    /// The data directory belongs to a history of the cluster that has diverged from the leader's. If the
+    /// snapshot were installed, openraft would either keep the conflicting local entries, or stop.
     Diverged,
 }
 
@@ -225,10 +231,11 @@ pub(crate) enum Peer {
     },
 }
 
-/// Checks whether elections may be stalled because this node insists on a newer log than its own. The node
-/// that had the newer log may have died or been excluded. Returns `None` if the requirement is to stay.
-/// Otherwise returns the unreachable peers, which the caller excludes before it drops the requirement if the
-/// stall lasts for [`EXCLUDE_AFTER`].
+/// Checks whether elections may be stalled because this node requires candidates to have a newer log than its
+/// own (`own.oldest_log`). The node that had the newer log may have died or been excluded. If there is such a
+/// stall, returns the ids of the unreachable peers. Once it has lasted for `EXCLUDE_AFTER`, the caller
+/// excludes those peers and then drops the requirement. Returns `None` if there is no such stall, or if
+/// `may_exclude` forbids excluding one of those peers. This node then keeps the requirement.
 pub(crate) fn stalled_election(own: &Own, peers: &BTreeMap<u64, Peer>) -> Option<Vec<u64>> {
     let voters = peers.values().filter(|peer| **peer == Peer::Voting).count();
     // Report no stall if this node's own log is new enough. Also report none if the reachable voters form no
@@ -246,24 +253,26 @@ pub(crate) fn stalled_election(own: &Own, peers: &BTreeMap<u64, Peer>) -> Option
 /// What a peer remembers of this node.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Recalled {
-    /// Whether the peer has seen a later start of this node than the data directory records, which means that
-    /// the directory is stale.
+    /// Whether the peer has seen a later start of this node than the one recorded in this node's data
+    /// directory. If so, that directory is stale.
     pub(crate) knows_later_start: bool,
     /// The index of the newest committed entry that this node has acknowledged to the peer.
     pub(crate) acknowledged: Option<u64>,
-    /// Whether the peer's own data is stale, either because this node has excluded the peer during a
-    /// recovery, or because it has seen a later start of the peer than the peer reports.
+    /// Whether the peer's own data is stale. That is so if this node has excluded the peer during a recovery.
+    /// It is also so if this node has seen a later start of the peer than the start that the peer now
+    /// reports.
     pub(crate) is_excluded: bool,
 }
 
-/// Whether the data directory is stale, so that a leader must rebuild the node. Raft's log ends at
-/// `last_index`.
+/// Whether this node's data directory is stale, judging by what a peer remembers (`recalled`). If it is
+/// stale, a leader must rebuild this node. `last_index` is the index of the newest entry in this node's log.
 pub(crate) fn is_stale(own: &Own, last_index: Option<u64>, recalled: &Recalled) -> bool {
-    // If the peer was excluded, ignore which entries it says we acknowledged, because the cluster may have
-    // discarded them since.
+    // If the peer was excluded, ignore its record of the entries that this node has acknowledged. The cluster
+    // may have discarded those entries since the exclusion.
     let acknowledged = recalled.acknowledged.filter(|_| !recalled.is_excluded);
-    // A missing entry does not prove that the directory is stale if the node already knows that it lost the
-    // entry in a crash. Such entries stay missing until the log has caught up.
+    // Normally the directory is stale if the log lacks an entry that this node has acknowledged. The
+    // exception is an entry that this node already knows it lost in a crash. Such an entry stays missing
+    // until the log has caught up.
     let is_known_loss = |index| {
         own.forgotten == LostState::NewestEntries
             || (own.last < own.oldest_log && own.oldest_log.is_some_and(|oldest| index <= oldest.index))

@@ -20,8 +20,8 @@ use crate::raft::watched::Watched;
 const RECALL_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Exchanges start numbers with the peers. A start number identifies one run of a sidecar, so a peer that
-/// knows a later number than ours reveals that our data directory is stale.
+/// Exchanges start numbers with the peers. A start number identifies one run of a sidecar. If a peer knows a
+/// later start number for this node than the node itself does, this node's data directory is stale.
 pub(in crate::raft) struct Starts {
     watched: Watched,
     applied: Arc<AppliedState>,
@@ -41,7 +41,8 @@ impl Starts {
         }
     }
 
-    /// After each start of this node or a peer, asks that peer what it remembers of this node.
+    /// Asks the peers what they remember of this node. Each peer is asked after this node has started, and
+    /// again whenever that peer restarts.
     pub(in crate::raft) async fn compare_starts(self: Arc<Self>) {
         let mut unknown = self.voting.unknown_starts.subscribe();
         loop {
@@ -97,8 +98,9 @@ impl Starts {
         true
     }
 
-    /// Tells a peer which of its starts and acknowledgements this node has seen. `known_start` is the newest
-    /// start number that the peer knows for this node.
+    /// Tells `peer` what this node remembers of it: which starts of the peer this node has seen, and which
+    /// entries the peer has acknowledged. `known_start` is the newest start number that the peer knows for
+    /// this node.
     pub(in crate::raft) async fn respond_to_recall(
         &self,
         peer: u64,
@@ -106,9 +108,9 @@ impl Starts {
     ) -> Result<pb::RecallResponse, Status> {
         let store = self.voting.store();
         let start = store.start();
-        // The peer will store the start number in our response, unless it knows a later one. Before
-        // responding, record on disk that the number has been given out, so that a later start never reuses
-        // it.
+        // Our response contains our start number, and the peer will store that number unless it knows a later
+        // one. So before responding, record on disk that the number has been given out. A later start of this
+        // node then never reuses it.
         if store.is_start_untold() && !start.is_superseded_by(known_start) {
             let told = self.voting.write(ElectionStore::tell_start).await;
             told.map_err(|error| Status::internal(error.to_string()))?;

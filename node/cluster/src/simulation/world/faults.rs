@@ -23,9 +23,10 @@ pub(super) enum Fault {
     /// shutdowns, the node named in `loses_power` (if any) suffers a power failure, possibly while it is the
     /// only voter.
     ShutDown { nodes: Vec<u64>, every_ms: u64, loses_power: Option<u64> },
-    /// Machines lose power, and with it what they have not synced.
+    /// Machines lose power, and lose the data that they have not synced.
     LosePower { nodes: Vec<u64>, for_ms: u64 },
-    /// All machines lose power, and one of them stays away until the others have gone on without it.
+    /// All machines lose power. The machine of `node` stays off until the others have resumed service without
+    /// it.
     LoseMachine { node: u64 },
     /// A node is partitioned from all others for more than a minute.
     CutOff { node: u64 },
@@ -38,7 +39,7 @@ pub(super) enum Fault {
     SlowDisk { node: u64, sync_max_ms: u64, for_ms: u64 },
     /// Every sync on a node's disk hangs.
     HungDisk { node: u64, for_ms: u64 },
-    /// Disks refuse to write. The processes end, and are started again and again.
+    /// Writes to the disks of `nodes` fail. The processes on those nodes exit, and are restarted repeatedly.
     FailingDisks { nodes: Vec<u64>, failure: DiskFailure, for_ms: u64 },
     /// A node's wall clock is set so that it is off by `wrong_s` seconds.
     SetClock { node: u64, wrong_s: i64 },
@@ -46,7 +47,7 @@ pub(super) enum Fault {
     None,
 }
 
-/// What a killed node finds when it starts again.
+/// The condition of a killed node's data directory when the node starts again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Data {
     /// The data directory is unchanged.
@@ -73,8 +74,8 @@ pub(super) enum Later {
 }
 
 impl Fault {
-    /// How long a lost or partitioned machine stays away. This is longer than the other nodes wait before
-    /// they exclude it.
+    /// How long a machine stays switched off in `LoseMachine`, or partitioned in `CutOff`. The other nodes
+    /// exclude an absent machine after a timeout, and this value is longer than that timeout.
     const AWAY_FOR_MS: u64 = 80_000;
 
     /// The maximum duration of a randomly chosen fault. Faults that take long to detect may last twice as
@@ -124,8 +125,8 @@ impl Fault {
             let loses_power = random.random::<bool>().then_some(node);
             return Self::ShutDown { nodes: stopped, every_ms: random.random_range(0..600), loses_power };
         }
-        // Do not destroy a disk while the voters may be reduced, because it could hold the only copy of
-        // committed entries.
+        // Do not destroy a disk while the set of voters may be smaller than usual. That disk could then hold
+        // the only copy of committed entries.
         let has_forgotten = has_forgotten || world.may_have_fewer_voters;
         match random.random_range(if is_crash { 50..70 } else { 0..100 }) {
             0..16 => Self::Links { links, link: Link::CUT, for_ms },

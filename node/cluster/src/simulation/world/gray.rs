@@ -1,10 +1,12 @@
-//! Gray faults: lasting faults that heartbeats do not show. These runs check that the verdict is never
-//! wrongly *green*, that is, that it never promises a failover which would not work.
+//! Simulations with gray faults, which are lasting faults that heartbeats do not reveal. The verdict (the
+//! assessment that `holdfast status` shows) is *green* if it says that the cluster would survive the failure
+//! of a node. These runs check that the failover really works whenever the verdict is green.
 //!
-//! Once the faults have lasted for the timeout plus [`NOTICED_WITHIN_MS`], the simulator watches the verdict
-//! of every node. As soon as a verdict is green, it kills a node. No handle may be lost, and the clients must
-//! be served again. If no verdict is green and there is only one fault, the clients must be served too. In
-//! both cases no healthy node may lose its lease.
+//! The simulator first lets the faults last for `node_down_after` plus [`NOTICED_WITHIN_MS`], and then
+//! watches the verdict of every node. As soon as any verdict is green, the simulator kills a node. The
+//! cluster must then keep all handles and serve the clients again. If no verdict turns green, the cluster
+//! must still serve the clients, provided that only one fault was injected. In both cases, every healthy node
+//! must keep its service lease.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -30,9 +32,9 @@ pub(in crate::simulation) const SLOW_ELECTION_SEED: u64 = GRAY_SEEDS.start - 1;
 /// The longest sync in `run_slow_election`: four times the `disk_sync_max` of the `fast` profile.
 const SLOW_SYNC_MAX_MS: u64 = 400;
 
-/// How long `holdfast status` may take to notice a gray fault, in addition to `node_down_after`. This allows
-/// for the interval between two test commits (canaries), for the extra second before a commit counts as
-/// stalled, and for message delays and slow clocks.
+/// The time that `holdfast status` may take to notice a gray fault, in addition to `node_down_after`. It is
+/// made up of the interval between two test commits (canaries), the extra second before a commit counts as
+/// stalled, and a margin for message delays and slow clocks.
 const NOTICED_WITHIN_MS: u64 = 2400;
 
 /// For how long, and at what interval, the simulator polls the nodes to see whether any of them claims that
@@ -43,8 +45,9 @@ const WATCH_INTERVAL_MS: u64 = 10;
 /// How long clients keep making new requests after a node has died.
 const BUSY_FOR_MS: u64 = 1000;
 
-/// How long the clients may wait for their responses, in addition to three times the cluster's timeout. This
-/// gives a node that cannot commit the time to notice the stall, step down if it leads, and be declared down.
+/// The clients must get their responses within this time plus three times the cluster's timeout. The limit is
+/// generous because a node that cannot commit must first notice the stall, step down if it is the leader, and
+/// be declared down.
 const SERVED_WITHIN_MS: u64 = 6200;
 
 /// The duration of a gray fault, which is longer than a whole run.
@@ -118,9 +121,10 @@ impl World {
     }
 
     /// Kills the leader while the other nodes' disks are slow, and checks that a new leader commits an entry
-    /// in time. The time limit allows for syncing that entry, but not for syncing the votes as well. The
-    /// election still takes longer than a service lease, so the surviving nodes must extend each other's
-    /// leases (interim leases).
+    /// in time. The time limit is long enough to sync that entry, but too short if the election also waits
+    /// for the Raft votes to be synced. Even without that wait, the election takes longer than a service
+    /// lease lasts. The surviving nodes must therefore extend each other's leases during the election
+    /// (interim leases).
     pub(super) fn run_slow_election(&mut self) -> Result<Summary, Violation> {
         self.begin()?;
         self.run_for(ACKNOWLEDGED_EARLY_AFTER_MS)?;
@@ -197,7 +201,8 @@ impl World {
         Ok(None)
     }
 
-    /// Fails unless the clients get their responses, and these SMB services keep their leases.
+    /// Checks that all clients get their responses in time, and that the SMB services in `healthy` keep their
+    /// leases.
     fn expect_service(&mut self, healthy: &BTreeMap<u64, Owner>) -> Result<(), Violation> {
         self.run_for(BUSY_FOR_MS)?;
         let deadline_ms = self.now_ms + 3 * self.timeout_ms() + SERVED_WITHIN_MS;
@@ -231,8 +236,9 @@ impl World {
         Some(node.machine.run(self.now_ms, || read(raft)))
     }
 
-    /// How many nodes may fail, according to the verdict of the node `asked`. The verdict is given a report
-    /// from every node that `asked` can reach, which makes it as optimistic as possible.
+    /// Returns the number of node failures that the cluster can survive, according to the verdict of the node
+    /// `asked`. To make that verdict as optimistic as possible, we compute it with a report from every node
+    /// that `asked` can reach.
     fn failure_tolerance(&self, asked: &Node) -> Option<u32> {
         let (peers, has_quorum, timeouts) = self.read_raft(asked, |raft| {
             (raft.liveness().peers(), raft.liveness().has_quorum(), raft.timeouts().now())

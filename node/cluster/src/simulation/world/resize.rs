@@ -38,7 +38,9 @@ impl World {
         self.end(2 * CHANGES)
     }
 
-    /// Adds or removes one node, with one fault before the change and one as soon as the voters change.
+    /// Adds or removes one node, and injects a fault before the change. May inject a second fault at a random
+    /// moment while the voters are joint, which means that both the old and the new set of voters are in
+    /// effect.
     fn change_members(&mut self, before: &Members) -> Result<Arc<Members>, Violation> {
         if self.acknowledges_early && self.random.random() {
             (0..ACKNOWLEDGED_EARLY_AFTER_MS).try_for_each(|_| self.step(false))?;
@@ -88,7 +90,7 @@ impl World {
         fault.happen(self);
     }
 
-    /// Starts a new machine, before the cluster knows it.
+    /// Starts a new machine that is not yet a member of the cluster.
     fn add_machine(&mut self, id: u64, members: &Members) {
         let like = self.nodes.values().next().expect("there are nodes").machine.clone();
         let disk = Disk::new(self.random.random(), super::SYNC_MAX_MS[1]);

@@ -38,7 +38,8 @@ impl EventService {
         EventServiceServer::new(Self { raft, stop }).max_decoding_message_size(REQUEST_LEN_MAX)
     }
 
-    /// Sends the events from number `first` on, and then the status with which the stream ends.
+    /// Sends the events to the caller, starting with sequence number `first`. Finally sends the gRPC status
+    /// that ends the stream.
     async fn serve(self, first: u64, is_smb_server: bool, responses: Responses) {
         let status = tokio::select! {
             status = self.tell(first, is_smb_server, &responses) => status,
@@ -48,7 +49,8 @@ impl EventService {
         let _ = responses.send(Err(status)).await;
     }
 
-    /// Sends events until the caller has fallen too far behind.
+    /// Sends events to the caller, starting with sequence number `first`. Returns an error status if the
+    /// caller falls too far behind.
     async fn tell(&self, first: u64, is_smb_server: bool, responses: &Responses) -> Status {
         let say = async |told| {
             let response = pb::WatchResponse { now_ms: self.raft.read(State::now).0, response: Some(told) };

@@ -1,5 +1,6 @@
-//! The service through which an SMB server without a shim attaches and sends requests. `holdfast handles` is
-//! served by `ops.rs` and `listing.rs`.
+//! The gRPC service for SMB servers that do not use Holdfast's shim for Samba. Such a server attaches to the
+//! sidecar and sends its requests through this service. The command `holdfast handles` does not use it, and
+//! is served by `ops.rs` and `listing.rs` instead.
 //!
 //! Every request takes the same steps: decode, acquire a permit, propose, encode.
 //!
@@ -33,9 +34,9 @@ use super::share_listing;
 /// Maximum message size in bytes: the largest command plus framing. A larger message ends the stream.
 const MESSAGE_LEN_MAX: usize = COMMAND_LEN_MAX + 64 * 1024;
 
-/// The maximum number of responses that are queued for an SMB server. While the queue is full, completed
-/// requests still count towards the limit of requests in flight, so the sidecar eventually stops reading new
-/// requests.
+/// The maximum number of responses that can be queued for an SMB server. If the queue is full, a completed
+/// request has to wait for space, and meanwhile still counts towards the limit of requests in flight. Once
+/// that limit is reached, the sidecar stops reading new requests.
 const RESPONSES_LEN: usize = 256;
 
 /// The service for SMB servers. Cheap to clone.

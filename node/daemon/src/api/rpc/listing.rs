@@ -18,8 +18,8 @@ use tokio::time::timeout;
 use tonic::Status;
 use tracing::debug;
 
-/// Opens per message. A typical open takes 400 bytes. Reading one batch of opens blocks the state machine for
-/// less than a millisecond.
+/// The maximum number of opens in one message. A typical open is 400 bytes long. Reading this many opens
+/// blocks the state machine for less than a millisecond.
 const OPENS_PER_MESSAGE: usize = 256;
 
 /// Soft limit on the message size in bytes. gRPC clients accept 4 MiB, and an open with the maximum number of

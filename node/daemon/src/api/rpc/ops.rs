@@ -71,8 +71,9 @@ impl OpsService {
         let Some(settings) = state.settings() else { return Vec::new() };
         let cluster = &self.parts.config.cluster;
         let here = Values {
-            // For each setting that the configuration file omits, use the cluster's value so that no
-            // difference is reported. The built-in default may have changed since the cluster was created.
+            // If the configuration file omits a setting, use the cluster's value for it, so that no
+            // difference is reported. Using the built-in default instead could show a difference, because the
+            // default may have changed since the cluster was created.
             timing: cluster.timing.or(settings.timing.into()),
             limits: cluster.limits.or(settings.limits.into()),
             observe: cluster.observe.unwrap_or(settings.mode == statedb::Mode::Observe).into(),
@@ -144,7 +145,8 @@ impl OpsService {
 
     /// Advice for an operator who has tried to close an open that the cluster counts as connected.
     fn how_to_close_connected(&self, open: DurableFileId) -> &'static str {
-        // A connected open that still waits in a failover has been claimed, but no `smbd` process has it yet.
+        // An open counts as connected as soon as a node has claimed it, even if no `smbd` process has it yet.
+        // In that case, the history still lists the open in its failover.
         if self.raft.applied.history().failover_of(open).is_some() {
             "that node has reserved the handle for a client that is reclaiming its handles. Try again in a few \
              seconds, when the client has finished"
@@ -411,8 +413,8 @@ impl Ops for OpsService {
         };
         let first = unfenced()
             .ok_or_else(|| Status::failed_precondition(format!("node {node} needs no storage fence")))?;
-        // Retry in a loop, because a concurrent fence attempt changes the storage state and invalidates our
-        // command.
+        // Retry in a loop. If an attempt to fence the node runs at the same time, it changes the node's
+        // storage state. Our command is then invalid, because its `after` field refers to the previous state.
         while let Some(client) = unfenced().filter(|client| client.incarnation == first.incarnation) {
             let change = StorageChange::ConfirmFence { receipt: client.receipt };
             self.commit(Command::ChangeStorage { node, after: client.changed_at, change }).await?;
@@ -441,8 +443,8 @@ impl Ops for OpsService {
         let able = self.parts.able_to_take_over();
         let is_wanted = |_: &_, _, to: statedb::Owner| able.contains(&to.node);
         let configured = &self.parts.addresses.get();
-        // Limit the number of moves. A node gives up an address that it cannot use, so the loop might never
-        // end otherwise.
+        // Limit the number of moves. A node gives up any address that it cannot use, and we would then move
+        // that address again, so an unlimited loop might never end.
         for _ in 0..2 * configured.len() {
             let Some((address, from, to)) =
                 self.raft.read(|state| public_addresses::next_move(state, configured, is_wanted))

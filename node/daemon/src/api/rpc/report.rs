@@ -28,7 +28,7 @@ const NON_DURABLE_OPENS_MAX: usize = 100;
 /// Maximum number of findings of one kind in a report. Thousands of shares could each cause a finding.
 const FINDINGS_MAX: usize = 16;
 
-/// How long a new share or user may go without a failover rehearsal before that is reported. Without this
+/// A new share or user is reported if no failover rehearsal has tested it within this time. Without this
 /// delay, every logon would cause a brief warning.
 const TRIED_WITHIN: Duration = Duration::from_secs(1);
 
@@ -43,8 +43,9 @@ const PUBLIC_ADDRESSES: Kind = Kind {
     is_complete: true,
 };
 
-/// Allows one search for non-durable opens at a time. A search continues after its caller has gone. Without
-/// this limit, hung storage would block one thread per request.
+/// Ensures that only one search for non-durable opens runs at a time. A search keeps running even if its
+/// request is cancelled. Without this limit, each request would therefore block one more thread while the
+/// storage hangs.
 static ONE_SEARCH_AT_A_TIME: Semaphore = Semaphore::const_new(1);
 
 impl Parts {
@@ -77,8 +78,10 @@ impl Parts {
         });
     }
 
-    /// Builds this node's report without blocking. `known_facts` is the version of the facts that the
-    /// requester already has. The facts are omitted if that version is current, or is `None`.
+    /// Builds this node's report without blocking. The report can include this node's facts, which are the
+    /// values that nodes compare with each other. `known_facts` is the version of the facts that the
+    /// requester already has. The facts are included only if `known_facts` is `Some` and differs from the
+    /// current version.
     pub(crate) fn report(&self, known_facts: Option<u64>) -> NodeReport {
         // Get the age of our copy of `smb.conf` before getting the facts that are derived from it. If the
         // file is reread in between, the facts are then newer than the report claims, which is harmless.
@@ -202,8 +205,8 @@ impl Parts {
         self.smbd.observed.finding(&settings, &self.raft.members(), self.config.samba.is_some())
     }
 
-    /// Returns a warning if `[cluster] nodes` lists a node that is not a member, or could lead to a second
-    /// cluster.
+    /// Returns a warning about the `[cluster] nodes` list in this node's configuration in two cases: the list
+    /// includes a node that is not a cluster member, or the list could cause a second cluster to form.
     fn wrong_list_of_nodes(&self) -> Option<String> {
         if self.config.node_file.is_some() {
             return None;
@@ -216,9 +219,10 @@ impl Parts {
                 unknown.id
             ));
         }
-        // If no cluster id is configured and all listed nodes have empty data directories, they form a new
-        // cluster. That could happen with nodes that have since been removed, so warn unless the list
-        // includes a majority of the current members.
+        // If no cluster id is configured, the listed nodes form a new cluster whenever all of them have empty
+        // data directories. The list may name nodes that have since been removed, and those could form a
+        // second cluster beside the existing one. So warn unless the list includes a majority of the current
+        // members.
         let listed = cluster.nodes.iter().filter(|node| members.get(node.id).is_some()).count();
         (cluster.id.is_none() && listed <= members.regular().len() / 2).then(|| {
             format!(

@@ -1,5 +1,5 @@
-//! Tells the SMB server that serves a share which opens clients may reclaim there, and which files the server
-//! has to delete.
+//! Sends a listing for one share to the SMB server that serves that share. The listing contains the opens
+//! that clients may reclaim in the share, and the files that the server has to delete.
 
 use cluster::attach::AttachPoint;
 use cluster::replica::Replica;
@@ -26,8 +26,9 @@ pub(super) async fn begin(
     let attached = point.attached(request.incarnation)?;
     let owner = attached.owner;
     let share = ShareName::new(&request.share);
-    // Catch up first. The caller's earlier requests were answered once the leader had applied them, and this
-    // node may lag behind.
+    // Wait until the local replica has caught up, so that the listing reflects the caller's earlier requests.
+    // Those requests were answered as soon as the leader had applied them, and this node may lag behind the
+    // leader.
     tokio::select! {
         () = replica.caught_up() => {}
         () = attached.ended.cancelled() => return Err(point.gone()),

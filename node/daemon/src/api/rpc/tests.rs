@@ -344,13 +344,15 @@ async fn a_server_attaches_again_and_keeps_its_incarnation() {
     drop(stream);
 }
 
-/// A restarted sidecar that loses the connection to its SMB server must wait before declaring it down. The
-/// server may still be serving clients under a lease that was extended just before the restart.
+/// If a sidecar has just restarted and then loses the connection to its SMB server, it must wait before it
+/// declares that server down. The server may still be serving clients, under a lease that the sidecar
+/// extended just before its restart.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_that_is_lost_right_after_a_restart_is_not_declared_down_at_once() {
     let sidecar = Sidecar::start(Limits::DEFAULT).await;
     let server = sidecar.attach().await;
-    // The server attaches again, as after a restart of the sidecar, before any renewal of its lease.
+    // Simulate a restart of the sidecar by creating a new `AttachPoint`. The SMB server attaches to it before
+    // its lease has been renewed.
     let raft = Arc::clone(&sidecar.raft);
     let stop = sidecar.point.stop().clone();
     let restarted = AttachPoint::new(raft, Arc::new(ServiceLease::default()), true, stop);

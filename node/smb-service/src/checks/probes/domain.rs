@@ -14,9 +14,9 @@ use support::error_chain::chain;
 use support::health_warning::{Kind, Topic, finding};
 use support::survey::Found;
 
-/// Describes how the nodes compare their machine passwords. They exchange only when and where each password
-/// was set. Unlike a hash, this does not help an attacker to guess the password, and it shows which node has
-/// the newer password.
+/// Describes how the nodes compare their machine passwords. The nodes exchange only the time and the place at
+/// which each password was set, and no hash of it. A hash would help an attacker to guess the password. The
+/// time also shows which node has the newer password.
 const MACHINE_PASSWORD: Kind = Kind {
     topic: Topic::Winbindd,
     what: "the machine password of",
@@ -86,8 +86,9 @@ impl Member {
             }
             Some(doubt) => checks.note(Probe::Logon, began_at, CheckResult::Unspecified, &doubt.text),
         }
-        // Compare an actual gid as well as the idmap options. Equal options can still give different ids,
-        // because `autorid` allocates its ranges on demand, and old ids stay cached.
+        // In addition to the idmap options, let the nodes compare the gid to which Domain Users is actually
+        // mapped. Nodes with equal options can still have different ids, because `autorid` allocates its
+        // ranges on demand, and because old ids stay cached.
         let gid = gid.map(|gid| ("of the group Domain Users", gid.to_string()));
         found.facts.push(ID_MAPPING.facts([("in smb.conf", domain.idmap.clone())].into_iter().chain(gid)));
         // Under CTDB, all nodes share the machine password and the allocated ids, so neither needs a check.

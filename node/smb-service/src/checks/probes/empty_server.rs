@@ -53,8 +53,9 @@ pub(super) fn start(samba: &SambaConfig, shares: &Arc<Shares>, context: &Context
         let sections = config.shares.iter().filter(|share| shares.is_offered(share));
         let protected: Vec<_> = sections.chain(config.template_of_existing_usershares()).collect();
         let mut findings = Vec::new();
-        // `pdbedit` creates missing databases, which would make a later `holdfast databases import` fail. In
-        // a Samba cluster, it therefore runs only once `smbd` is up and has created them anyway.
+        // `refresh` runs `pdbedit`, which creates any missing databases. That would make a later `holdfast
+        // databases import` fail. In a Samba cluster, we therefore wait until `smbd` is up, because by then
+        // `smbd` has created the databases anyway.
         if !needs_local_users(&config, &protected) {
             users = Users::Unknown;
         } else if (config.clustering.is_none() || replica.read(|state| state.is_service_up(replica.id())))
@@ -83,8 +84,8 @@ pub(super) fn start(samba: &SambaConfig, shares: &Arc<Shares>, context: &Context
 }
 
 /// Whether clients need an account in this node's `passdb.tdb` to enter a protected share. Returns false on a
-/// domain member, which has a separate logon probe, and on a standby whose databases are on storage that
-/// another node has mounted.
+/// domain member, because a separate probe tests logons there. Also returns false on a standby if its
+/// databases are on storage that is currently mounted by another node.
 fn needs_local_users(config: &samba::config::SambaConfig, protected: &[&ShareSection]) -> bool {
     config.has_own_passdb
         && config.domain.is_none()

@@ -18,9 +18,10 @@ use support::health_warning::finding;
 
 use crate::context::Context;
 
-/// If the main `smbd` process exits after its self-fence thread has not run for this long, we assume that the
-/// self-fence timer killed it. The value is three seconds less than the timer's delay, because the probe
-/// samples the thread only periodically.
+/// The threshold for blaming an exit of the main `smbd` process on the self-fence timer. If the process's
+/// self-fence thread had not run for this long before the exit, we assume that the timer killed the process.
+/// The value is three seconds less than the timer's delay, because the probe samples the thread only
+/// periodically.
 const FATAL_STALL: Duration = shim_protocol::LISTENER_TIMER_DELAY.saturating_sub(Duration::from_secs(3));
 
 /// The state of the probe.

@@ -1,7 +1,8 @@
 //! Chooses the handles to rehearse, and interprets the results.
 //!
-//! Each user of a share is tried as soon as they appear, and again after each change to `smb.conf` or the
-//! local accounts. After that, the handles take turns, starting with those that have never been tried.
+//! As soon as a new user of a share appears, one of that user's handles is rehearsed. This is repeated after
+//! each change to `smb.conf` or the local accounts. After that, the handles are rehearsed in turn, starting
+//! with those that have never been tried.
 //!
 //! If a handle fails here, the node that holds it rehearses it too. If it fails there as well, the problem
 //! lies with that one handle. Otherwise the problem lies with this node.
@@ -87,9 +88,9 @@ struct HandleJob {
 }
 
 impl HandleJob {
-    /// Updates the job's path and expected file state from `open`. If the handle has been closed (`None`),
-    /// the job tests only whether the user can access the share, so that users with short-lived handles are
-    /// still covered.
+    /// Updates the job's path and expected file state from `open`, which is `None` if the handle has been
+    /// closed. In that case, the job tests only whether the user can access the share. This way, users whose
+    /// handles are short-lived are still rehearsed.
     fn follow(&mut self, open: Option<&OpenDescription>) {
         let Job { rehearsal, urgency, last, .. } = &mut self.job;
         let path = open.map_or("", |open| &open.path).as_bytes();
@@ -118,7 +119,8 @@ enum Cause {
 #[derive(Default)]
 pub(super) struct HandleJobs {
     jobs: BTreeMap<DurableFileId, HandleJob>,
-    /// For each user with handles on other nodes, the handle to try next, as of the last scan.
+    /// The next handle to rehearse for each user who has handles on other nodes. The last scan chose these
+    /// handles.
     candidates: BTreeMap<User, Candidate>,
     /// All users with handles on other nodes, as of the last scan.
     users: BTreeSet<User>,
@@ -169,7 +171,7 @@ impl HandleJobs {
     }
 
     /// Adds and removes jobs to match the replicated state. `asked` lists the handles whose rehearsal has
-    /// failed on other nodes. `is_usable` says whether handles can be rehearsed in a share.
+    /// failed on other nodes. `is_usable` returns whether the handles of a given share can be rehearsed.
     pub(super) fn plan(
         &mut self,
         replica: &Replica,
@@ -299,8 +301,8 @@ impl HandleJobs {
         in_jobs.chain(without_room).next().map(|user| &user.share)
     }
 
-    /// Describes the failed handles. `may_get_storage` says whether a share's storage may be mounted only
-    /// when it is needed.
+    /// Returns the findings about handles whose rehearsal has failed. `may_get_storage` returns true for a
+    /// share whose storage may stay unmounted until it is needed.
     pub(super) fn findings(
         &self,
         of_owners: &BTreeMap<u64, bool>,
@@ -367,7 +369,8 @@ fn reclaim_of(open: &OpenDescription, config: &SambaConfig) -> Option<Rehearsal>
     })
 }
 
-/// The file state that the rehearsal expects to find. Any state is accepted for a file that is being changed.
+/// Returns the file state that a rehearsal of `open` expects to find. If the file is being changed, the
+/// returned value matches any state.
 fn expected_state(open: &OpenDescription) -> FileState {
     let any_state = FileState { changing_until_ns: i64::MAX, ..FileState::default() };
     let at_rest = open.file_state.filter(|state| state.changing_until_ns == 0 && !state.is_dirty);

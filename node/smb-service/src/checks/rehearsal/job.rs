@@ -27,7 +27,8 @@ impl Attempt {
     }
 }
 
-/// How soon a job is tried. Only routine jobs are subject to the limit on CPU time.
+/// The urgency of a job, which determines how soon the job runs. The limit on the CPU time of rehearsals
+/// applies only to `Routine` jobs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Urgency {
     /// The job has failed once. The cause may be a race with a client, so only a second failure is reported.
@@ -44,8 +45,8 @@ pub(super) struct Job {
     /// The outcome of the last attempt. A new failure other than a hang is stored only after a second attempt
     /// has confirmed it. The value is kept while a retry is pending, so that a known failure stays visible.
     pub(super) last: Option<Attempt>,
-    /// When the last attempt began, or was last seen to hang. Initially, it is the time at which the job was
-    /// created.
+    /// The start time of the last attempt or, if that attempt hangs, the last time that the hang was
+    /// observed. Before the first attempt, this is the time at which the job was created.
     pub(super) tried_at: Instant,
 }
 
@@ -88,8 +89,9 @@ impl Job {
         self.last = Some(attempt);
     }
 
-    /// Records that the attempt is still hanging. If `may_wait` is true, the hang does not count as a fault
-    /// of this node, unless the job already had a failure that counted.
+    /// Records that the attempt is still hanging. If `may_wait` is true, the hang is excused, which means
+    /// that it does not count as a fault of this node. However, a hang is never excused if the job already
+    /// has a failure that counts as a fault.
     pub(super) fn note_hang(&mut self, may_wait: bool) {
         let has_counted =
             self.failure().is_some() && !matches!(self.last, Some(Attempt::Hangs { is_excused: true }));

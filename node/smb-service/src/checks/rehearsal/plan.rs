@@ -31,8 +31,8 @@ use crate::lifecycle::incarnation::Incarnation;
 /// the number of opens, which limits scanning to 0.25 % of a core.
 const SCAN_PAUSE_PER_OPEN: Duration = Duration::from_micros(400);
 
-/// The shorter pause that applies when the number of opens has changed, because there may be a new user. It
-/// limits scans to 2 % of a core.
+/// Replaces `SCAN_PAUSE_PER_OPEN` if the number of opens has changed since the last scan, because there may
+/// then be a new user to rehearse. This shorter pause limits scans to 2 % of a core.
 const SHORT_SCAN_PAUSE_PER_OPEN: Duration = Duration::from_micros(50);
 
 /// Identifies a rehearsal job. Share jobs sort first, because they must run before handle jobs. A handle job
@@ -276,7 +276,8 @@ impl<'a> Plan<'a> {
         let mut all = BTreeMap::new();
         for (names, demand) in [(requested, Demand::Requested), (&self.entered, Demand::InUse)] {
             for name in names {
-                // A share without a job has no fixed directory, so assume that it uses every mount.
+                // If a share has no rehearsal job, that is because it has no fixed directory. Assume that
+                // such a share uses every mount.
                 let has_files =
                     |point: &&String| self.shares.all.get(name).is_none_or(|share| share.has_files_in(point));
                 let mounts = self.context.storage_mounts.iter().filter(has_files).cloned().map(Probe::Mount);
@@ -327,14 +328,15 @@ impl<'a> Plan<'a> {
         if self.shares.roots != roots_before {
             let file = self.site.roots.clone();
             let text = serde_json::to_vec(&self.shares.roots).unwrap_or_default();
-            // Save the identities of the shares' root directories, and ignore errors. At worst, this node
-            // cannot compare them with other nodes if it later restarts without the storage.
+            // Save the identities of the shares' root directories. Errors are ignored, because the worst
+            // outcome is minor: if this node later restarts without the storage, it has no identities to
+            // compare with those of the other nodes.
             let _ = timeout(POLL_INTERVAL, os::run_blocking(move || fs::write(file, text))).await;
         }
     }
 
-    /// Whether we are waiting for `smb.conf` to be reread, to find out if a share has failed its rehearsal
-    /// only because its configuration was edited.
+    /// Whether a share has failed its rehearsal and we are waiting for `smb.conf` to be reread. The new
+    /// contents will show whether the share failed only because its configuration was edited.
     pub(super) fn awaits_reading(&self) -> bool {
         self.shares.all.values().any(|share| share.standing == Standing::MayBeEdited)
     }

@@ -59,7 +59,7 @@ pub(super) enum Unreached {
     Untried(#[from] io::Error),
 }
 
-/// What the sidecar has learned about how to connect to its `smbd`.
+/// The information that the sidecar has gathered for connecting to its own `smbd`.
 #[derive(Default)]
 pub(super) struct Reach {
     listeners: Vec<SocketAddr>,
@@ -87,8 +87,9 @@ impl Reach {
         }
         let mut to =
             *self.listeners.first().ok_or(Unreached::Other("smbd does not listen: see its log".into()))?;
-        // Read the addresses before looking up the interfaces. If the sidecar is out of file descriptors, it
-        // then fails here instead of reporting a missing interface.
+        // Read this machine's addresses before `links_to_clients` looks up the interfaces. If the sidecar has
+        // run out of file descriptors, `own_addresses` then fails first. Otherwise the interface lookup would
+        // fail, and we would wrongly report a missing interface.
         let own = own_addresses()?;
         let links = self.links_to_clients(to, &own)?;
         links.iter().try_for_each(Link::check).map_err(|error| Unreached::LinkDown(error.to_string()))?;
@@ -170,8 +171,8 @@ impl Reach {
         self.is_from_own_address ^= true;
     }
 
-    /// Checks that there is a route to a client, and remembers its local address in order to identify the
-    /// link that clients use. No packet is sent.
+    /// Checks that there is a route to `client`, without sending a packet. Stores the route's local address
+    /// in `towards_clients`, where it later identifies the network link that clients use.
     pub(super) fn route_to(&mut self, client: IpAddr) -> std::io::Result<()> {
         let any =
             if client.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
@@ -222,8 +223,8 @@ pub(super) async fn negotiate(stream: &mut TcpStream, to: SocketAddr) -> Result<
     let closed = |_| Unreached::Closed(to);
     stream.write_all(&request(0)).await.map_err(closed)?;
     let len = stream.read_u32().await.map_err(closed)?;
-    // An implausible length means that this is not an SMB2 message. We take it for the negative session
-    // response (RFC 1002, 4.3.4) that `smbd` sends to a host that it does not admit.
+    // An implausible length means that this is not an SMB2 message. We assume that it is a negative session
+    // response (RFC 1002, 4.3.4), which `smbd` sends when it refuses connections from a host.
     if !(64..1 << 16).contains(&len) {
         return Err(Unreached::Denied(to));
     }

@@ -32,8 +32,8 @@ const ROOT: Kind = Kind {
 
 pub(super) const HOME: &str = "/home";
 
-/// If a different directory appears at a share's path, it is accepted as the share's new root after this
-/// time, provided that the nodes agree on the root.
+/// The delay before the sidecar accepts a different directory at a share's path as the share's new root. The
+/// directory is accepted only if the nodes agree on the share's root.
 const ADOPTED_AFTER: Duration = Duration::from_secs(15);
 
 /// The maximum number of shares that a finding lists by name.
@@ -50,9 +50,9 @@ const NEW_FOR: Duration = Duration::from_secs(5);
 /// share was just edited. The wait is limited because `smb.conf` may itself be on the failed storage.
 const READING_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The identity of each share's root directory, as of the last time that the directory contained files. The
-/// nodes compare these identities to check that they serve the same storage. A standby that does not have the
-/// storage mounted reports the value that is remembered here.
+/// The identity of each share's root directory, recorded when the directory was last seen to contain files.
+/// The nodes compare these identities to check that they serve the same storage. If a standby does not have
+/// the storage mounted, it reports the identity that is stored here.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Roots(BTreeMap<String, KnownRoot>);
 
@@ -115,8 +115,9 @@ impl Circumstances<'_> {
 pub(super) struct ShareJobs {
     pub(super) all: BTreeMap<ShareName, ShareJob>,
     pub(super) roots: Roots,
-    /// Whether an open handle has revealed that the home directories are on a local disk under [`HOME`]. If
-    /// so, and `[homes]` has no fixed path, the rehearsal of `[homes]` tests that directory.
+    /// Whether the home directories are known to be on a local disk under [`HOME`]. The sidecar learns this
+    /// from a client's handle in a home directory. If this is true and `[homes]` has no fixed path, the
+    /// rehearsal of `[homes]` tests `HOME`.
     pub(super) has_local_homes: bool,
 }
 
@@ -135,7 +136,8 @@ pub(super) struct ShareJob {
     worked_as: Option<Root>,
     /// When the current series of failed attempts began.
     failing_since: Option<Instant>,
-    /// Whether the root is empty, and may be the mount point for a volume that this node has never mounted.
+    /// Whether the share's root is empty, and may be just the mount point for a volume that this node has
+    /// never mounted.
     may_be_mount_point: bool,
     pub(super) standing: Standing,
 }
@@ -172,7 +174,8 @@ impl ShareJobs {
     ) {
         let mut known = std::mem::take(&mut self.all);
         for section in offered {
-            // If the share's path contains variables, rehearse the fixed directory that precedes them.
+            // If the share's path contains variables, rehearse the last directory in the path that comes
+            // before the first variable.
             let homes =
                 (self.has_local_homes && section.name.as_str() == HOMES).then(|| Directory::new(HOME));
             let Some(directory) = section.fixed_directory().or(homes) else { continue };
@@ -369,8 +372,9 @@ impl ShareJob {
         } else {
             self.failing_since = None;
         }
-        // Remember the root directory of a working share. Skip this while a retry is pending, because the
-        // mounts may have changed, in which case the last result describes a different file system.
+        // If the share works, remember the identity of its root directory. Skip this while the job is waiting
+        // for an urgent retry. The mounts may have changed since the last attempt, and its result would then
+        // describe a different file system.
         if self.standing == Standing::Works
             && !self.job.is_urgent()
             && let Some(result) = self.job.answer()
@@ -383,8 +387,9 @@ impl ShareJob {
     /// Whether the share's root seems to have been replaced by a bare mount point. An empty directory is a
     /// fault only if the share had a different root before.
     fn is_displaced(&self, result: &Rehearsed) -> bool {
-        // If the rehearsal got an error, do not treat the share as displaced. Users may be able to work in a
-        // directory that the superuser cannot read.
+        // If the rehearsal failed with an errno, do not conclude that the root was replaced. The error may
+        // affect only the superuser: ordinary users may be able to work in a directory that the superuser
+        // cannot read.
         errno_of(result).is_none()
             && self.worked_as.is_some_and(|before| {
                 let has_lost_mount = before.is_on_local_disk == Some(false) && self.is_on_local_disk();
@@ -418,7 +423,8 @@ impl ShareJob {
                 }
                 Some(_) => CheckResult::Fails,
                 // A failure without an errno means that a VFS module could not load or connect. This affects
-                // only new clients, because existing processes have already set up their modules.
+                // only new clients, because the `smbd` processes of connected clients have already set up
+                // their modules.
                 None => CheckResult::RefusesNewcomers,
             },
             (Standing::Fails, Some(Attempt::Died) | None) => CheckResult::RefusesNewcomers,

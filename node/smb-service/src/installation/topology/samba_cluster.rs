@@ -36,8 +36,9 @@ impl Topology for SambaCluster {
         Arbiter::SmbCluster
     }
 
-    /// Always rereads the options. An `smbd` that no longer shares its databases could grant conflicting
-    /// opens, so even an edit made in the last few seconds must be noticed.
+    /// Always rereads the options, so that even an edit of `smb.conf` in the last few seconds is noticed.
+    /// After such an edit, the new `smbd` might no longer share its databases with the other nodes, and could
+    /// then grant conflicting opens.
     fn refresh_options<'a>(&'a self, shares: &'a Arc<Shares>) -> BoxFuture<'a, ()> {
         Box::pin(shares.refresh_clustering())
     }
@@ -71,8 +72,8 @@ impl Topology for SambaCluster {
     fn may_defer(&self, change: MinorChange) -> bool {
         match change {
             MinorChange::LeaseLostCaching | MinorChange::Disconnected => true,
-            // If this change were deferred, the node that broke the oplock would have to report it, and that
-            // node may not know the open yet.
+            // Replicate this change at once. Otherwise the node that broke the oplock would have to report
+            // the change, but that node may not know the open yet.
             MinorChange::OplockLostCaching => false,
             // Other nodes need the new process id at once, because they use it to find the open's share-mode
             // entry.
@@ -83,8 +84,9 @@ impl Topology for SambaCluster {
     }
 
     fn may_claim_ahead(&self) -> bool {
-        // Opens that were claimed in advance must be given back before anyone else uses their file. We cannot
-        // ensure that in a Samba cluster, where another node can open the file without asking this sidecar.
+        // If the sidecar claims an open in advance, it must give that claim back before anyone else uses the
+        // file. It cannot ensure that in a Samba cluster, where another node can open the file without asking
+        // this sidecar.
         false
     }
 
@@ -106,8 +108,9 @@ impl Topology for SambaCluster {
         if keeper_of_orphans(state) == Some(here.node) { Placer::OnlyHere } else { Placer::Elsewhere }
     }
 
-    /// Catches up with the Raft log. Editing a record drops the share-mode entries and locks of opens that
-    /// this node does not know, so an outdated replica could destroy valid entries.
+    /// Catches up with the Raft log. When this node edits a record, it drops the share-mode entries and locks
+    /// of any open that is missing from its replica. With an outdated replica, it could therefore destroy
+    /// valid entries.
     fn prepare_edit<'a>(&self, replica: &'a Replica) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             replica.caught_up().await;
@@ -118,8 +121,8 @@ impl Topology for SambaCluster {
         Leftovers::Leave
     }
 
-    /// Returns every running incarnation and `clusterd` member. A record is lost when the node that used it
-    /// last dies, even if its opens belong to other nodes.
+    /// Returns every running incarnation and `clusterd` member. If a node dies, the records that it was the
+    /// last to use are lost, even if they describe the opens of other nodes.
     fn record_holders(&self, state: &State) -> BTreeSet<Instance> {
         let up = state.nodes().filter(|(_, node)| node.state == NodeState::Up).map(|(_, node)| node.instance);
         let members = state.databases().cluster().members.iter().map(|member| member.instance);
@@ -130,9 +133,9 @@ impl Topology for SambaCluster {
         IfUnmounted::GiveUp
     }
 
-    /// Moves clients in batches, because the other nodes are busy with their own clients. The long timeout
-    /// ensures that only hung processes are killed. Killing a process delays its client, because the client's
-    /// new `smbd` is not notified and keeps waiting for the old session to end.
+    /// Moves clients in batches, because the other nodes are busy with their own clients. The long
+    /// `exit_timeout` ensures that only hung processes are killed. Killing a process delays its client: the
+    /// client's new `smbd` process waits for the old session to end, and is not notified of the kill.
     fn drain_rules(&self) -> DrainRules {
         DrainRules { batch_max: 50, exit_timeout: Duration::from_secs(20), kills_disconnecting: false }
     }

@@ -36,8 +36,8 @@ impl Topology for SeparateServers {
         Arbiter::SmbServer
     }
 
-    /// Rereads the options only if the cached ones would make the sidecar refuse `smbd`, because `smb.conf`
-    /// may have been corrected since.
+    /// Rereads the options only if the cached options contradict this topology. The sidecar would refuse
+    /// `smbd` in that case, but `smb.conf` may have been corrected since it was last read.
     fn refresh_options<'a>(&'a self, shares: &'a Arc<Shares>) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             if self.is_contradicted_by(shares) {

@@ -17,7 +17,8 @@ use super::Incarnation;
 use crate::process::connection::SmbdConnection;
 use crate::process::refused::Refused;
 
-/// How long an open waits for a live node to confirm that its killed processes have no writes in flight.
+/// Before a file is opened, the sidecar may have to wait for a live node to confirm that its killed processes
+/// have no writes in flight. This is the timeout for that wait.
 const WRITERS_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// How often a node is asked whether its killed processes still have writes in flight.
@@ -53,8 +54,9 @@ impl Incarnation {
         let replica = &self.context.replica;
         let node = replica.id();
         let authenticator = replica.authenticator();
-        // Skip the commit if the session is already recorded. Its authentication tag must match too, so that
-        // a session that was recorded before this node had the key is recorded again.
+        // Skip the commit if the session is already recorded with the right authentication tag. The tag
+        // differs if the session was recorded before this node had the key. In that case, the session is
+        // recorded again.
         let is_same = |known: &StorageSession| {
             known.id == id && *known.cluster == cluster && known.tag == known.new_tag(node, authenticator)
         };
@@ -93,8 +95,8 @@ impl Incarnation {
 
     /// Delays the opening of a file until no write from a killed process can still reach the file.
     ///
-    /// The other nodes are asked directly, because the client may arrive before the death of its old process
-    /// has been committed.
+    /// This sidecar asks the other nodes directly instead of relying on the replicated state. A client may
+    /// reconnect here before the death of its old `smbd` process has been committed.
     pub(super) async fn await_writes(
         &self,
         file: FileKey,
@@ -144,7 +146,8 @@ impl Incarnation {
     }
 
     /// Returns false if any of `writers` is a dying process on this node that may still have a write in
-    /// flight. The gate keeps the tree connects of such a process until its writes have ended.
+    /// flight. The gate keeps the tree connects of such a process until its writes have ended. Also returns
+    /// false if this node is not attached to the storage, or if the main `smbd` process is dying.
     pub(crate) fn are_writers_settled(&self, writers: &[u32]) -> bool {
         let is_ending = |process| self.opens.smbd.host.is_ending_or_killed(process);
         self.context.replica.read(|state| is_attached(state, self.owner().node))

@@ -1,5 +1,5 @@
-//! The steps at which a returning client is held. Every step comes after Samba's access checks, and no step
-//! runs while a record is locked.
+//! The points at which the sidecar makes a reconnecting client wait. Each of these steps comes after Samba's
+//! access checks, and none runs while a record is locked.
 //!
 //! | step | before | waits for | after [`crate::HELD_MAX`] |
 //! |---|---|---|---|
@@ -10,8 +10,8 @@
 //! If the client is waiting for a dead node, the timeout is extended by the grace period of that node's
 //! fence.
 //!
-//! The timeouts of disconnected opens are paused while a client is held, unless the client has connected to
-//! the wrong node.
+//! The timeouts of disconnected opens are paused while the sidecar makes a client wait. They are not paused
+//! for a client that has connected to the wrong node.
 
 use cluster::proposer::RequestError;
 use shim_protocol::{Reply, TdbError};
@@ -49,8 +49,9 @@ impl Incarnation {
             let _held = self.gate.hold(process);
             reply_to(&self.bring_storage(connect, share, client).await?)
         };
-        // Forget the tree connect unless the reply is `Proceed`, because `smbd` will not report its end. The
-        // gate can know such a tree connect if a restarted sidecar has read it from Samba's records.
+        // If the reply is anything other than `Proceed`, `smbd` will never report the end of this tree
+        // connect, so remove it from the gate now. The gate may already know the tree connect if this sidecar
+        // has restarted and has read it from Samba's records.
         if reply != Reply::Proceed && self.gate.share_of(&connect).is_some() {
             self.gate.leave(&connect).await?;
         }
@@ -80,15 +81,17 @@ impl Incarnation {
         })
     }
 
-    /// Holds a tree connect until this node serves its directory, and has placed the orphans.
+    /// Delays a tree connect until this node is the serving node for the share's directory (`root`), and has
+    /// placed the share's orphans in Samba's databases.
     pub(super) async fn enter_share(&self, connect: TreeConnect, root: &Root) -> Result<Reply, RequestError> {
         let Some(share) = self.gate.share_of(&connect) else { return Ok(reply_to(&GateDecision::Undecided)) };
         let deadline = Instant::now() + self.context.held_max();
-        // Become the serving node before waiting for orphans, because only the serving node may close an
-        // orphan that it cannot place.
+        // Become the share's serving node before waiting for its orphans to be placed. An orphan that cannot
+        // be placed has to be closed, and only the serving node may do that.
         let decision = self.gate.enter(&share, root).await?;
-        // If the process died while we were waiting for the share, its cleanup found no share to release.
-        // Release the share now, so that this node does not keep it without a client.
+        // The process may have died while `gate.enter` was waiting for the share. The cleanup after its death
+        // then found no share to release. In that case, release the share now, so that this node does not
+        // keep it without a client.
         if self.gate.share_of(&connect).is_none() {
             self.gate.release([share.clone()].into()).await?;
         }
@@ -101,8 +104,9 @@ impl Incarnation {
             return Ok(reply_to(&GateDecision::Undecided));
         }
         self.context.problems.note_entry(&share);
-        // Retry the share's pending file deletions, unless the Samba version is unknown. Such a Samba cannot
-        // complete them, so they stay pending until a node with a known version serves the share.
+        // Retry the share's pending file deletions, but only if the record layout of this Samba version is
+        // known. Otherwise the deletions cannot be completed here. They then stay pending until a node with a
+        // known Samba version serves the share.
         if self.opens.smbd.layout().is_ok() {
             self.deletions.note_entry(&share);
         }
@@ -125,9 +129,9 @@ impl Incarnation {
         self.reconciled.through(share, self.capture.dead_process_index()).await;
     }
 
-    /// Delays the lookup at the start of a reclaim until the open's previous process or node has given it up,
-    /// and its record is in place. If Samba read the record earlier, it would refuse the reclaim, and the
-    /// client would give up its handle.
+    /// Delays `smbd` when it looks up the record of `open` at the start of a reclaim. The wait ends when the
+    /// previous process or node has given up the open, and the record is in Samba's database. If `smbd` read
+    /// the record earlier, it would refuse the reclaim, and the client would give up its handle.
     pub(super) async fn look_up(&self, open: DurableFileId, connection: &SmbdConnection) -> Reply {
         let _waiting = self.context.waiting_clients.begin();
         let disconnected = self.capture.wait_for_previous_process(open, connection.pid(), &self.reconciled);

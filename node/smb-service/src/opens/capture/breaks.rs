@@ -1,18 +1,21 @@
-//! Replicates the lease breaks that `smbd` does not wait for.
+//! Replicates lease breaks in the cases where `smbd` continues without waiting for the client's
+//! acknowledgement.
 //!
-//! Before `smbd` changes a file, it sends a message to each process whose client caches reads of the file,
-//! and does not wait. The receiver breaks the lease. If the receiver dies before it has notified its client,
-//! the client would reclaim a stale cache. So the break is committed before the message is sent, with the
+//! Before an `smbd` process changes a file, it sends a break message to each process whose client caches
+//! reads of the file. The sender does not wait for an answer. Each receiving process then breaks its client's
+//! lease. If a receiver died before notifying its client, the client would reclaim its handle and keep using
+//! a stale cache. The sidecar therefore commits the break before the message is sent. The commit contains the
 //! lease state that the receiver will store later.
 //!
-//! An open with a break in progress is closed when its connection is lost (MS-SMB2 3.3.7.1). If the
-//! connection is lost during the break, the open is not placed again
+//! If a client loses its connection during a lease break, its open must be closed (MS-SMB2 3.3.7.1). The
+//! sidecar therefore does not restore such an open in Samba's databases
 //! ([`LeaseRecord::may_be_outdated`](samba::records::LeaseRecord::may_be_outdated)).
 //!
-//! A disconnected open has no process that could get the message. Such an open is closed (MS-SMB2 3.3.4.7). A
-//! *claimed* open is closed too. The cluster has given such an open to a process, but its share-mode entry is
-//! still marked as disconnected. The process may already have checked that the file is unchanged, so
-//! `decision` stops the reclaim at its grant.
+//! A disconnected open has no process that could receive the break message, so the sidecar closes the open
+//! (MS-SMB2 3.3.4.7). It also closes a *claimed* open, which is an open in the middle of a reclaim: the
+//! cluster has given the open to a process, but the open's share-mode entry is still marked as disconnected.
+//! That process may already have checked that the file is unchanged. The `decision` module therefore stops
+//! the reclaim at its last step, the grant.
 
 use samba::records::{LockingRecord, OplockBreak, ServerId, SharedRecord};
 use samba::{ImageChange, ImageError, OpenImage};
@@ -24,7 +27,8 @@ use crate::opens::local_opens::{LocalOpens, described};
 use crate::process::connection::SmbdConnection;
 use crate::process::refused::Refused;
 
-/// Reports that a process of `smbd` is about to ask `receiver` to break an oplock or a lease.
+/// Handles a lease or oplock break just before an `smbd` process sends the break `message` to the process
+/// `receiver`. Reports the break to the cluster.
 pub(crate) async fn before_break(
     opens: &LocalOpens,
     receiver: ServerId,

@@ -5,9 +5,10 @@
 //! the check. The reclaim is complete when Samba stores the open with a new cookie. If Samba refuses the
 //! reclaim, the open is closed, unless a corrected request could still reclaim it.
 //!
-//! The client waits until the claim is committed, unless the open was already claimed during the client's
-//! first reclaim (`local_opens::claims_ahead`). The grant is committed in the background. Losing the grant in
-//! another failover is harmless, because the next node replaces the process and the cookie anyway.
+//! The client waits until the claim is committed. There is one exception: the client's first reclaim may
+//! already have claimed this open in advance (`local_opens::claims_ahead`). The grant is committed in the
+//! background. If another failover happens before that commit, no harm is done, because the next node
+//! replaces the process and the cookie in the open's record anyway.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -58,8 +59,9 @@ impl Capture {
         let known = opens.replica.read(|state| Some(state.open(id)?.description.file_state));
         let known = known.ok_or(Refused::not_found(id))?;
         let timeout = local.description.durable_open_timeout;
-        // A dirty or stale open must not be reclaimed. The cluster normally checks this, but it does not
-        // repeat the check if the open was claimed before this sidecar restarted.
+        // Refuse the reclaim if the open is dirty or stale. The cluster normally checks this when it commits
+        // the claim. But if the claim was committed before this sidecar restarted, the cluster does not
+        // repeat the check.
         if known.is_some_and(|known| known.loss().is_some()) {
             propose_and_apply(&opens.proposer, &opens.replica, Request::Disconnect(id)).await?;
             opens.index().remove(id);
@@ -107,9 +109,10 @@ impl Capture {
         Ok(deadline.map_or(open.durable_open_timeout, |deadline| deadline.since(now)))
     }
 
-    /// Returns whether a process is reclaiming an open whose records may have been lost when another node
-    /// died. Samba would then refuse the reclaim, or grant it without the open's locks. The process must
-    /// therefore exit, so that the records can be restored.
+    /// Returns whether the process on `connection` is reclaiming an open, and a node that may have stored the
+    /// open's records has died since the claim. If the records were lost, Samba would refuse the reclaim, or
+    /// grant it without the open's locks. The process must therefore exit, so that the records can be
+    /// restored.
     pub(crate) fn may_have_lost_records(&self, connection: &SmbdConnection) -> bool {
         // Ignore the claim if the open has been closed during its reclaim.
         let claim = connection.claim.as_ref().filter(|claim| self.opens.index().get(claim.open).is_some());
@@ -145,9 +148,9 @@ impl Capture {
         Ok(())
     }
 
-    /// Reports reclaims that were granted before this sidecar restarted, but whose grants were not committed.
-    /// `records` holds Samba's records of this node's connected opens. A granted reclaim is recognised by its
-    /// cookie, which no longer has `allow_reconnect` set.
+    /// Reports to the cluster the reclaims that Samba granted before this sidecar restarted, if their grants
+    /// were never committed. `records` holds Samba's records of this node's connected opens. A record shows
+    /// that its reclaim was granted if its cookie no longer has `allow_reconnect` set.
     pub(crate) async fn report_missed_grants(&self, records: &[OpenGlobal]) {
         let history = self.opens.replica.history();
         let missed = records.iter().filter(|record| {
@@ -168,8 +171,8 @@ impl Capture {
         Ok(())
     }
 
-    /// Commits an open's record and the optional `grant` in the background. The file stays locked until then,
-    /// so that its next change cannot overtake the commit.
+    /// Commits an open's record and the optional `grant` in the background. The guard `in_order` keeps the
+    /// file locked until the commit is done, so that the next change to the file cannot reach the log first.
     fn report_later(
         &self,
         local: LocalOpen,
@@ -235,9 +238,9 @@ impl Capture {
         Ok(())
     }
 
-    /// Makes a failed reclaim appear in the failover history, if the open had already been closed or had been
-    /// claimed in advance. The history learns of such a failure only from a rejected claim in the log, so
-    /// this method proposes a claim that is certain to be rejected.
+    /// Makes a failed reclaim appear in the failover history. This applies if `open` had already been closed,
+    /// or if it had been claimed in advance. The history learns of such a failure only from a rejected claim
+    /// in the log. This method therefore proposes a claim that the cluster is certain to reject.
     pub(crate) fn report_late_reclaim(&self, open: DurableFileId) {
         /// A GUID that matches no open, so that the claim fails even if a new open has reused the id.
         const NO_CREATE_GUID: CreateGuid = CreateGuid([0xFF; 16]);

@@ -2,15 +2,15 @@
 
 use shim_protocol::Intent;
 
-/// Who holds the open at the moment when `smbd` stores its record.
+/// Says who holds the open at the moment when `smbd` stores the open's record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Standing {
     /// The cluster does not know the open: it is new, unprotected or closed.
     Unknown,
     /// The process that is storing the record holds the open.
     Own,
-    /// Another process on this node holds the open. A claim also gets this standing if the claiming process
-    /// already holds the open through another handle.
+    /// Another process on this node holds the open. This variant is also used if a process claims an open
+    /// that it already holds through another handle.
     OtherProcess,
     /// Another process on this node holds the open, but has died or lost its client.
     Leaving,
@@ -39,7 +39,7 @@ pub(super) enum Action {
     Update,
     /// Commit the changed record, and mark the open as disconnected.
     Disconnect,
-    /// Store the record: it does not concern the cluster.
+    /// Let `smbd` store the record. The cluster does not need to know about this store.
     Proceed,
     /// Report success without storing the record, because the store would overwrite the current holder's
     /// record.
@@ -58,8 +58,8 @@ pub(super) fn decide(intent: Intent, standing: Standing, is_protected: bool, is_
         (Intent::New, Unknown) if is_protected => Action::Protect,
         // The client is reclaiming an open that the cluster has closed, although Samba still has its record.
         (Intent::Claim, Unknown) if is_protected => Action::Refuse,
-        // The cluster has closed the open since it was claimed. Samba cannot undo a grant, so the client is
-        // reset, and its next attempt is refused.
+        // The cluster has closed the open between the claim and the grant. Samba cannot undo a grant, so
+        // reset the client's connection. The client's next attempt to reclaim the open is then refused.
         (Intent::Grant, Unknown) if is_protected => Action::Reset,
         (_, Unknown) => Action::Proceed,
 
@@ -71,9 +71,9 @@ pub(super) fn decide(intent: Intent, standing: Standing, is_protected: bool, is_
         (Intent::Grant, Own) => Action::Grant,
         (Intent::Disconnect, Own | Kept) => Action::Disconnect,
 
-        // The client's previous process is about to release the open, so make the client retry. A reclaim
-        // normally waits for that process before it gets here, unless the process's last request had not been
-        // committed yet.
+        // The process that served this client before is about to release the open, so make the client retry.
+        // Normally, a reclaim has already waited for that process at an earlier step. It gets here only if
+        // the last request of that process had not been committed by then.
         (Intent::Claim, Leaving) => Action::Reset,
         (Intent::New, _) => Action::NotDurable,
         (Intent::Claim | Intent::Grant, _) => Action::Refuse,

@@ -60,9 +60,9 @@ impl Scope {
     }
 }
 
-/// Handles a request from `process` that could not be replicated. The opens in `scope` are removed from the
-/// replicated state, and `smbd` is allowed to proceed. Returns `refused` if the request must be refused or
-/// retried instead.
+/// Handles a request from `process` that could not be replicated because of the error `refused`. The opens in
+/// `scope` are removed from the replicated state, and `smbd` is allowed to proceed. Some errors instead
+/// require that the request is refused or retried. Such an error is returned as `Err(refused)`.
 pub(crate) async fn degrade(
     opens: &LocalOpens,
     scope: Scope,
@@ -90,7 +90,7 @@ pub(crate) async fn degrade(
     Ok(Reply::Proceed)
 }
 
-/// Why a search could not determine whether `smbd` has unprotected opens.
+/// An error that kept the sidecar from searching the records of `smbd` for unprotected opens.
 #[derive(Debug, thiserror::Error)]
 enum SearchError {
     #[error("cannot open the databases of smbd")]
@@ -99,8 +99,8 @@ enum SearchError {
     Unreadable(#[from] PlaceError),
 }
 
-/// Finds the durable opens that were created in observe mode, or that lost their protection under an earlier
-/// sidecar.
+/// Finds the durable opens that are not protected: those that were created in observe mode, and those that
+/// lost their protection before this sidecar restarted.
 async fn find_unprotected(opens: &LocalOpens, main_process: u32) -> Result<(), SearchError> {
     if !opens.replica.read(State::protects) {
         opens.replica.until(State::protects).await;
@@ -112,7 +112,8 @@ async fn find_unprotected(opens: &LocalOpens, main_process: u32) -> Result<(), S
     note_unknown_opens(opens, main_process).await
 }
 
-/// Records every durable open that `smbd` has in a protected share, but that the cluster does not know.
+/// Searches the records of `smbd` for durable opens that are in a protected share but unknown to the cluster.
+/// Notes each of them as an unprotected open.
 async fn note_unknown_opens(opens: &LocalOpens, main_process: u32) -> Result<(), SearchError> {
     // Skip the search if the Samba version is unknown, because its records can never be read. The status
     // reports that problem separately.
@@ -176,7 +177,8 @@ pub(crate) async fn forget_unprotected(opens: Arc<LocalOpens>, main_process: u32
             ids.retain(|open| has_ended(databases, *open));
             ids
         });
-        // If the databases cannot be opened, the opens still count as in use.
+        // `gone` yields `None` if Samba's databases cannot be opened. The unprotected opens then continue to
+        // count as in use.
         if let Some(gone) = gone.await {
             opens.degraded.ended(&gone);
         }

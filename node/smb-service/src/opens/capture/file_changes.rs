@@ -1,8 +1,10 @@
-//! Forwards to the cluster what `smbd` announces and reports about changes to files ([`statedb::FileState`]).
-//! The sidecar never accesses the files itself.
+//! Forwards two kinds of message from `smbd` to the cluster: announcements that a file is about to change,
+//! and reports that the changes are synced ([`statedb::FileState`]). The sidecar never accesses the files
+//! itself.
 //!
-//! The file stays locked until the commit. Otherwise the last request of a killed process could be committed
-//! after the reclaim of its open, and wrongly mark that open as dirty or clean.
+//! The sidecar holds its lock for the file until the request is committed. Otherwise, if a process is killed,
+//! its last request could be committed after the client has reclaimed the open. That request would then
+//! wrongly mark the open as dirty or clean.
 
 use std::time::Instant;
 
@@ -28,8 +30,9 @@ pub(crate) async fn file_changing(opens: &LocalOpens, report: FileChanging) -> R
     Ok(if outcome == Outcome::Updated { Announcement::Accepted } else { Announcement::NotRecorded })
 }
 
-/// Extends the period in which the cluster expects announced file changes to happen, for all changes that are
-/// not yet reported as synced. This applies to the changes of `process`, or of all processes if it is `None`.
+/// Extends the announcements of file changes that `smbd` has not yet reported as synced. An announcement
+/// tells the cluster until when a file may change. If `process` is given, only the announcements of that
+/// process are extended. Otherwise those of all processes are.
 pub(crate) async fn renew_announcements(opens: &LocalOpens, process: Option<u32>) {
     let renewed = opens.index().last_announced(process).into_iter().map(|(id, file, until_ns)| {
         Request::FileChanging(FileChanging {

@@ -1,11 +1,11 @@
 //! Replicates the state that a client sets on its handle. Samba keeps this state in memory while the client
 //! is connected, so it cannot be taken from a record.
 //!
-//! When a client is disconnected, Samba closes those of its opens that have marked their files for deletion
-//! (FileDispositionInformation), and deletes the files unless they have other opens. If a different open has
-//! marked the file, Samba keeps the open: a program on Linux can go on using a file that it has unlinked. The
-//! share modes do not say which open has set the mark, so `delete_on_close` is set in the description of that
-//! open.
+//! An open can mark its file for deletion (FileDispositionInformation). When the client is disconnected,
+//! Samba closes such an open, and deletes the file unless the file has other opens. Samba keeps a
+//! disconnected open that did not set the mark itself, even if its file is marked: a program on Linux can go
+//! on using a file that it has unlinked. The share modes do not say which open has set the mark. The sidecar
+//! therefore sets `delete_on_close` in the description of the open that did.
 //!
 //! Limit: the lock sequence, and CreateOptions other than FILE_DELETE_ON_CLOSE, are not replicated.
 
@@ -28,8 +28,9 @@ pub(crate) async fn handle_changed(
     if state.has_marked_file { report_mark(opens, id).await } else { Ok(()) }
 }
 
-/// Whether the file of an open will be deleted after its last CLOSE. If so, this call ensures that the
-/// cluster knows it, so that the file is deleted even if the open's process dies.
+/// Returns whether the file of the open `id` will be deleted after the file's last CLOSE. If so, this call
+/// also ensures that the cluster knows about the deletion. The file is then deleted even if the open's
+/// process dies.
 pub(super) async fn deletes_its_file(opens: &LocalOpens, id: DurableFileId) -> Result<bool, Refused> {
     let Some((local, _in_order)) = opens.lock_open(id).await else { return Ok(false) };
     if OpenImage::decode(&local.description.image)?.is_marked_for_deletion() {

@@ -11,9 +11,9 @@ use tracing::debug;
 use crate::opens::local_opens::LocalOpens;
 use crate::process::refused::Refused;
 
-/// Reports the byte-range locks that smbd is about to release and to take. If `is_first_request` is set,
-/// the process may be retrying a request that an earlier run of this sidecar has committed. Then the
-/// locks that the cluster already knows are left out.
+/// Reports the byte-range locks that smbd is about to release and to take. If `is_first_request` is set, the
+/// process may be retrying a request that was already committed before this sidecar restarted. In that case,
+/// the report leaves out the locks that the cluster already knows.
 pub(crate) async fn locks_changed(
     opens: &LocalOpens,
     file: FileKey,

@@ -1,16 +1,18 @@
 //! Makes a returning client wait until its previous process has disconnected its opens.
 //!
-//! When a connection breaks, its client reconnects at once to the same node. The new process of `smbd` may
-//! look for the open before the old one has disconnected it. `smbd` would respond that there is no such open,
-//! and the client would give up its handle. So the new process asks before it reads the record
-//! ([`shim_protocol::Request::Look`]), and waits here for the old one.
+//! When a connection breaks, the client reconnects at once to the same node, where a new `smbd` process
+//! serves it. The new process may look for the open before the old process has disconnected it. `smbd` would
+//! then respond that there is no such open, and the client would give up its handle. So the new process asks
+//! the sidecar before it reads the open's record ([`shim_protocol::Request::Look`]). This module delays the
+//! reply until the old process has disconnected the open.
 //!
 //! Under CTDB the shim also asks about opens of other nodes (`ctdb::open_lookup`).
 //!
 //! # What must stay true
 //!
-//! - A client never waits for a process that still has its own client. That process keeps the open, and
-//!   `smbd` correctly refuses the claim. After a LOGOFF, the wait ends with that process's next request.
+//! - A client never waits for a process that is still connected to a client. Such a process keeps the open,
+//!   so `smbd` is right to refuse the claim. If the old process has handled a LOGOFF, the wait ends when that
+//!   process sends its next request.
 //! - The waiting process holds no lock that the old process needs: the shim never asks while holding a lock.
 
 use statedb::DurableFileId;
@@ -39,8 +41,8 @@ impl Capture {
             leaving = Some(process);
             sleep(CLIENT_POLL_INTERVAL).await;
         }
-        // Also wait until the process has stored the open's record as disconnected. If it is killed first,
-        // `process_ended` has the reconciler rewrite the record.
+        // Also wait until the previous process has stored the open's record as disconnected. If the process
+        // is killed before that, `process_ended` tells the reconciler to rewrite the record.
         while self.last_disconnected.lock().values().any(|last| *last == Some(id)) {
             sleep(CLIENT_POLL_INTERVAL).await;
         }

@@ -1,10 +1,10 @@
 //! Keeps Samba's scavenger from closing opens too early.
 //!
 //! When a process disconnects an open, it asks the *scavenger*, another process of `smbd`, to close the open
-//! at its timeout. The scavenger does so even if the client has reclaimed the open since, here or at another
-//! node, and has just lost its connection again. The cluster knows the real deadline. Until that deadline,
-//! the shim is told to skip the scavenger's writes. After the deadline, the sidecar removes the records
-//! itself.
+//! when its timeout expires. Meanwhile, the client may reclaim the open, here or at another node, and then
+//! lose its connection again. That starts a new timeout, but the scavenger still closes the open when the
+//! first timeout expires. The cluster knows the real deadline. Until that deadline, the sidecar tells the
+//! shim to skip the scavenger's writes. After the deadline, the sidecar removes the records itself.
 
 use samba::records::{BrlockEntry, SharedRecord};
 use samba::{ImageChange, OpenImage};

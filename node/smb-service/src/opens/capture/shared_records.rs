@@ -19,8 +19,9 @@ use crate::process::refused::Refused;
 struct Effects {
     /// Opens that have changed, each with the digest of its committed image.
     changed: Vec<Changed>,
-    /// Opens for which only the serving process has changed, because of a reclaim or a disconnect. To save a
-    /// commit, this change is replicated with the open's own record, which smbd stores next.
+    /// The opens whose only change is the process that serves them, after a reclaim or a disconnect. To save
+    /// a commit, this change is not replicated now. smbd stores the open's own record next, and the change is
+    /// replicated with that record.
     moved: Vec<LocalOpen>,
     /// Disconnected opens that smbd has purged because another client wanted the file.
     purged: Vec<DurableFileId>,
@@ -50,8 +51,9 @@ pub(crate) async fn shared_record_changed(
     let mut reply = Reply::Proceed;
     match record {
         SharedRecord::ShareModes(file) => {
-            // An open's share-mode entry is identified by its process. After a restart of this sidecar, the
-            // image may name the process from before the last reclaim, so look up the current process first.
+            // Share-mode entries are matched to opens by their process id. After a restart of this sidecar,
+            // an open's image may still name the process that served the open before its last reclaim. So
+            // first look up the current process of each such open.
             let id_of = |local: &LocalOpen| {
                 (local.process == Some(UNKNOWN_PROCESS)).then_some(local.description.durable_file_id)
             };
@@ -62,9 +64,10 @@ pub(crate) async fn shared_record_changed(
                 opens.learn_processes(records);
             }
             if let Some(value) = value {
-                // The reply lists the leases of purged opens, and considers only disconnected opens. Lock the
-                // file first, because that gives back any unused advance claim on it, so that the claimed
-                // open counts as disconnected again.
+                // `reply_to_store` lists the leases of purged opens, but it looks only at disconnected opens.
+                // An open that was claimed in advance counts as connected, so it would be missed. Lock the
+                // file first: taking the lock gives back an unused advance claim, which makes the open
+                // disconnected again.
                 let _in_order = opens.lock_sharing(record, process).await;
                 reply = super::stale_leases::reply_to_store(opens, file, value)?;
             }
@@ -140,8 +143,8 @@ async fn report_effects(
         match report_changed(opens, changed).await {
             Ok(()) => return Ok(()),
             Err(Refused::Rejected(Outcome::Rejected(Rejection::OpenChanged(id)))) => opens.refresh(id),
-            // One of the opens has expired or moved with its share. Forget it, and retry with the remaining
-            // opens.
+            // One of the opens has expired, or has moved to another node together with its share. Forget that
+            // open, and retry with the remaining opens.
             Err(Refused::Rejected(Outcome::Rejected(
                 Rejection::OpenNotFound(id) | Rejection::NotOwner { open: id, .. },
             ))) => drop(opens.index().remove(id)),
@@ -198,9 +201,10 @@ fn effects_of_share_modes(
         let Some(change) = effects.unless_failed(&local.description, updated) else { continue };
         match change {
             ImageChange::Same => {}
-            // The open has only lost caching rights, which needs no commit here because another request will
-            // cover it. If smbd is starting a CLOSE, it deletes the open's record next. If another client has
-            // broken the oplock, that client's process stores the share modes again before it responds.
+            // The open has only lost caching rights. No commit is needed here, because a later request will
+            // cover the change. There are two cases. If smbd is starting a CLOSE, it deletes the open's
+            // record next. If another client has broken the oplock, the process of that client stores the
+            // share modes again before it responds.
             ImageChange::Changed
                 if topology.may_defer(loss_of_caching(&before))
                     && local.process == Some(process)
@@ -216,10 +220,10 @@ fn effects_of_share_modes(
             ImageChange::Changed => {
                 effects.changed.push((local.committed, described(&image, &local.description)));
             }
-            // smbd is purging an open that is disconnected or whose process is dead. It removes only the
-            // share-mode entry, not the open's own record, so close the open in the cluster now. Otherwise
-            // its client could reclaim it with a stale cache. A connected open's entry is only ever removed
-            // by its own process.
+            // smbd is purging an open that is disconnected or whose process is dead. smbd removes only the
+            // share-mode entry, and leaves the open's own record in place. So close the open in the cluster
+            // now, or its client could reclaim it with a stale cache. If a live process serves an open, only
+            // that process ever removes the open's entry.
             ImageChange::Gone
                 if topology.explain_missing_entry() == MissingEntry::Purged
                     && is_purged_by(opens, process, &local, &before) =>
@@ -277,12 +281,13 @@ fn effects_of_lease(
     Ok(effects)
 }
 
-/// Whether `process` is purging the open whose share-mode entry it removes, as opposed to closing one of its
-/// own opens.
+/// Returns whether `process`, which is removing the share-mode entry of the open `local`, is purging that
+/// open rather than closing one of its own opens.
 fn is_purged_by(opens: &LocalOpens, process: u32, local: &LocalOpen, image: &OpenImage) -> bool {
     match local.process {
-        // After a restart, this sidecar knows the holder only from the image, which may predate the last
-        // claim. Assume a purge only if that holder is dead, because a live holder still has the open.
+        // This sidecar has restarted, so only `image` says which process holds the open, and `image` may
+        // predate the last claim. Treat the removal as a purge only if that process is dead. If the process
+        // is alive, it still has the open.
         Some(UNKNOWN_PROCESS) => process_of(image.holder())
             .is_some_and(|holder| holder != process && opens.smbd.host.is_ending_or_killed(holder)),
         holder => holder != Some(process),

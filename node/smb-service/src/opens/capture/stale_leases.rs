@@ -43,9 +43,9 @@ pub(super) fn reply_to_store(
     Ok(if keys.is_empty() { Reply::Proceed } else { Reply::Purged { leases: keys } })
 }
 
-/// Handles [`shim_protocol::Request::LeaseRefused`] by purging the lease's disconnected opens if the file has
-/// been renamed. The client is opening the file under its new name, so it will not reclaim the opens that
-/// have the old name.
+/// Handles [`shim_protocol::Request::LeaseRefused`]. If the file has been renamed, this purges the
+/// disconnected opens that use the lease. The client is opening the file under its new name, so it will not
+/// reclaim the opens that have the old name.
 pub(crate) async fn remove_if_renamed(
     opens: &LocalOpens,
     key: &[u8],

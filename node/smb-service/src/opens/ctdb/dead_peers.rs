@@ -1,10 +1,11 @@
 //! Tells the ctdbd of this node at once when another node has died without closing its
 //! connections.
 //!
-//! CTDB notices at once when a connection closes. A machine that hangs, or has lost power or network, closes
-//! none. Then CTDB waits for 25 s by default, and until it has recovered no client can reclaim its opens.
-//! Holdfast has declared the node down long before, and its `smbd` has ended. So if the node's ctdbd does not
-//! respond either, this module closes the connections to it.
+//! CTDB notices at once when a connection closes. But a machine that hangs, or has lost power or network,
+//! does not close its connections. CTDB then waits for 25 s by default before it recovers, and no client can
+//! reclaim its opens until the recovery is done. Holdfast declares the node down much sooner, and by then the
+//! node's `smbd` has ended. If the ctdbd of that node does not respond either, this module closes the local
+//! ctdbd's connections to it.
 //!
 //! What must stay true: a ctdbd that responds keeps its connections, whatever has happened to the `smbd` on
 //! its node. If a ctdbd is disconnected by mistake, its own node detects the stale records
@@ -83,8 +84,8 @@ fn images_of_dead_nodes(replica: &Replica, entries: &[AppliedEntry]) -> Vec<Arc<
         return Vec::new();
     }
     replica.read(|state| {
-        // If the dead node had many opens, `NodeDown` does not list them. So they are read from
-        // the state.
+        // The `NodeDown` entry does not list the opens of the dead node if there are many. So also read opens
+        // from the replicated state.
         let left = state.opens_to_orphan(OPENS_EXAMINED_MAX);
         let opens = lost.into_iter().flatten().chain(&left).take(OPENS_EXAMINED_MAX);
         let opens =

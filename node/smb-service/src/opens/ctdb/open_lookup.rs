@@ -1,8 +1,9 @@
 //! Decides when `smbd` may read the record of an open that was held by another node.
 //!
-//! When a node dies, its client connects to another one, and `smbd` looks for the client's open there at
-//! once. That can be too early. While CTDB is recovering, the records that the dead node used last are
-//! missing, until they are placed again. After one refusal a client gives up its handle for good.
+//! When a node dies, its client connects to another node, where `smbd` looks for the client's open at once.
+//! That can be too early. During CTDB's recovery, the records whose last user was the dead node are missing,
+//! and they stay missing until they are placed again. `smbd` would refuse the reclaim, and after one refusal
+//! a client gives up its handle for good.
 //!
 //! So a lookup waits until the responsible node confirms that the records of the open are final
 //! ([`OpenLookup::is_settled`]). For a connected open, the owner's node is responsible, and its response
@@ -14,8 +15,9 @@
 //!
 //! # What must stay true
 //!
-//! - A confirmation describes the state at the time of the request. If the node dies afterwards while it has
-//!   the record, CTDB blocks `smbd` until the recovery is done, and the shim then asks again.
+//! - A confirmation describes only the state at the time of the request. The confirming node may die
+//!   afterwards while it has the record. In that case, CTDB blocks `smbd` until the recovery is done, and the
+//!   shim then asks again.
 //! - Every wait ends. If there is no confirmation in time, the client is disconnected and retries.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,8 +45,9 @@ use crate::process::refused::Refused;
 /// because another client may keep the file open for hours with a non-durable handle.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a process waits for a file's orphans before it uses the file's share modes. The reconciler gives
-/// these orphans priority.
+/// Before an `smbd` process uses a file's share modes, it waits at most this long for the file's orphans to
+/// be placed. The reconciler gives these orphans priority. The process may first have to wait for the storage
+/// fence of a dead node, and that wait does not count towards this limit.
 const ORPHANS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// If the leader has been silent for this many heartbeat intervals, this node may have missed new opens.
@@ -58,8 +61,8 @@ pub(crate) struct OpenLookup {
     key_filter: Arc<KeyFilter>,
     reconciled: Reconciled,
     smbd: Mutex<Option<Smbd>>,
-    /// Files whose deletion is due, but that were still open when a client's wait timed out. Later clients do
-    /// not wait for these files.
+    /// The files that are due for deletion, but that were still open when a client stopped waiting for their
+    /// deletion after `DELETE_TIMEOUT`. Later clients do not wait for these files.
     in_use: Mutex<BTreeSet<FileKey>>,
 }
 
@@ -110,8 +113,8 @@ impl OpenLookup {
         *self.smbd.lock() = Some(Smbd { main_process, opens });
     }
 
-    /// Tells the shim whenever this node may lag behind the log, and forgets the local opens that have moved
-    /// to other nodes. Runs until Raft has stopped.
+    /// Does two jobs until Raft has stopped. It tells the shim whenever this node may lag behind the log. It
+    /// also forgets the local opens that have moved to other nodes.
     pub(super) async fn run(self: Arc<Self>, has_ctdbd: bool) {
         let mut interval = tokio::time::interval(self.replica.timeouts().now().heartbeat_interval() / 2);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -160,8 +163,8 @@ impl OpenLookup {
         });
         let Some(smbd) = self.smbd.lock().clone().filter(|_| !orphans.is_empty()) else { return Ok(()) };
         let record = smbd.opens.share_modes_of(file, connection).await?;
-        // Never hold a process that has locked the share modes, because placing the orphans needs the same
-        // lock.
+        // If the requesting process has locked the share modes, do not make it wait. Placing the orphans
+        // needs the same lock.
         if record.lock_holder().is_some_and(|holder| holder.pid == u64::from(connection.pid())) {
             return Ok(());
         }
@@ -201,8 +204,8 @@ impl OpenLookup {
         if due.is_empty() {
             return;
         }
-        // Wait until each file is deleted or known to be in use. The condition is evaluated after every log
-        // entry for each waiting client, so it avoids building the full list again.
+        // Wait until each file in `due` is deleted or known to be in use. This closure runs after every log
+        // entry for each waiting client, so it checks only those files instead of calling `self.due` again.
         let deleted = self.replica.until(|state| {
             let in_use = self.in_use.lock();
             !due.iter().any(|file| is_due(state, *file) && !in_use.contains(file))
@@ -214,8 +217,9 @@ impl OpenLookup {
         }
     }
 
-    /// Waits until every other node with a delete-on-close open has responded, which proves that it is alive.
-    /// If only a process has crashed, its own node deletes the file at once.
+    /// Waits until every other node that holds a delete-on-close open has responded, which proves that the
+    /// node is alive. A live node needs no further wait: if one of its processes has crashed, that node
+    /// deletes the file at once.
     async fn wait_for_living_deleters(&self) {
         if self.may_have_missed() {
             self.replica.caught_up().await;
@@ -263,8 +267,9 @@ impl OpenLookup {
         due
     }
 
-    /// Waits until the node responsible for an open confirms that its records are ready to be read for a
-    /// reclaim. Needs no confirmation if the open is unknown, or if this node holds it.
+    /// Waits until the records of `open` are ready to be read for a reclaim. The node that is responsible for
+    /// the open has to confirm this. No confirmation is needed if the open is unknown, or if this node holds
+    /// it.
     pub(super) async fn wait_until_settled(&self, open: DurableFileId) {
         let mut has_caught_up = false;
         loop {
@@ -325,7 +330,8 @@ impl OpenLookup {
         matches!(timeout(self.replica.timeouts().now().heartbeat_interval(), settled).await, Ok(Some(())))
     }
 
-    /// Whether there may be granted opens that this node does not know yet.
+    /// Returns whether this node may lag behind the log, so that it does not yet know about some opens that
+    /// the cluster has granted.
     fn may_have_missed(&self) -> bool {
         self.replica.heard_leader_at().is_none_or(|heard_at| {
             heard_at.elapsed() > self.replica.timeouts().now().heartbeat_interval() * HEARTBEATS_MISSED_MAX

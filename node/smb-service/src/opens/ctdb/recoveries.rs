@@ -6,10 +6,11 @@
 //! a new file with the same inode would get no batch oplocks. So they are removed after each recovery
 //! ([`CrashedProcesses::report_stale_locks`]).
 //!
-//! When a ctdbd hangs, the other nodes recover without it. Its `smbd`s do not notice: they go on reading and
-//! changing the records that were last on this node, while other nodes open the same files. So these `smbd`s
-//! must end before the recovery, although this sidecar and its lease are healthy. When the ctdbd continues,
-//! its stale records are discarded, as after every expiry of the service lease ([`super::stale_records`]).
+//! When a ctdbd hangs, the other nodes recover without it. The `smbd`s that use the hung ctdbd do not notice.
+//! They go on reading and changing the records that were last on this node, while other nodes open the same
+//! files. So these `smbd`s must end before the recovery, even though this sidecar and its lease are healthy.
+//! When the ctdbd resumes, its stale records are discarded, as they are after every expiry of the service
+//! lease ([`super::stale_records`]).
 //!
 //! A ctdbd that is stopped or banned responds, but its databases are frozen, and so are the `smbd`s that use
 //! them. They must end, too, so that their clients can reclaim their handles on another node.
@@ -26,8 +27,9 @@ use tracing::debug;
 use super::{POLL_INTERVAL, RESPONSE_TIMEOUT, call};
 use crate::opens::orphans::crashed_processes::CrashedProcesses;
 
-/// `smbd` is terminated when ctdbd has hung for CTDB's keepalive timeout divided by this number. That leaves
-/// its processes time to exit before the full timeout, when the other nodes recover without this node.
+/// CTDB's keepalive timeout is divided by this number to give the time for which ctdbd may hang. After that
+/// time, `smbd` is terminated. Its processes then have the rest of the keepalive timeout to exit, before the
+/// other nodes recover without this node.
 const TIMEOUT_DIVISOR: u32 = 2;
 
 /// Calls [`CrashedProcesses::report_stale_locks`] after each recovery. Calls `on_loss` whenever this node
@@ -85,7 +87,8 @@ impl Silence {
     /// Records a request that failed after the time `waited`. Returns whether the silence has just become too
     /// long.
     fn is_too_long_after(&mut self, waited: Duration) -> bool {
-        // The wait is capped: a longer one means that this sidecar was suspended, not that ctdbd hangs.
+        // Count at most `RESPONSE_TIMEOUT` of `waited`. A longer wait means that this sidecar was suspended,
+        // not that ctdbd hangs.
         self.lasts += waited.min(RESPONSE_TIMEOUT) + POLL_INTERVAL;
         self.timeout.take_if(|timeout| self.lasts >= *timeout).is_some()
     }

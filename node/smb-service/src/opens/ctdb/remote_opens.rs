@@ -1,24 +1,27 @@
-//! The effects of a changed record on opens of other nodes, and on orphans.
+//! Reports to the cluster how a changed record affects orphans and the opens of other nodes.
 //!
-//! All nodes share the records of a file, so a store by the `smbd` of this node may change any open of the
-//! file. The change is reported, whichever node has the open. The cluster refuses a report that is older than
-//! another node's (`Update::replaces`). Then the effects are determined again.
+//! All nodes share the records of a file, so a store by this node's `smbd` may change any open of the file.
+//! This node reports the change even if another node holds the open. If another node has changed the same
+//! open first, the cluster refuses the report (`Update::replaces`). This node then determines the effects
+//! again.
 //!
 //! # An open that is missing from the share modes
 //!
 //! - The node that has the open is closing it. Then there is nothing to do.
 //! - `smbd` has purged it for another client. It purges only disconnected opens, and does not delete their
 //!   own records.
-//! - CTDB has lost the entry with a node that died. Then `smbd` may since have granted an open that conflicts
-//!   with the missing open, or that should have broken its lease.
+//! - CTDB lost the open's entry when a node died. Since then, `smbd` may have granted a new open that
+//!   conflicts with the missing open, or that should have broken the missing open's lease.
 //!
-//! The new value shows which opens were granted. If one of them contradicts the missing open, the cluster
-//! closes the missing open before the store proceeds, so that its client cannot reclaim a stale cache.
-//! Without a contradiction the open stays, and an orphan is placed again.
+//! The new value of the record shows which opens `smbd` has granted. If one of them conflicts with the
+//! missing open, the cluster closes the missing open before the store proceeds. Its client then cannot
+//! reclaim it with a stale cache. If there is no conflict, the cluster keeps the missing open. If that open
+//! is an orphan, it is placed again.
 //!
-//! Before that decision, this node applies everything that is committed, because the entry of an open that
-//! has moved does not match its older image. Entries of closed opens, which a recovery may bring back with an
-//! older record, do not count as contradictions (see [`samba::placing::LiveHolders`]).
+//! Before it looks for conflicts, this node applies all committed log entries. Otherwise it could have an
+//! outdated image of an open that has moved, and that image would not match the open's share-mode entry. A
+//! recovery may restore an older record that still has entries of closed opens. Such entries do not count as
+//! conflicts (see [`samba::placing::LiveHolders`]).
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::path::Path;
@@ -40,8 +43,8 @@ use crate::opens::local_opens::{Changed, LocalOpens, described, opens_sharing};
 use crate::process::connection::SmbdConnection;
 use crate::process::refused::Refused;
 
-/// How long ctdbd may take to say whether a process lives, while `smbd` waits in a store. To answer, ctdbd
-/// asks at most one other node.
+/// The timeout for asking ctdbd whether a process is alive. Meanwhile, `smbd` is blocked in a store. To
+/// answer, ctdbd asks at most one other node.
 const CTDBD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The effects of a new record on opens of other nodes, and on orphans.
@@ -51,8 +54,9 @@ struct Effects {
     missing: Vec<OpenImage>,
 }
 
-/// Reports how a changed record affects the opens that the storing process does not serve. An open of another
-/// local process is considered only if its entry is missing from the record.
+/// Reports how the new `value` of `record` affects opens. The opens of the process that is storing the record
+/// are skipped. An open of another process on this node is considered only if its entry is missing from the
+/// record.
 pub(super) async fn record_changed(
     socket: &Path,
     local: &LocalOpens,
@@ -117,7 +121,8 @@ fn effects(
                     change => change,
                 }
             }
-            // Only an open's own node changes its locks, so just check whether the locks have disappeared.
+            // The locks of an open are changed only by the node that holds the open, which here is another
+            // node. So just check whether the locks have disappeared.
             SharedRecord::Locks(_) if is_elsewhere && !known.byte_range_locks().is_empty() => {
                 let locks = BrlockEntry::decode_all(layout, value.unwrap_or_default())?;
                 let has_some = locks.iter().any(|lock| lock.smblctx == description.durable_file_id.0);
@@ -170,7 +175,8 @@ async fn close_if_contradicted(
     Ok(())
 }
 
-/// Whether the share modes in `value`, which lack the open in `image`, contain a conflicting open.
+/// Returns whether the share modes in `value` contain an open that conflicts with the open in `image`. The
+/// open in `image` has no entry in these share modes.
 async fn is_contradicted(
     socket: &Path,
     local: &LocalOpens,
@@ -180,8 +186,8 @@ async fn is_contradicted(
 ) -> Result<bool, Refused> {
     let layout = local.smbd.layout()?;
     let record = LockingRecord::decode(layout, value)?;
-    // `Traces` recognises the open's own entry in the share modes. It needs no information about processes
-    // here, because that entry is known to be missing.
+    // `Traces` is used to recognise the entry of the open in `image` among the share modes. That entry is
+    // known to be missing here, so `Traces` needs no information about processes.
     let traces = Traces::of_orphan(image, None, |_| false);
     let entries_of = |record: &LockingRecord| {
         record.share_modes().map_or_else(Vec::new, |share_modes| share_modes.entries.clone())

@@ -1,8 +1,9 @@
 //! Keeps a node that has hung or was partitioned from bringing stale records back into the cluster.
 //!
-//! While the service lease is valid, a quorum has recently heard from this node. After it expires, the other
-//! ctdbds may have recovered without the ctdbd of this node. That ctdbd does not notice, and its old copies
-//! can win when the nodes meet again ([`samba::ctdb::Membership`]).
+//! While the service lease is valid, a quorum has recently heard from this node. After the lease expires, the
+//! other ctdbds may have run a recovery without this node's ctdbd, which does not notice that. When the
+//! ctdbds reconnect, CTDB can then choose this node's outdated copies of records over the current ones
+//! ([`samba::ctdb::Membership`]).
 //!
 //! So after the lease expires, this module polls the ctdbd until it knows whether the ctdbd took part in the
 //! latest recovery. If not, the ctdbd is banned briefly, which makes CTDB discard its records. No client is
@@ -32,7 +33,8 @@ const DOUBTFUL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a ctdbd with stale records is banned. The ban must be long enough for ctdbd to freeze its
-/// databases. Otherwise ctdbd bans itself for `RecoveryBanPeriod`, which is five minutes by default.
+/// databases. If the ban is too short for that, ctdbd bans itself for `RecoveryBanPeriod`, which is five
+/// minutes by default.
 const BAN: Duration = Duration::from_secs(5);
 
 /// Checks the local ctdbd for stale records whenever the service lease has expired. Never returns.

@@ -1,8 +1,9 @@
 //! Claims all of a client's orphans at its first reclaim, so that its later reclaims do not have to wait for
 //! a commit.
 //!
-//! An open that is *claimed ahead* is connected in the cluster, but still disconnected in Samba's records.
-//! Every open is in that state for a moment after its claim. It has one owner, and its timeout does not run.
+//! An open that is *claimed ahead* counts as connected in the cluster, but is still disconnected in Samba's
+//! records. An ordinary reclaim passes through the same state for a moment after its claim. In this state the
+//! open has one owner, and its timeout does not run.
 //!
 //! If the client does not ask for such an open, the sidecar *returns* the claim: it disconnects the open, as
 //! if the client had reclaimed it and had lost its connection again. That happens
@@ -36,20 +37,22 @@ use tokio::time::sleep;
 
 use super::{LocalOpen, LocalOpens, UNKNOWN_PROCESS, opens_sharing, propose_and_apply};
 
-/// The minimum number of orphans that a client must have in a share for them to be claimed ahead. Claiming
-/// fewer orphans one by one takes only a few milliseconds. Saving that time would not justify restarting the
-/// timeouts of opens that the client may not want.
+/// A client's orphans in a share are claimed ahead only if there are at least this many. Claiming fewer
+/// orphans one by one takes only a few milliseconds. That saving would not be worth the cost: claiming ahead
+/// restarts the timeouts of opens that the client may not want.
 const ORPHANS_MIN: usize = 16;
 
 /// How many opens one log entry claims. All other requests wait while the entry is applied.
 const OPENS_PER_ENTRY: usize = 1024;
 
-/// A client has stopped reclaiming if it uses none of its claims for this long. The timeout has to outlast a
-/// pause on a busy node. It also has to be short, because an unused claim keeps its open from expiring.
+/// A client is assumed to have stopped reclaiming if this much time passes in which it uses none of its
+/// advance claims. The timeout has to outlast a pause on a busy node. It also has to be short, because an
+/// open cannot expire while it has an unused claim.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How many claims are returned at the same time. Concurrent requests share a sync of the log, and the limit
-/// keeps thousands of returns from queueing ahead of other clients' requests.
+/// The maximum number of unused claims that are given back concurrently. Concurrent requests are cheaper,
+/// because they share a sync of the log. Without a limit, however, thousands of these requests could queue
+/// ahead of other clients' requests.
 const RETURN_CONCURRENCY: usize = 64;
 
 type OrphansByClient = BTreeMap<ClientGuid, Vec<DurableFileId>>;
@@ -195,8 +198,8 @@ impl LocalOpens {
         // Use a separate task, so that the file stays locked until the commit even if the caller is
         // cancelled.
         let returning = tasks::spawn("return-claim", async move {
-            // Errors can be ignored: either the incarnation has ended, or the sidecar will give the claim
-            // back after its restart.
+            // An error can be ignored. It means either that the incarnation has ended, or that the sidecar is
+            // exiting. In the second case, the sidecar gives the claim back after its restart.
             let _ = propose_and_apply(&proposer, &replica, Request::Disconnect(claim.open)).await;
             in_order
         });
@@ -257,8 +260,8 @@ impl LocalOpens {
         }
     }
 
-    /// Gives back the claims that were still unused when this sidecar restarted. `records` holds Samba's
-    /// records of the opens that the cluster considers connected through this node.
+    /// Gives back the advance claims that were still unused when this sidecar restarted. `records` holds
+    /// Samba's record of each open that, according to the cluster, is connected through this node.
     pub(crate) async fn return_earlier_claims(&self, records: &[OpenGlobal]) {
         if !self.smbd.topology.may_claim_ahead() {
             return;
@@ -267,8 +270,8 @@ impl LocalOpens {
         let unused: Vec<_> = unused.map(|record| record.open_persistent_id).collect();
         let return_one = |id| async move {
             let Some((local, _in_order)) = self.lock_open(id).await else { return };
-            // Skip an open whose process is known, because its client has claimed it since the record was
-            // read.
+            // Give the claim back only if the open's process is still unknown. A known process means that the
+            // client has claimed the open since `records` was read.
             if local.process == Some(UNKNOWN_PROCESS)
                 && let Ok((log_id, _)) = self.proposer.propose(Request::Disconnect(id)).await
             {
@@ -281,9 +284,10 @@ impl LocalOpens {
     }
 }
 
-/// Prevents claims that were proposed before this sidecar restarted from taking effect later, when nothing
-/// would give them back. An empty request is enough: once the cluster has seen a request from the new run, it
-/// rejects all requests from earlier runs.
+/// Invalidates any advance claims that this sidecar proposed before its restart and that are not committed
+/// yet. If such a claim were committed later, nothing would give it back. Proposing an empty request is
+/// enough: once the cluster has seen a request from the restarted sidecar, it rejects all requests from
+/// before the restart.
 pub(crate) async fn outdate_earlier_claims(proposer: &Proposer, replica: &Replica) {
     let serves_orphans = replica.read(|state| {
         state.shares().any(|(share, serving)| serving == proposer.owner() && state.has_orphans(share))
@@ -316,8 +320,9 @@ fn claimable(state: &State, id: DurableFileId, first: &OpenDescription) -> Optio
     let description = &open.description;
     let is_claimable = description.durable_owner == first.durable_owner
         && is_intact(description)
-        // Exclude opens without a recorded file state. To check such a file for changes, the reclaim needs
-        // the open's original deadline, which a claim would discard.
+        // Exclude an open that has no `file_state`. Without a `file_state`, the reclaim needs the open's
+        // original deadline to check whether the file has changed. Claiming the open ahead would discard that
+        // deadline.
         && description.file_state.is_some()
         && state.delete_pending(description.file).is_none()
         && !description.is_only_listed()

@@ -36,7 +36,8 @@ impl FileLocks {
         if let Some(lock) = locks.get(&file).and_then(Weak::upgrade) {
             return lock;
         }
-        // Unused locks are removed only before the table would grow, so the amortised cost is constant.
+        // Remove the unused locks only when the table is full and would otherwise have to grow. This keeps
+        // the amortised cost constant.
         if locks.len() == locks.capacity() {
             locks.retain(|_, lock| lock.strong_count() > 0);
             let in_use = locks.len();

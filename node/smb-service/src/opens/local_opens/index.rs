@@ -40,9 +40,9 @@ impl LocalOpen {
 #[derive(Debug, Default)]
 pub(crate) struct OpenIndex {
     by_id: BTreeMap<DurableFileId, LocalOpen>,
-    /// The opens with announced file changes that `smbd` has not yet reported as synced. Each value holds the
-    /// announcement's expiry time and its arrival time. The arrival time is cleared once the announcement has
-    /// been extended after the process's exit.
+    /// The opens for which `smbd` has announced file changes, and has not yet reported them as synced. Each
+    /// value holds the time at which the announcement expires, and the time at which it arrived. When the
+    /// process has exited, `extend` extends the announcement and sets the arrival time to `None`.
     announced: BTreeMap<DurableFileId, (i64, Option<Instant>)>,
     by_file: HashMap<FileKey, BTreeSet<DurableFileId>>,
     by_lease: HashMap<LeaseId, BTreeSet<DurableFileId>>,
@@ -56,13 +56,14 @@ pub(crate) struct OpenIndex {
     share_modes: HashMap<DurableFileId, (ShareModeEntry, ShareModeData)>,
 }
 
-/// The maximum extra time that is allowed for a dead process's announced writes to reach the storage. It is
-/// limited because a reclaim cannot detect changes that other programs make during that time.
+/// When a process has died, its announcements are extended so that its last writes can reach the storage.
+/// This is the maximum extension. A limit is needed because a reclaim cannot detect changes that other
+/// programs make to the file during the extension.
 const CHANGE_DELAY_MAX: Duration = Duration::from_secs(5);
 
 fn extend((until_ns, since): &mut (i64, Option<Instant>)) {
-    // The original announcement already allows this much time for its writes, so it is extended only by the
-    // time that has passed beyond that.
+    // The original announcement already allows its writes to take `COVERED`. So extend it by the time since
+    // it arrived, minus `COVERED`.
     const COVERED: Duration = Duration::from_millis(200);
     let delay = since.take().map(|it| it.elapsed().saturating_sub(COVERED).min(CHANGE_DELAY_MAX));
     *until_ns = until_ns.saturating_add(delay.unwrap_or_default().as_nanos().try_into().unwrap_or_default());
@@ -174,8 +175,9 @@ impl OpenIndex {
         }
     }
 
-    /// Extends the pending announcements of file changes to cover delayed writes, and returns the open, file
-    /// and new expiry time of each. This applies to `process`, or to all processes if it is `None`.
+    /// Extends the pending announcements of file changes, so that they cover delayed writes. If `process` is
+    /// given, only the announcements of that process are extended. Otherwise all are. Returns the open id,
+    /// the file and the new expiry time of each extended announcement whose open still belongs to a process.
     pub(crate) fn last_announced(&mut self, process: Option<u32>) -> Vec<(DurableFileId, FileKey, i64)> {
         let ids = process.map_or_else(|| self.announced.keys().copied().collect(), |it| self.of_process(it));
         let take = |id| {

@@ -1,12 +1,12 @@
 //! Tracks the opens of processes that have crashed or were killed while the rest of `smbd` keeps running.
 //!
-//! The cluster disconnects the durable opens of such a process, as after a clean loss of the connection. But
-//! their records still name the dead process, and `smbd` does not allow a reclaim from such records. So the
-//! sidecar rewrites them like those of orphans ([`super::reconciler`]), before a tree connect passes the
-//! gate.
+//! The cluster disconnects the durable opens of such a process, just as it does when a client loses its
+//! connection. But the records of these opens still name the dead process, and `smbd` does not allow a
+//! reclaim from such records. So the sidecar rewrites the records, as it does for orphans
+//! ([`super::reconciler`]). A tree connect waits at the gate until this is done.
 //!
-//! An open is listed here from before the cluster disconnects it until it is reclaimed or closed. After a
-//! restart of the sidecar, the list is rebuilt from the records.
+//! An open is added to `CrashedProcesses` before the cluster disconnects it, and is removed when it is
+//! reclaimed or closed. After a restart of the sidecar, the list is rebuilt from Samba's records.
 
 use std::collections::BTreeSet;
 
@@ -18,8 +18,8 @@ use tokio::sync::{Notify, watch};
 #[derive(Debug, Default)]
 pub(crate) struct CrashedProcesses {
     opens: Mutex<BTreeSet<DurableFileId>>,
-    /// Counts the crashed processes whose opens are being disconnected. One receiver is held for each
-    /// process.
+    /// Counts the crashed processes whose opens are still being disconnected. The count is the number of
+    /// receivers of this channel: `begin` creates one receiver for each such process.
     disconnecting: watch::Sender<()>,
     locks: Notify,
 }

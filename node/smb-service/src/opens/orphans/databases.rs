@@ -14,9 +14,10 @@ use tracing::debug;
 use crate::installation::SmbdSetup;
 use crate::key_filter::KeyFilter;
 
-/// An orphan that cannot be placed for this long is closed, so that a client can enter its share here. The
-/// timeout outlasts transient failures, such as a locked record or a database that `smbd` is still creating.
-/// It is shorter than a client's wait ([`HELD_MAX`](crate::HELD_MAX)).
+/// If an orphan still cannot be placed after this time, it is closed, so that clients can enter the orphan's
+/// share on this node. The timeout is longer than transient failures, such as a locked record or a database
+/// that `smbd` is still creating. It is shorter than the time for which a client may be kept waiting
+/// ([`HELD_MAX`](crate::HELD_MAX)).
 pub(super) const PLACE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long to wait for a record that `smbd` has locked. `smbd` holds such a lock while it waits for the
@@ -42,8 +43,9 @@ pub(crate) async fn with_databases<R: Send + 'static>(
         let databases = smbd.host.databases(&smbd.topology.location(), layout, RECORD_LOCK_TIMEOUT)?;
         let is_known = move |id| replica.read(|state| state.open(id).is_some());
         let shares = Arc::clone(&smbd.shares);
-        // Use the key filter to decide whether an open may exist. A follower's replicated state can lack an
-        // open that was just granted, whereas the filter learns each id before the grant is proposed.
+        // Use `key_filter`, not the replicated state, to decide whether an open may exist. On a follower, the
+        // replicated state can lack an open that was just granted. In contrast, each id is added to
+        // `key_filter` before the grant is proposed.
         let may_exist = move |id, path: &str| key_filter.has(id) || !shares.protect_path(path);
         let mut databases = databases.with_known_opens(is_known, may_exist);
         Ok::<_, StoreError>(work(&mut databases))

@@ -1,9 +1,10 @@
 //! Completes the deletions that a dead `smbd` left pending.
 //!
 //! Samba does not keep a delete-on-close open for a disconnected client: Samba closes the open and deletes
-//! the file, unless the file has other opens. An `smbd` that dies does neither. The cluster closes the open
-//! and remembers the file ([`statedb::DeletePending`]). When the deletion is due at this node, the main
-//! process of `smbd` forks a *deleter*, which asks this module for one file after the other.
+//! the file, unless the file has other opens. If `smbd` dies, it neither closes the open nor deletes the
+//! file. The cluster then closes the open and remembers the file ([`statedb::DeletePending`]). When the
+//! deletion is due at this node, the main process of `smbd` forks a *deleter* process. The deleter asks this
+//! module which files to delete, one at a time.
 //!
 //! # What must stay true
 //!
@@ -14,8 +15,9 @@
 //!   cancels the deletion.
 //! - A deletion that hangs blocks neither other files nor clients.
 //!
-//! Limit: a file remains if its user is unknown here or may not delete it, or if the storage is not mounted.
-//! An attempt to open the file for writing cancels the deletion, even if Samba then refuses the open.
+//! Limit: a file is not deleted if the user who requested the deletion is unknown on this node, if that user
+//! lacks permission to delete it, or if the storage is not mounted. An attempt to open the file for writing
+//! cancels the deletion, even if Samba then refuses the open.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -61,7 +63,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How often deletions in progress are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Completes the file deletions that dead `smbd` processes left pending, and that are assigned to this node.
+/// Completes the pending file deletions that are assigned to this node. A deletion is left pending when an
+/// `smbd` process dies before it can delete the file.
 #[derive(Debug)]
 pub(crate) struct Deletions {
     opens: Arc<LocalOpens>,
@@ -72,9 +75,10 @@ pub(crate) struct Deletions {
 struct Work {
     /// The deletions that this node has to complete.
     jobs: BTreeMap<FileKey, Job>,
-    /// When a new deleter was requested from `smbd`. It is reset when a deleter asks for a file.
+    /// The time at which the sidecar asked `smbd` for a new deleter. It is reset to `None` when a deleter
+    /// asks for a file.
     requested_at: Option<Instant>,
-    /// When a deleter was last given a file.
+    /// The time at which a deleter was last given a file to delete.
     progress_at: Option<Instant>,
 }
 
@@ -192,8 +196,9 @@ impl Deletions {
         }
     }
 
-    /// Waits until the pending deletions in an entered share are done, except for those that hang or whose
-    /// file is in use.
+    /// Waits until the pending deletions in `share` are done, but at most for `FIRST_OPEN_TIMEOUT`. A client
+    /// has just entered that share. Does not wait for a deletion that hangs, whose file is in use, or whose
+    /// file system is not mounted.
     pub(crate) async fn finish_in(&self, share: &ShareName) {
         self.note_entry(share);
         let is_in_progress =
@@ -240,9 +245,10 @@ impl Deletions {
                     continue;
                 }
             };
-            // Remove the dead process's records first. A new file with the same inode would inherit them, and
-            // even a stale lock keeps smbd from granting oplocks. Catch up with the log beforehand, or the
-            // entry of a newly granted open could be mistaken for a stale one.
+            // Before the file is deleted, remove the records that the dead process left for it. Otherwise a
+            // new file with the same inode would inherit them, and even a stale lock keeps smbd from granting
+            // oplocks. Catch up with the log before the removal, so that the entry of a newly granted open is
+            // not mistaken for a stale entry.
             opens.replica.caught_up().await;
             let cleaned = with_databases(&opens.smbd, &opens.replica, &opens.key_filter, move |databases| {
                 databases.remove_stale_entries(file)

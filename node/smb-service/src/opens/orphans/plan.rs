@@ -7,7 +7,8 @@
 //! # What must stay true
 //!
 //! - No plan touches the records of an open with a living process.
-//! - An orphan counts as placed only while its records are current. After a claim it is placed again.
+//! - An orphan counts as placed only while its records are up to date. A claim makes them outdated, so the
+//!   open is placed again if it becomes an orphan again.
 
 #[cfg(test)]
 mod tests;
@@ -79,7 +80,7 @@ pub(super) enum Work {
 pub(super) struct Plan {
     pub(super) remove: Vec<(DurableFileId, FileKey)>,
     pub(super) place: Vec<OpenDescription>,
-    /// The orphans that are closed if they cannot be placed.
+    /// The orphans in `place` that must be closed if placing them fails.
     pub(super) close_on_failure: BTreeSet<DurableFileId>,
 }
 
@@ -108,9 +109,9 @@ impl Records {
         self.held.keys().copied()
     }
 
-    /// Compares an open's replicated state with the records that this node has for it, and returns whether
-    /// they must be placed or removed. Also updates `held` for records that `smbd` has created or deleted
-    /// itself.
+    /// Compares an open's replicated state with the records that this node has for it. Returns the work that
+    /// is needed, if any: to place the records or to remove them. If `smbd` has created or deleted the
+    /// records itself, this also updates `self.held` accordingly.
     pub(super) fn compare(&mut self, state: &State, id: DurableFileId) -> Option<Work> {
         self.incarnation?;
         let open = state.open(id);
@@ -129,8 +130,8 @@ impl Records {
             // them.
             (Target::Elsewhere, _) if self.topology.leftovers() == Leftovers::Leave => self.note_removed(id),
             _ => {
-                // Mark the records as outdated, so that the open is placed anew if it becomes an orphan again
-                // before they are removed.
+                // Mark the records as outdated. The open may become an orphan again before its records are
+                // removed, and must then be placed anew.
                 self.held.get_mut(&id)?.kind = HeldKind::Disconnected;
                 return Some(Work::Remove);
             }
@@ -167,8 +168,8 @@ impl Records {
             }
         }
         // Place newer orphans first, so that the newer orphan wins if two conflict. In such a conflict, the
-        // older orphan is obsolete: its process was killed before its grant was committed, and smbd had
-        // already purged it.
+        // older orphan is obsolete. Its process was killed before the grant of that open was committed, and
+        // smbd had already purged the open.
         let opened_at = |id| state.open(id).map(|open| open.opened_at);
         plan.place.sort_by_cached_key(|open| Reverse(opened_at(open.durable_file_id)));
         plan
@@ -207,8 +208,8 @@ impl Records {
         self.held.remove(&id);
     }
 
-    /// Tracks the records of a disconnected open that were found after a restart of the sidecar. The cluster
-    /// may have closed the open since.
+    /// Starts to track the records of a disconnected open. The sidecar found these records after it
+    /// restarted. The cluster may have closed the open in the meantime.
     pub(super) fn note_leftover(&mut self, state: &State, id: DurableFileId, file: FileKey) {
         if self.topology.leftovers() == Leftovers::CleanUp {
             let is_current = is_unchanged_orphan(state, id, self.incarnation);
@@ -217,15 +218,17 @@ impl Records {
         }
     }
 
-    /// Marks an open's placed records as outdated if the transition has changed them. A later comparison
-    /// could not detect this, because the open may have become an orphan again by then.
+    /// Marks the records of the open `id` as outdated if `transition` implies that they have changed since
+    /// they were placed. `compare` could not detect this later, because by then the open may be an orphan
+    /// again, and would look unchanged.
     pub(super) fn note_transition(&mut self, id: DurableFileId, transition: TransitionKind) {
         let is_outdated = match transition {
             TransitionKind::Claimed | TransitionKind::Reclaimed { .. } => true,
             TransitionKind::ClaimedAhead => true,
-            // The reconciler must remove the records of a purged open. `held` can still list the open as
-            // connected, if it was claimed in advance and then purged between two comparisons. Without this
-            // arm, its records would never be removed.
+            // The reconciler must remove the records of a purged open. If the open was claimed in advance and
+            // then purged before the next comparison, `self.held` can still list it as connected. The
+            // reconciler leaves the records of connected opens to smbd, so without this arm they would never
+            // be removed.
             TransitionKind::Closed { reason: Some(statedb::CloseReason::Purged), .. } => true,
             // smbd does not delete the records after a refused reclaim, so the reconciler has to remove them.
             TransitionKind::Closed { reason: Some(reason), .. } => reason.is_refusal(),
@@ -242,8 +245,9 @@ impl Records {
         self.outdate_orphans(|id| !is_unchanged_orphan(state, id, here));
     }
 
-    /// Handles a possible loss of records by marking every orphan for placing again. The orphans stay
-    /// tracked, so that their records are still removed when they expire.
+    /// Marks every placed orphan as outdated, so that it is placed again. Call this when records may have
+    /// been lost. The orphans stay in `self.held`, so that their records are still removed when the orphans
+    /// expire.
     pub(super) fn note_lost_records(&mut self) {
         self.outdate_orphans(|_| true);
     }
@@ -257,8 +261,9 @@ impl Records {
     }
 }
 
-/// Whether an open is an orphan in a share that this node serves, so that its placed records must still be up
-/// to date. Such records are left alone, because the client may be about to reclaim the open.
+/// Returns whether the open `id` is an orphan in a share that this node (`here`) serves. If so, the records
+/// that were placed for it are certain to be up to date. The reconciler does not rewrite them, because the
+/// client may be about to reclaim the open.
 fn is_unchanged_orphan(state: &State, id: DurableFileId, here: Option<Owner>) -> bool {
     let orphan = state.open(id).filter(|open| open.holder().is_none());
     let serving = orphan.and_then(|open| state.serving_node(&open.description.share));
@@ -296,7 +301,8 @@ impl Queue {
         }
     }
 
-    /// Takes the next batch. The orphans and shares that clients wait for go first.
+    /// Removes the next batch of opens from the queue and returns it. Priority goes to `awaited_orphans` and
+    /// to the orphans in `awaited_shares`, because clients are waiting for them.
     pub(super) fn next_batch(
         &mut self,
         state: &State,

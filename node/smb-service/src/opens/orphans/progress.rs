@@ -9,7 +9,7 @@ use tokio::sync::{Notify, watch};
 
 use crate::drop_one;
 
-/// How far the databases agree with the replicated state.
+/// The reconciler's progress in bringing Samba's databases in line with the replicated state.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     /// The reconciler has compared the databases with all changes up to this log index.

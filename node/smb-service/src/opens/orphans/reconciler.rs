@@ -1,8 +1,9 @@
 //! Places orphans in this node's Samba databases, and removes those that no longer belong there.
 //!
 //! The replicated state says which opens are orphans, and whether this node should have their records. After
-//! every change, [`Reconciler`] has [`super::plan`] compare that with what the databases hold, and executes
-//! the plan. A tree connect waits for the result ([`Reconciled::through`]).
+//! every change, [`Reconciler`] calls [`super::plan`] to compare the replicated state with the contents of
+//! the databases. It then executes the resulting plan. A tree connect waits until this is done
+//! ([`Reconciled::through`]).
 //!
 //! # Bounded steps
 //!
@@ -48,7 +49,8 @@ const SHARE_LISTED_MAX: usize = 10_000;
 /// creating the database.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The retry interval while no client waits and all failures are older than [`PLACE_TIMEOUT`].
+/// The longer pause between retries. It is used if no client is waiting, and every failing open has been
+/// failing for at least [`PLACE_TIMEOUT`].
 const SLOW_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The opens that the databases of a new incarnation already contain. Such opens exist only if this sidecar
@@ -75,8 +77,8 @@ pub(crate) struct Reconciler {
     /// The handle with which other tasks wait for the reconciler.
     pub(crate) reconciled: Reconciled,
     found: watch::Sender<Option<FoundOpens>>,
-    /// The log index up to which changes have been added to [`ToCompare`]. The replicated state may be ahead,
-    /// if notifications are still in flight.
+    /// All changes up to this log index have been added to [`ToCompare`]. The replicated state may be ahead
+    /// of this index, if the reconciler has not yet received the notifications of the latest changes.
     notified_index: Option<u64>,
     /// The result of [`Topology::record_holders`](crate::installation::topology::Topology::record_holders) at
     /// the last comparison. If a holder has disappeared since then, records may have been lost.
@@ -92,7 +94,8 @@ struct PerIncarnation {
     queue: Queue,
     /// Opens whose records could not be stored or removed.
     to_retry: BTreeSet<DurableFileId>,
-    /// When storing or removing the records of an open first failed. Only the first failure is logged.
+    /// For each open whose records could not be stored or removed, the time of the first failure. Only the
+    /// first failure is logged.
     failing_since: BTreeMap<DurableFileId, Instant>,
     stale_locks: StaleLocks,
     /// The files that are open on this node, and whose share modes may still contain entries from a dead
@@ -172,8 +175,8 @@ impl PerIncarnation {
         })
     }
 
-    /// Records a failure for an open. Returns when the open first failed, and whether this is its first
-    /// failure.
+    /// Notes that storing or removing the records of an open has failed. Returns the time of the open's first
+    /// failure, and whether the current failure is that first one.
     fn note_failure(&mut self, id: DurableFileId) -> (Instant, bool) {
         let is_first = !self.failing_since.contains_key(&id);
         (*self.failing_since.entry(id).or_insert_with(Instant::now), is_first)
@@ -285,8 +288,9 @@ impl Reconciler {
             tokio::task::yield_now().await;
             return false;
         }
-        // If the opens of a crashed process are still being disconnected, wait for that and compare again
-        // before placing anything. All orphans of a file have to be placed in the same batch.
+        // If the opens of a crashed process are still being disconnected, wait until they all are, and
+        // compare again before placing anything. The reason is that all orphans of a file have to be placed
+        // in the same batch.
         if self.current.queue.has_orphans()
             && let Some(disconnected) = self.crashed_processes.disconnecting()
             && timeout(RECORD_LOCK_TIMEOUT, disconnected).await.is_ok()
@@ -320,7 +324,7 @@ impl Reconciler {
         }
     }
 
-    /// Queues the opens and shares in a state change for comparison. `None` means that notifications were
+    /// Queues for comparison the opens and shares that `change` affects. `None` means that notifications were
     /// missed, so all opens have to be compared.
     fn note(&mut self, change: Option<Arc<StateChange>>) {
         let PerIncarnation { records, to_compare, .. } = &mut self.current;
@@ -340,8 +344,8 @@ impl Reconciler {
         }
     }
 
-    /// Queues for comparison the opens in the shares in `ToCompare::shares`, or every open if
-    /// `ToCompare::all` is set.
+    /// Queues opens for comparison: every open if `ToCompare::all` is set, and otherwise the opens of each
+    /// share in `ToCompare::shares`.
     async fn list_opens(&mut self) {
         let replica = &self.context.replica;
         let to_compare = &mut self.current.to_compare;
@@ -401,7 +405,8 @@ impl Reconciler {
         });
     }
 
-    /// Schedules a comparison of all opens if a node has left, because CTDB may have lost records with it.
+    /// Schedules a comparison of all opens if a node that may hold Samba records has gone down, because CTDB
+    /// may have lost those records.
     fn note_lost_nodes(&mut self, state: &State) {
         let before = std::mem::replace(&mut self.record_holders, self.smbd.topology.record_holders(state));
         if !before.is_subset(&self.record_holders) {
@@ -521,9 +526,10 @@ impl Reconciler {
         self.found.send_replace(Some(FoundOpens { incarnation, opens, missing }));
     }
 
-    /// Removes a dead node's share-mode entries from the next batch of files. `clusterd` has preserved these
-    /// entries by mirroring them, and `smbd` refuses a reclaim while they exist. Files with orphans are
-    /// skipped, because placing an orphan cleans its file anyway.
+    /// Takes the next batch of files from `to_clean`, and removes the share-mode entries that a dead node
+    /// left in them. These entries still exist because `clusterd` mirrored them, and they make `smbd` refuse
+    /// a reclaim. Skips every file that has a disconnected open, whether or not that open is an orphan. If it
+    /// is one, placing it removes such entries from the file anyway.
     async fn clean_some(&mut self) {
         const FILES_MAX: usize = 100;
         if self.current.to_clean.is_empty() {
@@ -569,9 +575,9 @@ impl Reconciler {
         if !may_start {
             return all;
         }
-        // Copy the failover history now, to look up later which failover each placed orphan belongs to. The
-        // history drops that information when the orphan is reclaimed, which can happen as soon as it is
-        // placed.
+        // Copy the failover history before placing the orphans. It is needed afterwards, to look up which
+        // failover each orphan belongs to. The current history drops that information when an orphan is
+        // reclaimed, which can happen as soon as the orphan is placed.
         let history = self.context.replica.history();
         let done = if self.smbd.layout().is_ok() {
             let replica = self.context.replica.clone();

@@ -28,7 +28,7 @@ use crate::installation::SmbdSetup;
 use crate::opens::local_opens::LocalOpens;
 use crate::opens::orphans::progress::Reconciled;
 
-/// Where the files of a share are, and its options for this client, as `smbd` reports them.
+/// The location of a share's files, and the share's options for this client, as reported by `smbd`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Root {
     /// The share's root directory.
@@ -103,10 +103,11 @@ pub(crate) struct Gate {
     /// The processes whose tree connect waits for the storage.
     held: Mutex<BTreeSet<u32>>,
     policy: Box<dyn GatePolicy>,
-    /// The most recent drain that has begun to disconnect this node's clients, identified by its
-    /// [`drained_at`](statedb::Node::drained_at). It is 0 if there was no such drain.
+    /// Identifies the most recent drain that has begun to disconnect this node's clients. The value is the
+    /// drain's [`drained_at`](statedb::Node::drained_at), or 0 if there has been no such drain.
     empties_for: AtomicU64,
-    /// Whether clients have left any share during a drain. Such a share is not released immediately.
+    /// Whether a client has left a share while this node was drained. During a drain, the gate does not
+    /// release a share as soon as its clients have left.
     has_left_shares: watch::Sender<bool>,
 }
 
@@ -176,8 +177,9 @@ impl Gate {
         self.policy.wait_while_drained(self, share).await;
     }
 
-    /// Waits until this node is attached to the storage, which tells the cluster that the node needs a fence
-    /// if it dies. Also waits for any fence of a dead node that could affect this client.
+    /// Waits until the cluster has recorded this node as attached to the storage. That record tells the
+    /// cluster that the node must be fenced if it dies. If a dead node could affect this client, also waits
+    /// until that node has been fenced.
     pub(crate) async fn until_storage_is_ready(&self, client: &str) {
         let is_ready = |state: &State| {
             let is_attached = match state.storage(self.replica.id()) {
@@ -209,12 +211,13 @@ impl Gate {
         HeldProcess { gate: self, process }
     }
 
-    /// Holds an admitted tree connect until the client may open the files at `root`, or is refused.
+    /// Delays a tree connect that has passed `admit`, until the client either may open the files at `root` or
+    /// is refused.
     pub(crate) async fn enter(&self, share: &ShareName, root: &Root) -> Result<GateDecision, RequestError> {
         let path = Path::new(root.directory.as_str());
-        // Refuse the client unless every storage mount above or below the share's path is mounted. If the
-        // path is `/`, ignore the mounts below it, because VFS modules use `/` for the root of their own
-        // storage.
+        // Each storage mount point above or below the share's path must be mounted, or the client is refused.
+        // If the share's path is `/`, ignore the mount points below it, because VFS modules use `/` for the
+        // root of their own storage.
         let has_files = |point: &&String| {
             path.starts_with(point) || (path.parent().is_some() && Path::new(point).starts_with(path))
         };
@@ -260,8 +263,8 @@ impl Gate {
         GateDecision::Enter
     }
 
-    /// Handles a tree disconnect. While this node is drained, its shares are released when the processes of
-    /// their clients have exited (`lifecycle::drain`).
+    /// Handles a tree disconnect. While this node is drained, this does not release the share. Instead,
+    /// `lifecycle::drain` releases the shares once the `smbd` processes of their clients have exited.
     pub(crate) async fn leave(&self, connect: &TreeConnect) -> Result<(), RequestError> {
         self.journal.iter().for_each(|journal| journal.remove(*connect));
         let left = self.tree_connects().remove(connect);
@@ -286,8 +289,8 @@ impl Gate {
         self.release(left).await
     }
 
-    /// Releases the shares that this node serves but that have no tree connect. A share's last tree connect
-    /// may have ended while no sidecar was running.
+    /// Releases every share that this node serves and that has no tree connect. Such a share can exist if its
+    /// last tree connect ended while no sidecar was running.
     pub(crate) async fn release_unused(&self) -> Result<(), RequestError> {
         let owner = self.proposer.owner();
         let served = self.replica.read(|state| {
@@ -323,7 +326,7 @@ impl Gate {
         self.tree_connects().processes()
     }
 
-    /// The processes that have tree connects, or wait for one.
+    /// The processes that have tree connects, plus those whose tree connect is still waiting for the storage.
     pub(crate) fn clients(&self) -> BTreeSet<u32> {
         let mut clients = self.processes();
         clients.extend(self.held.lock().iter());

@@ -16,8 +16,8 @@ use super::OpsService;
 /// How many times we try to update the address list. An attempt fails if a concurrent update commits first.
 const ATTEMPTS_MAX: usize = 8;
 
-/// How long a removal waits for the holder of the address to release it. On an unreachable node, the address
-/// expires by itself.
+/// When an address is removed, we wait up to this long for the node that holds it to release it. If that node
+/// is unreachable, the address expires there by itself.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl OpsService {

@@ -104,8 +104,8 @@ impl Cluster {
     }
 }
 
-/// Builds a replicated state in which open [`ID`] has the given fate, and databases that hold its records as
-/// `held`.
+/// Builds a replicated state in which the open [`ID`] has the given `fate`. Also builds the `Records` of the
+/// node under test, where `held` says which kind of records the node has for that open.
 fn scenario(mode: Mode, fate: Fate, held: Option<HeldKind>) -> (State, Records) {
     let mut cluster = Cluster::new(mode);
     // In a Samba cluster, `first` is the node that places all orphans.
@@ -193,7 +193,8 @@ fn a_comparison_finds_the_work_and_notes_what_is_held() {
 fn a_plan_follows_the_state_at_the_time_of_the_batch() {
     let elsewhere = &[ConnectedThere, KeptThere, OrphanForThere][..];
     let orphans = &[OrphanUnserved, OrphanForHere][..];
-    // The last two columns are the expected plans without and with a client waiting for the share.
+    // The last two columns are the expected plans: first if no client is waiting for the share, then if a
+    // client is waiting.
     let table: &[(&[Mode], &[Fate], &[_], _, _)] = &[
         (BOTH, &[ConnectedHere, KeptHere], ANY, "", ""),
         (BOTH, &[Closed], &[ABSENT, CONNECTED], "", ""),
@@ -252,7 +253,8 @@ fn the_records_of_a_refused_reclaim_are_removed() {
 
 #[test]
 fn only_an_orphan_of_a_served_share_stays_placed_after_missed_changes() {
-    // The last two columns say how the open is held after missed transitions, and after a sidecar restart.
+    // The last two columns are the expected `HeldKind` of the open: first after missed transitions, then
+    // after a restart of the sidecar.
     let table = [
         (Separate, OrphanForHere, PLACED, PLACED),
         (Separate, OrphanUnserved, KEPT, KEPT),

@@ -16,8 +16,8 @@ use super::{Gate, GateDecision, GatePolicy, Root};
 pub(crate) struct AnyNode;
 
 impl GatePolicy for AnyNode {
-    /// The client waits if a dead node's writes could still overwrite newer data, or if a dead node was about
-    /// to delete a file for this client.
+    /// Returns true if the client has to wait for a fence, which happens in two cases. Either the writes of a
+    /// dead node could still overwrite newer data, or a dead node was about to delete a file for this client.
     fn waits_for_fence(&self, state: &State, client: &str) -> bool {
         let deletes_for_client = |dead| {
             state
@@ -28,8 +28,8 @@ impl GatePolicy for AnyNode {
     }
 
     /// Returns at once, so that a drained node refuses the client without delay. The public address has
-    /// already moved to another node, which cannot admit the client while an `smbd` process here keeps it
-    /// waiting.
+    /// already moved to another node. That node cannot admit the client as long as an `smbd` process on this
+    /// node is keeping the client waiting.
     fn wait_while_drained<'a>(&'a self, _: &'a Gate, _: &'a ShareName) -> BoxFuture<'a, ()> {
         Box::pin(ready(()))
     }

@@ -1,16 +1,17 @@
 //! The gate of separate servers: a client enters a share only through the share's serving node.
 //!
 //! Separate `smbd`s know nothing of each other's share modes and oplocks. A tree connect therefore waits
-//! until this node serves the share and has placed the share's orphans in its own databases. Otherwise a
-//! client could change a file that an orphan's client has cached, and the change would go unnoticed.
+//! until this node serves the share and has placed the share's orphans in its own databases. Otherwise the
+//! new client could change a file while the client of an orphan still has that file cached, and the change
+//! would go unnoticed.
 //!
 //! Several shares may contain the same files: one share is inside the other, a link leads there, or a file
 //! system is mounted twice. `smbd` reports where the files of a share are ([`Root`]). The cluster records
 //! these directories, and never lets two nodes serve shares with common files.
 //!
-//! The storage of a dead node may be mounted here only after the first clients have arrived. `smbd` reports
-//! the device of a share's root, and each open records the device that it saw. A tree connect waits a moment
-//! while the two differ.
+//! After a node has died, its clients may arrive here before its storage is mounted here. To detect this, the
+//! gate compares two device numbers: the one that `smbd` reports for the share's root directory, and the one
+//! that is recorded in each open. A tree connect waits for a short time while they differ.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,8 +33,9 @@ use crate::HELD_MAX;
 use crate::context::Context;
 use crate::hooks::HookEvent;
 
-/// If the share that a client is waiting for moves to yet another node, the client waits this long for that
-/// node to release it. This is enough for a short-lived client there, such as a monitoring probe, to leave.
+/// While a client is waiting here for a share, the share may move from its serving node to a third node. The
+/// client then waits this long for the third node to release the share. This is enough for a short-lived
+/// client of that node, such as a monitoring probe, to leave.
 const PASSING_CLIENT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The minimum time for which a drained node holds a tree connect.
@@ -62,20 +64,20 @@ pub(crate) struct ServingNode {
 /// operations never overlap.
 #[derive(Debug, Default)]
 struct ShareGate {
-    /// The directories of the share that this node is known to serve. Later tree connects to them need no
-    /// commit.
+    /// The directories for which the cluster has already accepted this node as the share's serving node. A
+    /// later tree connect to one of these directories needs no commit.
     served_at: BTreeSet<Directory>,
     /// Whether the `takeover` hooks have succeeded since this node began to serve the share.
     has_storage: bool,
-    /// When the first client began to wait for the storage to be mounted.
+    /// The time at which the first client began to wait for the storage to be mounted.
     not_mounted_since: Option<Instant>,
     /// The earliest time at which failed hooks are retried, no matter how many clients are waiting.
     retry_at: Option<Instant>,
 }
 
 impl GatePolicy for ServingNode {
-    /// Always returns false. A dead node keeps its shares until its fence has ended, so waiting for the share
-    /// already includes waiting for the fence.
+    /// Always returns false. A dead node remains the serving node of its shares until it has been fenced. A
+    /// client that waits for the share therefore also waits for the fence.
     fn waits_for_fence(&self, _: &State, _: &str) -> bool {
         false
     }
@@ -167,8 +169,8 @@ impl GatePolicy for ServingNode {
         })
     }
 
-    /// Waits until this node serves the share. Even a share without durable handles needs a serving node,
-    /// because the configuration does not show whether another share leads to the same files.
+    /// Waits until this node serves the share. Even a share without durable handles needs a serving node.
+    /// Another share may contain the same files, and the configuration does not show whether it does.
     fn enter<'a>(
         &'a self,
         gate: &'a Gate,
@@ -225,9 +227,10 @@ impl GatePolicy for ServingNode {
 }
 
 impl ServingNode {
-    /// Makes this node the serving node of the share, and waits for its orphans. `directories` are all paths
-    /// to the files at `root`. On success, the directory `top` is remembered, so that later tree connects to
-    /// it can skip this step. The caller passes `None` if `directories` may be incomplete.
+    /// Makes this node the serving node of `share`, and waits until the share's orphans are placed.
+    /// `directories` lists every path that leads to the files at `root`. On success, the directory `top` is
+    /// added to `served_at`, so that later tree connects to it can skip this step. The caller passes `None`
+    /// for `top` if `directories` may be incomplete.
     async fn enter_served(
         &self,
         gate: &Gate,
@@ -283,9 +286,9 @@ impl ServingNode {
         }
     }
 
-    /// Waits for another node to release a share, after the cluster has refused this node's request for it at
-    /// the log index `index`. Returns `None` if the other node has released the share, so that the caller can
-    /// retry. Otherwise returns the refusal for the client.
+    /// Waits for another node to release `share`, after the cluster has refused to let this node serve it.
+    /// `outcome` is that refusal, and `index` is its log index. Returns `None` if the share is released, so
+    /// that the caller can retry. Otherwise returns the decision with which to refuse the client.
     ///
     /// A live node releases a share after its last tree connect. A dead node releases it once all its opens
     /// have become orphans, which takes some time if there are many.
@@ -320,8 +323,9 @@ impl ServingNode {
             }
             refusal = held.wait_for_refusal(owner, &gate.context) => {
                 warn!(%share, %used, node_id = %owner.node, "refusing a tree connect: another node serves the share, or another share with the same files");
-                // Report the refusal in the status. A single idle client that is connected to the other
-                // node's fixed address keeps the share there, and can thus lock out all other clients.
+                // Report the refusal in the status, because it can affect many clients. One idle client that
+                // is connected to the other node's fixed address is enough to keep the share on that node.
+                // All other clients can then be locked out.
                 let why = format!(
                     "node {} serves the share {used}: lead all clients of a share to one address, or drain that node; shares of virtual servers need different names",
                     owner.node
@@ -348,11 +352,12 @@ struct Held {
     waiting: Option<Operation>,
     /// The node that currently serves the share.
     owner: Option<Owner>,
-    /// When the client began to wait for `owner`.
+    /// The time at which the client began to wait for `owner`.
     waits_for_owner_since: Instant,
-    /// Whether the share's serving node has changed while the client was waiting. If so, the wait is
-    /// shortened: the client has not come from the new serving node, so nothing suggests that it has
-    /// died and is about to be declared down.
+    /// Whether the share's serving node has changed while the client was waiting. If so, the client waits
+    /// only for `PASSING_CLIENT_TIMEOUT`. The normal, longer wait assumes that the client came here because
+    /// the serving node died and is about to be declared down. But the client has not come from the new
+    /// serving node, so nothing suggests that the new serving node has died.
     has_moved: bool,
 }
 
@@ -376,8 +381,8 @@ impl Held {
         }
     }
 
-    /// Waits for as long as the client should wait for `owner`, the share's serving node, to release the
-    /// share. Then returns the decision with which to refuse the client.
+    /// Resolves when the client has waited long enough for `owner`, the share's serving node, to release the
+    /// share. Returns the decision with which to refuse the client.
     async fn wait_for_refusal(&mut self, owner: Owner, context: &Context) -> GateDecision {
         let Context { replica, waiting_clients, .. } = context;
         let mut waits_since = self.waits_for_owner_since;
@@ -400,8 +405,8 @@ impl Held {
                 return if is_up { GateDecision::ServedBy(owner) } else { GateDecision::Undecided };
             }
             // Restart the timeout if the serving node is likely to release the share soon. That is the case
-            // if the node is drained, or if its number of opens is falling, as happens after its address has
-            // moved here.
+            // if the serving node is drained, or if its number of opens is falling. The number falls, for
+            // example, after the serving node's address has moved to this node.
             if is_drained || loses_clients {
                 waits_since = Instant::now();
             }
@@ -426,8 +431,9 @@ impl Held {
 }
 
 impl Root {
-    /// Whether the share's orphans and pending deletions were all recorded on a different device, which
-    /// suggests that the storage is not mounted yet. Returns false if there are none.
+    /// Returns whether all orphans and pending deletions of `share` record a device number other than
+    /// `self.device`. That suggests that the storage is not mounted yet. Returns false if the share has
+    /// neither orphans nor pending deletions.
     fn was_on_other_device(&self, share: &ShareName, replica: &Replica) -> bool {
         let Some(device) = self.device else { return false };
         replica.read(|state| {
