@@ -50,13 +50,13 @@ test-storage:
 	.ci/run install-storage
 	tests/roots/make
 	tests/machine/make-kernel
-	HOLDFAST_REQUIRE_SAMBA=1 $(NEXTEST) --release --profile storage --run-ignored all
+	HOLDFAST_REQUIRE_SAMBA=1 $(NEXTEST) --release --test acceptance --profile storage --run-ignored all
 
 # Whether the status is right about a damaged node, and a sick node beside CTDB's event scripts. Needs root.
 test-status:
 	.ci/run install-storage
 	tests/roots/make 4.22
-	HOLDFAST_REQUIRE_SAMBA=1 $(NEXTEST) --release --profile status --run-ignored all
+	HOLDFAST_REQUIRE_SAMBA=1 $(NEXTEST) --release --test acceptance --profile status --run-ignored all
 
 # Whether Holdfast does harm where plain Samba or CTDB does none. Needs root. EVENTS="one another" names some.
 test-ordinary-days:
