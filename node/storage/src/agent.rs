@@ -59,6 +59,11 @@ impl Driver for Agents {
         true
     }
 
+    async fn reboots_this_machine(&self) -> bool {
+        let Ok(agent) = self.of(&host_name()) else { return false };
+        !agent.cuts_off_storage().await
+    }
+
     /// Runs the fence agent's `status` action for each of the `other_hosts`. This action fails if the
     /// configured power outlet is wrong, whereas the agent's `monitor` action would not notice that mistake.
     /// Exit code 2 is accepted, because it only means that the outlet is switched off.
@@ -171,7 +176,24 @@ impl Agent {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
     use super::*;
+
+    #[tokio::test]
+    async fn only_an_agent_that_switches_the_power_reboots_this_machine() {
+        let dir = tempfile::tempdir().unwrap();
+        let agents = Agents(dir.path().to_owned());
+        assert!(!agents.reboots_this_machine().await, "there is no options file");
+
+        // `cat` prints the options that it gets, so they serve as its metadata.
+        for (metadata, reboots) in [("automatic=\"0\"", true), ("automatic=\"1\"", false)] {
+            let file = dir.path().join(host_name());
+            fs::write(&file, format!("agent=cat\n{metadata}\n")).unwrap();
+            fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
+            assert_eq!(agents.reboots_this_machine().await, reboots, "{metadata}");
+        }
+    }
 
     #[test]
     fn a_host_name_names_only_a_file_in_the_directory_of_the_agents() {

@@ -6,14 +6,16 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use proto::pb::ops::v1::{Cost, Finding};
-use statedb::{NodeId, State, Step, StorageState};
+use statedb::{NodeId, ShareName, State, Step, StorageState};
 use support::health_warning::{Kind, Topic, finding};
 use support::mounts::{Mount, Mounts};
 use support::os;
 use support::survey::Found;
 use tokio::time::sleep;
 
-use crate::config::{Recognised, StorageConfig, StorageKind, decisive, recognise, section, volumes};
+use crate::config::{
+    Recognised, StorageConfig, StorageKind, automounted, decisive, recognise, section, volumes,
+};
 use crate::fuse::{FuseClient, fuse_clients};
 use crate::mounts::{mount_at, seal};
 use crate::objections::machine_of;
@@ -43,6 +45,13 @@ struct Checked {
     smbd: Option<u32>,
     /// The ids of this node's storage sessions that outlive `smbd`, such as the sessions of mounts.
     shared_sessions: BTreeSet<u64>,
+}
+
+/// Where the protected shares keep their files, according to the mount table of `smbd`.
+struct SharesOnStorage {
+    recognised: Vec<Recognised>,
+    volumes: Vec<Mount>,
+    automounted: BTreeSet<ShareName>,
 }
 
 impl Storage {
@@ -131,20 +140,38 @@ impl Storage {
             let of_smbd = smbd.and_then(|smbd| Mounts::of_process(smbd).ok());
             of_smbd.map_or_else(Mounts::read, Ok).map(|mounts| {
                 let recognised = recognise(&shares, &mounts);
-                (volumes(&shares, &recognised, &mounts), recognised)
+                let volumes = volumes(&shares, &recognised, &mounts);
+                let automounted = automounted(&shares, &recognised, &mounts);
+                SharesOnStorage { recognised, volumes, automounted }
             })
         };
-        let (volumes, shares) = match os::run_blocking(read).await {
+        let SharesOnStorage { recognised, volumes, automounted } = match os::run_blocking(read).await {
             Ok(found) => found,
             Err(error) => {
                 return vec![finding(Cost::Protection, format!("cannot read the mount table: {error}"))];
             }
         };
-        let others = self.check(&shares, &now.other_hosts, of_driver).await;
+        let mut others = self.check(&recognised, &now.other_hosts, of_driver).await;
+        others.extend(self.about_automounts(&automounted).await);
         let unfenceable = self.about_volumes(&volumes);
         // If a volume cannot be fenced at all, report only that. The advice in the other findings would not
         // help.
         if unfenceable.is_empty() { others } else { unfenceable }
+    }
+
+    /// Returns a finding for each of the `automounted` shares, unless a fence reboots this machine. Holdfast
+    /// can neither abort nor replace the mounts of an automount map, so only a reboot ends them.
+    async fn about_automounts(&self, automounted: &BTreeSet<ShareName>) -> Vec<Finding> {
+        let Some(driver) = self.driver() else { return Vec::new() };
+        if automounted.is_empty() || driver.reboots_this_machine().await {
+            return Vec::new();
+        }
+        let describe = |share| {
+            format!(
+                "share {share} is automounted, and Holdfast cannot replace such a mount after a fence: share a mount from /etc/fstab instead, and list it in [storage] mounts"
+            )
+        };
+        automounted.iter().map(|share| finding(Cost::Protection, describe(share))).collect()
     }
 
     fn about_volumes(&self, volumes: &[Mount]) -> Vec<Finding> {
@@ -257,6 +284,8 @@ impl Storage {
             findings.dedup();
         }
         let mut texts: Vec<_> = shares.iter().filter_map(|share| about_share(config, share)).collect();
+        // A share with a mount for each user would otherwise get the same finding for each of them.
+        texts.dedup();
         let points =
             shares.iter().filter_map(|share| Some((share.kind, share.mount.as_ref()?.point.as_str())));
         for (kind, point) in BTreeSet::from_iter(points) {
@@ -319,7 +348,8 @@ fn about_share(config: &StorageConfig, Recognised { share, kind, mount, .. }: &R
 /// Returns a finding if this sidecar could not replace a share's mount after a fence. `own` is the sidecar's
 /// mount table, which may differ from that of `smbd`.
 fn about_way_back(config: &StorageConfig, found: &Recognised, own: &Mounts) -> Option<Finding> {
-    let mount = found.mount.as_ref().filter(|_| found.kind.needs_fence())?;
+    // `Storage::about_automounts` reports the mounts of automount maps.
+    let mount = found.mount.as_ref().filter(|_| found.kind.needs_fence() && !found.is_from_automount_map)?;
     let point = mount.point.as_str();
     if own.at(point.as_ref()).is_none_or(|own| own.device != mount.device) {
         let text = format!(
@@ -327,18 +357,7 @@ fn about_way_back(config: &StorageConfig, found: &Recognised, own: &Mounts) -> O
         );
         return Some(finding(Cost::Nothing, text));
     }
-    let text = if found.is_from_automount_map {
-        // With a network file system, a fence agent fences a node by rebooting its machine. The automounter
-        // then makes new mounts, so there is nothing to report. After any other kind of fence, the
-        // automounter keeps the dead mount until it expires.
-        if config.kind == StorageKind::FenceAgent {
-            return None;
-        }
-        format!(
-            "the automounted file systems of share {} would stay dead after a fence: mount the storage from /etc/fstab instead, and add it to [storage] mounts",
-            found.share.name
-        )
-    } else if mount.root.as_str() != "/" {
+    let text = if mount.root.as_str() != "/" {
         format!("the bind mount {point} would stay dead after a fence: share its source instead")
     } else if !config.mounts.iter().any(|known| Path::new(known) == Path::new(point)) {
         format!(
@@ -363,35 +382,4 @@ async fn about_caches(kind: StorageKind, point: &str) -> Option<String> {
     (!fuse_clients(point).await.iter().all(has_all)).then(|| {
         format!("the kernel can show old states of files in {point}: add {needed} to its options in /etc/fstab, and mount it again")
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::config::tests::share;
-
-    /// Returns the finding for a user's home directory that is automounted from CephFS, given that `[storage]
-    /// kind` is set to `kind`.
-    fn about_automounted_home(kind: StorageKind) -> Option<Finding> {
-        let mounts = Mounts::parse(
-            b"1 0 8:1 / / rw - ext4 /dev/sda1 rw\n\
-              2 1 0:2 / /users rw - autofs auto.users rw\n\
-              3 2 0:3 / /users/anna rw - ceph :/anna rw",
-        );
-        let config: StorageConfig = toml::from_str(&format!("kind = '{kind}'")).unwrap();
-        let found = recognise(&[share("homes", "/users/%U")], &mounts);
-        about_way_back(&config, &found[0], &mounts)
-    }
-
-    #[test]
-    fn an_automounted_share_is_protected_if_the_fence_reboots_the_machine() {
-        assert_eq!(about_automounted_home(StorageKind::FenceAgent), None);
-    }
-
-    #[test]
-    fn an_automounted_share_is_not_protected_if_the_fence_leaves_its_mount_dead() {
-        let finding = about_automounted_home(StorageKind::Cephfs).unwrap();
-        assert_eq!(finding.cost(), Cost::Protection);
-        assert!(finding.text.contains("from /etc/fstab instead"), "{finding:?}");
-    }
 }

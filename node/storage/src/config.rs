@@ -9,6 +9,7 @@ use proto::pb::ops::v1::Cost;
 use samba::config::ShareSection;
 use serde::{Deserialize, Serialize};
 use shim_protocol::paths::{component_matches, fixed_part};
+use statedb::ShareName;
 use support::mounts::{Mount, Mounts};
 
 /// The upper limit for `fence_timeout_ms` and `fence_after_ms`. Few clients would wait longer.
@@ -225,8 +226,9 @@ pub struct Recognised {
 pub fn recognise(shares: &[ShareSection], mounts: &Mounts) -> Vec<Recognised> {
     let of_share = |share: &ShareSection| {
         let found = |kind, mount: Option<Mount>| {
-            let is_from_automount_map =
-                mount.as_ref().is_some_and(|mount| is_from_automount_map(mount, mounts));
+            let is_from_automount_map = mount
+                .as_ref()
+                .is_some_and(|mount| is_in_automount_map(mount.point.as_str().as_ref(), mounts));
             Recognised { share: share.clone(), kind, mount, is_from_automount_map }
         };
         if share.has_module("ceph") || share.has_module("ceph_new") {
@@ -242,12 +244,41 @@ pub fn recognise(shares: &[ShareSection], mounts: &Mounts) -> Vec<Recognised> {
     shares.iter().filter(|share| share.path.is_absolute()).flat_map(of_share).collect()
 }
 
-/// Whether the automounter has mounted this file system from one of its direct or indirect maps.
-fn is_from_automount_map(mount: &Mount, mounts: &Mounts) -> bool {
+/// Whether `path` is at or below a directory that the automounter manages with a direct or indirect map.
+fn is_in_automount_map(path: &Path, mounts: &Mounts) -> bool {
     // Ignore the autofs mounts that systemd creates for `x-systemd.automount`. Their file systems have an
     // entry in `/etc/fstab`, so they can be listed in `[storage] mounts`.
     let mut maps = mounts.of_type("autofs").filter(|autofs| !autofs.source.starts_with("systemd-"));
-    maps.any(|map| map.point.contains(&mount.point))
+    maps.any(|map| path.starts_with(map.point.as_str()))
+}
+
+/// The names of the shares whose files come from an automount map. A share whose root is in a map is listed
+/// even while nothing is mounted there, as on a standby. The call blocks.
+pub(crate) fn automounted(
+    shares: &[ShareSection],
+    recognised: &[Recognised],
+    mounts: &Mounts,
+) -> BTreeSet<ShareName> {
+    let in_map =
+        mounted_roots(shares, recognised, mounts).filter(|(_, root)| is_in_automount_map(root, mounts));
+    let above_map = recognised.iter().filter(|found| found.is_from_automount_map);
+    let shares = in_map.map(|(share, _)| share).chain(above_map.map(|found| &found.share));
+    shares.map(|share| share.name.clone()).collect()
+}
+
+/// Each share that Samba reaches through the kernel instead of a VFS module, with the share's root. Blocks to
+/// resolve the symbolic links in the roots.
+fn mounted_roots<'a>(
+    shares: &'a [ShareSection],
+    recognised: &[Recognised],
+    mounts: &Mounts,
+) -> impl Iterator<Item = (&'a ShareSection, PathBuf)> {
+    let with_module = recognised.iter().filter(|found| found.mount.is_none());
+    let with_module = BTreeSet::from_iter(with_module.map(|found| &found.share.name));
+    let may_hang = |path: &Path| mounts.at(path).is_some_and(|mount| !mount.is_local_disk());
+    let mounted =
+        shares.iter().filter(move |share| share.path.is_absolute() && !with_module.contains(&share.name));
+    mounted.map(move |share| (share, resolved(&share.path_with_name, may_hang)))
 }
 
 /// The kind of storage behind a mount, or `None` if Holdfast does not recognise it.
@@ -264,13 +295,8 @@ pub(crate) fn kind_of(mount: &Mount) -> Option<StorageKind> {
 /// Lists each mount that contains files of a share, including the mounts below a share's root. The call
 /// blocks.
 pub(crate) fn volumes(shares: &[ShareSection], recognised: &[Recognised], mounts: &Mounts) -> Vec<Mount> {
-    let with_module = recognised.iter().filter(|found| found.mount.is_none());
-    let with_module = BTreeSet::from_iter(with_module.map(|found| &found.share.name));
-    let may_hang = |path: &Path| mounts.at(path).is_some_and(|mount| !mount.is_local_disk());
-    let mounted =
-        shares.iter().filter(|share| share.path.is_absolute() && !with_module.contains(&share.name));
-    let roots = mounted.map(|share| resolved(&share.path_with_name, may_hang));
-    let of_shares = roots.flat_map(|root| mounts_with_files(&root, mounts));
+    let roots = mounted_roots(shares, recognised, mounts);
+    let of_shares = roots.flat_map(|(_, root)| mounts_with_files(&root, mounts));
     let known = recognised.iter().filter_map(|found| found.mount.as_ref());
     let by_point = BTreeMap::from_iter(of_shares.chain(known).map(|mount| (&mount.point, mount)));
     by_point.into_values().cloned().collect()
@@ -295,7 +321,10 @@ fn mounts_of_share_path<'a>(path: &Path, mounts: &'a Mounts) -> Vec<&'a Mount> {
         let mut components = Path::new(mount.point.as_str()).iter().zip(path);
         components.all(|(name, pattern)| component_matches(name, pattern))
     };
-    mounts.with_files_of(fixed_part(path)).filter(is_on_path).collect()
+    // With a variable in its first component, as in `/%U`, the path would match every mount of the machine.
+    // `holdfast init` would then propose unrelated mounts for the fence, so take such a path literally.
+    let fixed = Some(fixed_part(path)).filter(|fixed| fixed.parent().is_some()).unwrap_or(path);
+    mounts.with_files_of(fixed).filter(is_on_path).collect()
 }
 
 /// Resolves the symbolic links in a path, but stops where the path enters the storage. Reading a link on the
@@ -336,14 +365,14 @@ pub fn section(kind: StorageKind, shares: &[Recognised]) -> Vec<String> {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use std::os::unix::fs::symlink;
 
     use samba::config::SambaConfig;
 
     use super::*;
 
-    pub(crate) fn share(name: &str, path: &str) -> ShareSection {
+    fn share(name: &str, path: &str) -> ShareSection {
         let printed = format!("[global]\n[{name}]\n\tpath = {path}\n");
         SambaConfig::parse(printed, Path::new("smb.conf")).unwrap().shares.remove(0)
     }
@@ -407,8 +436,8 @@ pub(crate) mod tests {
         };
         assert_eq!(kinds("Data"), [StorageKind::Cephfs]);
         assert_eq!(kinds("scratch"), []);
-        // In `[homes]`, `%S` is the name of any user.
-        assert_eq!(kinds("homes"), [StorageKind::Cephfs, StorageKind::FenceAgent]);
+        // In `[homes]`, `%S` stays a variable. It must not select the unrelated mounts of the machine.
+        assert_eq!(kinds("homes"), []);
     }
 
     #[test]
@@ -434,8 +463,23 @@ pub(crate) mod tests {
               7 1 0:7 / /direct rw - autofs /etc/auto.direct rw\n\
               8 7 0:8 / /direct rw - nfs4 nas:/direct rw",
         );
-        let from_map = mounts.of_type("nfs4").filter(|mount| is_from_automount_map(mount, &mounts));
-        assert_eq!(Vec::from_iter(from_map.map(|mount| mount.point.as_str())), ["/home/anna", "/direct"]);
+        let found = recognise(&[share("all", "/")], &mounts);
+        let from_map = found.iter().filter(|found| found.is_from_automount_map);
+        let points = from_map.map(|found| found.mount.as_ref().unwrap().point.as_str());
+        assert_eq!(Vec::from_iter(points), ["/home/anna", "/direct"]);
+    }
+
+    #[test]
+    fn a_share_in_an_automount_map_is_found_even_while_nothing_is_mounted() {
+        let mounts = Mounts::parse(
+            b"1 0 8:1 / / rw - ext4 /dev/sda1 rw\n\
+              2 1 0:2 / /users rw - autofs auto.users rw\n\
+              3 1 0:3 / /projects/maps rw - autofs auto.projects rw\n\
+              4 3 0:4 / /projects/maps/a rw - ceph :/a rw",
+        );
+        let shares = [share("homes", "/users/%U"), share("local", "/local"), share("projects", "/projects")];
+        let found = automounted(&shares, &recognise(&shares, &mounts), &mounts);
+        assert_eq!(Vec::from_iter(found.iter().map(ShareName::as_str)), ["homes", "projects"]);
     }
 
     #[test]

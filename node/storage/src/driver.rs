@@ -33,6 +33,11 @@ pub(crate) trait Driver: Debug + Send + Sync {
         false
     }
 
+    /// Whether a fence of this node reboots its machine, which ends all of the machine's mounts.
+    async fn reboots_this_machine(&self) -> bool {
+        false
+    }
+
     /// Whether this driver fences a node merely by waiting for the storage's timeouts to expire. Such a fence
     /// cannot harm a healthy node. However, it works only if the fenced node itself terminates any of its
     /// storage clients that are stuck.
