@@ -133,6 +133,7 @@ fn print_commands(demo: &FailoverDemo, scripts: &Path) {
         node_id(demo.serving),
         RESTART_DELAY.as_secs()
     );
+    println!("The demo also kills that node if the client is disconnected in another way, as by a drain.");
 }
 
 /// Returns an `smbclient` command line that lists the files of the share on the serving node. Returns `None`
