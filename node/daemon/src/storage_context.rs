@@ -8,6 +8,7 @@ use futures::stream::{self, BoxStream};
 use samba::config::ShareSection;
 use smb_service::service::{self, SmbService};
 use statedb::Owner;
+use storage::config::EnteredRoots;
 use storage::context::{Context, SmbServer};
 use support::checks::{Demand, Probe};
 
@@ -38,6 +39,10 @@ impl SmbServer for LocalSamba {
 
     fn protected_shares(&self) -> Vec<ShareSection> {
         self.service.get().map(|service| service.protected_shares()).unwrap_or_default()
+    }
+
+    fn entered_roots(&self) -> EnteredRoots {
+        self.service.get().map(|service| service.entered_roots()).unwrap_or_default()
     }
 
     fn has_completed_drain(&self, drained_at: u64) -> bool {

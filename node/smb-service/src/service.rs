@@ -1,7 +1,7 @@
 //! The SMB service of this node: prepares the run directory, starts the tasks, and accepts the processes of
 //! `smbd`.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fs::File;
 use std::io;
 use std::path::Path;
@@ -13,7 +13,7 @@ use anyhow::Context as _;
 use parking_lot::Mutex;
 use samba::databases::{LocalDatabases, NonDurableOpen, PlaceError};
 use shim_protocol::{PageWriter, Reply, Request, TdbError};
-use statedb::{DurableFileId, NodeState, Owner, ShareName, State};
+use statedb::{Directory, DurableFileId, NodeState, Owner, ShareName, State};
 use steering::public_addresses::OwnAddresses;
 use support::error_chain::chain;
 use support::health_warning::HealthWarning;
@@ -348,6 +348,12 @@ impl SmbService {
             .filter(|share| !shares.is_named_unprotected(&share.name))
             .cloned()
             .collect()
+    }
+
+    /// For each section of `smb.conf` that has no fixed path, the roots at which clients have entered the
+    /// share since this sidecar started.
+    pub fn entered_roots(&self) -> BTreeMap<ShareName, Vec<Directory>> {
+        self.registrar.smbd.shares.entered_roots()
     }
 
     /// Checks whether the process that sent `hello` belongs to this node's `smbd`. Returns `None` if it does,

@@ -144,7 +144,7 @@ impl Init {
         let conf = samba::config::SambaConfig::read(&samba.testparm, &samba.smb_conf)
             .context("cannot read smb.conf; run this command on a file server whose Samba works")?;
         let mounts = Mounts::read().context("cannot read the mounts")?;
-        let shares = recognise(&conf.shares, &mounts);
+        let shares = recognise(&conf.shares, &Default::default(), &mounts);
         self.storage = self.storage.or(decisive(&shares).map(|share| share.kind));
         if self.storage.is_none() && is_interactive() {
             self.storage = Some(choose("What keeps a dead file server from writing to the storage?")?);

@@ -13,9 +13,7 @@ use support::os;
 use support::survey::Found;
 use tokio::time::sleep;
 
-use crate::config::{
-    Recognised, StorageConfig, StorageKind, automounted, decisive, recognise, section, volumes,
-};
+use crate::config::{Recognised, SharesOnStorage, StorageConfig, StorageKind, decisive, section};
 use crate::fuse::{FuseClient, fuse_clients};
 use crate::mounts::{mount_at, seal};
 use crate::objections::machine_of;
@@ -45,13 +43,6 @@ struct Checked {
     smbd: Option<u32>,
     /// The ids of this node's storage sessions that outlive `smbd`, such as the sessions of mounts.
     shared_sessions: BTreeSet<u64>,
-}
-
-/// Where the protected shares keep their files, according to the mount table of `smbd`.
-struct SharesOnStorage {
-    recognised: Vec<Recognised>,
-    volumes: Vec<Mount>,
-    automounted: BTreeSet<ShareName>,
 }
 
 impl Storage {
@@ -135,15 +126,12 @@ impl Storage {
     /// storage driver in `of_driver`, as [`Self::check`] does. Returns all other findings.
     async fn check_volumes(&self, now: &Checked, of_driver: &mut Vec<Finding>) -> Vec<Finding> {
         let shares = self.context.server.protected_shares();
+        let entered = self.context.server.entered_roots();
         let smbd = now.smbd;
         let read = move || {
             let of_smbd = smbd.and_then(|smbd| Mounts::of_process(smbd).ok());
-            of_smbd.map_or_else(Mounts::read, Ok).map(|mounts| {
-                let recognised = recognise(&shares, &mounts);
-                let volumes = volumes(&shares, &recognised, &mounts);
-                let automounted = automounted(&shares, &recognised, &mounts);
-                SharesOnStorage { recognised, volumes, automounted }
-            })
+            let mounts = of_smbd.map_or_else(Mounts::read, Ok);
+            mounts.map(|mounts| SharesOnStorage::find(&shares, &entered, &mounts))
         };
         let SharesOnStorage { recognised, volumes, automounted } = match os::run_blocking(read).await {
             Ok(found) => found,

@@ -9,7 +9,7 @@ use proto::pb::ops::v1::Cost;
 use samba::config::ShareSection;
 use serde::{Deserialize, Serialize};
 use shim_protocol::paths::{component_matches, fixed_part};
-use statedb::ShareName;
+use statedb::{Directory, ShareName};
 use support::mounts::{Mount, Mounts};
 
 /// The upper limit for `fence_timeout_ms` and `fence_after_ms`. Few clients would wait longer.
@@ -221,9 +221,13 @@ pub struct Recognised {
     pub(crate) is_from_automount_map: bool,
 }
 
-/// Recognises the storage of each share from its VFS modules, or else from the mounts at and below its path.
+/// For each section of `smb.conf` whose path differs between clients, the roots at which clients have entered
+/// the share. Only `smbd` can expand a path such as `%H`, and it has already resolved the symbolic links.
+pub type EnteredRoots = BTreeMap<ShareName, Vec<Directory>>;
+
+/// Recognises the storage of each share from its VFS modules, or else from the mounts at and below its roots.
 /// The call blocks.
-pub fn recognise(shares: &[ShareSection], mounts: &Mounts) -> Vec<Recognised> {
+pub fn recognise(shares: &[ShareSection], entered: &EnteredRoots, mounts: &Mounts) -> Vec<Recognised> {
     let of_share = |share: &ShareSection| {
         let found = |kind, mount: Option<Mount>| {
             let is_from_automount_map = mount
@@ -236,12 +240,27 @@ pub fn recognise(shares: &[ShareSection], mounts: &Mounts) -> Vec<Recognised> {
         } else if share.has_module("glusterfs") {
             vec![found(StorageKind::Glusterfs, None)]
         } else {
-            let path = resolved(&share.path_with_name, |path| mounts.at(path).and_then(kind_of).is_some());
-            let mounts = mounts_with_files(&path, mounts).into_iter();
-            mounts.filter_map(|mount| Some(found(kind_of(mount)?, Some(mount.clone())))).collect()
+            let roots = roots_of(share, entered, |path| mounts.at(path).and_then(kind_of).is_some());
+            let mut points = BTreeSet::new();
+            let of_roots = roots.iter().flat_map(|root| mounts_with_files(root, mounts));
+            let distinct = of_roots.filter(|mount| points.insert(&mount.point));
+            distinct.filter_map(|mount| Some(found(kind_of(mount)?, Some(mount.clone())))).collect()
         }
     };
-    shares.iter().filter(|share| share.path.is_absolute()).flat_map(of_share).collect()
+    let has_root = |share: &&ShareSection| share.path.is_absolute() || entered.contains_key(&share.name);
+    shares.iter().filter(has_root).flat_map(of_share).collect()
+}
+
+/// The share's configured path, if that is absolute, and the roots at which clients have entered the share.
+/// Blocks to resolve the configured path, for which it passes `is_storage` to [`resolved`].
+fn roots_of(
+    share: &ShareSection,
+    entered: &EnteredRoots,
+    is_storage: impl Fn(&Path) -> bool,
+) -> Vec<PathBuf> {
+    let configured = share.path.is_absolute().then(|| resolved(&share.path_with_name, is_storage));
+    let entered = entered.get(&share.name).into_iter().flatten();
+    configured.into_iter().chain(entered.map(|root| root.as_str().into())).collect()
 }
 
 /// Whether `path` is at or below a directory that the automounter manages with a direct or indirect map.
@@ -252,33 +271,44 @@ fn is_in_automount_map(path: &Path, mounts: &Mounts) -> bool {
     maps.any(|map| path.starts_with(map.point.as_str()))
 }
 
-/// The names of the shares whose files come from an automount map. A share whose root is in a map is listed
-/// even while nothing is mounted there, as on a standby. The call blocks.
-pub(crate) fn automounted(
-    shares: &[ShareSection],
-    recognised: &[Recognised],
-    mounts: &Mounts,
-) -> BTreeSet<ShareName> {
-    let in_map =
-        mounted_roots(shares, recognised, mounts).filter(|(_, root)| is_in_automount_map(root, mounts));
-    let above_map = recognised.iter().filter(|found| found.is_from_automount_map);
-    let shares = in_map.map(|(share, _)| share).chain(above_map.map(|found| &found.share));
-    shares.map(|share| share.name.clone()).collect()
+/// Where the shares keep their files, according to one mount table.
+pub(crate) struct SharesOnStorage {
+    pub(crate) recognised: Vec<Recognised>,
+    /// Each mount that contains files of a share, including the mounts below a share's root.
+    pub(crate) volumes: Vec<Mount>,
+    /// The shares whose files come from an automount map. A share whose root is in a map is listed even while
+    /// nothing is mounted there, as on a standby.
+    pub(crate) automounted: BTreeSet<ShareName>,
 }
 
-/// Each share that Samba reaches through the kernel instead of a VFS module, with the share's root. Blocks to
-/// resolve the symbolic links in the roots.
-fn mounted_roots<'a>(
-    shares: &'a [ShareSection],
-    recognised: &[Recognised],
-    mounts: &Mounts,
-) -> impl Iterator<Item = (&'a ShareSection, PathBuf)> {
-    let with_module = recognised.iter().filter(|found| found.mount.is_none());
-    let with_module = BTreeSet::from_iter(with_module.map(|found| &found.share.name));
-    let may_hang = |path: &Path| mounts.at(path).is_some_and(|mount| !mount.is_local_disk());
-    let mounted =
-        shares.iter().filter(move |share| share.path.is_absolute() && !with_module.contains(&share.name));
-    mounted.map(move |share| (share, resolved(&share.path_with_name, may_hang)))
+impl SharesOnStorage {
+    /// Looks up the shares in `mounts`. The call blocks.
+    pub(crate) fn find(shares: &[ShareSection], entered: &EnteredRoots, mounts: &Mounts) -> Self {
+        let recognised = recognise(shares, entered, mounts);
+        let with_module = recognised.iter().filter(|found| found.mount.is_none());
+        let with_module = BTreeSet::from_iter(with_module.map(|found| &found.share.name));
+        let may_hang = |path: &Path| mounts.at(path).is_some_and(|mount| !mount.is_local_disk());
+
+        let mut volumes = Vec::new();
+        let mut automounted = BTreeSet::new();
+        for share in shares.iter().filter(|share| !with_module.contains(&share.name)) {
+            for root in roots_of(share, entered, may_hang) {
+                volumes.extend(mounts_with_files(&root, mounts));
+                if is_in_automount_map(&root, mounts) {
+                    automounted.insert(share.name.clone());
+                }
+            }
+        }
+        for found in &recognised {
+            volumes.extend(&found.mount);
+            if found.is_from_automount_map {
+                automounted.insert(found.share.name.clone());
+            }
+        }
+        let by_point = BTreeMap::from_iter(volumes.into_iter().map(|mount| (&mount.point, mount)));
+        let volumes = by_point.into_values().cloned().collect();
+        Self { recognised, volumes, automounted }
+    }
 }
 
 /// The kind of storage behind a mount, or `None` if Holdfast does not recognise it.
@@ -290,16 +320,6 @@ pub(crate) fn kind_of(mount: &Mount) -> Option<StorageKind> {
         "nfs" | "nfs4" => Some(StorageKind::FenceAgent),
         _ => mount.source.starts_with("/dev/drbd").then_some(StorageKind::Drbd),
     }
-}
-
-/// Lists each mount that contains files of a share, including the mounts below a share's root. The call
-/// blocks.
-pub(crate) fn volumes(shares: &[ShareSection], recognised: &[Recognised], mounts: &Mounts) -> Vec<Mount> {
-    let roots = mounted_roots(shares, recognised, mounts);
-    let of_shares = roots.flat_map(|(_, root)| mounts_with_files(&root, mounts));
-    let known = recognised.iter().filter_map(|found| found.mount.as_ref());
-    let by_point = BTreeMap::from_iter(of_shares.chain(known).map(|mount| (&mount.point, mount)));
-    by_point.into_values().cloned().collect()
 }
 
 /// The mount that contains `root`, and the mounts below `root` in which SMB clients can store files.
@@ -431,7 +451,7 @@ mod tests {
               3 1 0:3 / /backup rw - nfs4 nas:/backup rw",
         );
         let kinds = |name| {
-            let found = recognise(&[share(name, "/%S")], &mounts);
+            let found = recognise(&[share(name, "/%S")], &EnteredRoots::new(), &mounts);
             Vec::from_iter(found.iter().map(|found| found.kind))
         };
         assert_eq!(kinds("Data"), [StorageKind::Cephfs]);
@@ -447,7 +467,7 @@ mod tests {
               2 1 0:2 / /share/archive ro - nfs4 nas:/archive ro\n\
               3 1 0:3 / /share/current rw - nfs4 nas:/current rw",
         );
-        let found = recognise(&[share("data", "/share")], &mounts);
+        let found = recognise(&[share("data", "/share")], &EnteredRoots::new(), &mounts);
         let lines = section(StorageKind::FenceAgent, &found);
         assert_eq!(lines.last().unwrap(), r#"mounts = ["/share/current"]"#);
     }
@@ -463,7 +483,7 @@ mod tests {
               7 1 0:7 / /direct rw - autofs /etc/auto.direct rw\n\
               8 7 0:8 / /direct rw - nfs4 nas:/direct rw",
         );
-        let found = recognise(&[share("all", "/")], &mounts);
+        let found = recognise(&[share("all", "/")], &EnteredRoots::new(), &mounts);
         let from_map = found.iter().filter(|found| found.is_from_automount_map);
         let points = from_map.map(|found| found.mount.as_ref().unwrap().point.as_str());
         assert_eq!(Vec::from_iter(points), ["/home/anna", "/direct"]);
@@ -478,7 +498,7 @@ mod tests {
               4 3 0:4 / /projects/maps/a rw - ceph :/a rw",
         );
         let shares = [share("homes", "/users/%U"), share("local", "/local"), share("projects", "/projects")];
-        let found = automounted(&shares, &recognise(&shares, &mounts), &mounts);
+        let found = SharesOnStorage::find(&shares, &EnteredRoots::new(), &mounts).automounted;
         assert_eq!(Vec::from_iter(found.iter().map(ShareName::as_str)), ["homes", "projects"]);
     }
 

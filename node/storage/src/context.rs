@@ -16,6 +16,8 @@ use support::checks::{Checks, Demand, Probe};
 use support::survey::Survey;
 use tokio::sync::watch;
 
+use crate::config::EnteredRoots;
+
 /// Maps a share and a mount point to the id of the storage cluster that `smbd` found there.
 ///
 /// The id is `None` if `smbd` could not identify its session. The mount point is empty if the share reaches
@@ -49,6 +51,9 @@ pub trait SmbServer: Debug + Send + Sync {
 
     /// The `smb.conf` sections of the protected shares.
     fn protected_shares(&self) -> Vec<ShareSection>;
+
+    /// The roots at which clients have entered the shares that have no fixed path.
+    fn entered_roots(&self) -> EnteredRoots;
 
     /// Whether a drain is complete, meaning that all clients have left and all hooks have run. The drain is
     /// identified by its [`drained_at`](statedb::Node::drained_at) value.

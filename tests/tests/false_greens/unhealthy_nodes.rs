@@ -64,6 +64,31 @@ fn a_share_on_an_unknown_file_system_is_reported_as_unfenced() {
     });
 }
 
+/// The user's directory is a symbolic link, so `smb.conf` does not show where the share's files are. Only
+/// `smbd` can tell, when the user enters the share. The same holds for `[homes]` and for `path = %H`.
+#[test(Samba, Networks, Fuse, Long)]
+fn an_unknown_file_system_below_the_root_of_one_user_is_reported_as_unfenced() {
+    in_network(async {
+        let mut site = Site::start(separate()).await;
+        let cluster = &site.cluster.0;
+        let links = make_dir(&cluster.site().dir().join("links"));
+        let root = make_dir(&cluster.site().dir().join("root"));
+        let point = make_dir(&root.join("mounted"));
+        std::os::unix::fs::symlink(&root, links.join(cluster.credentials().user)).unwrap();
+        for node in 0..cluster.len() {
+            cluster.smbd(node).configure(&format!("[user]\npath = {}/%U\n", links.display())).unwrap();
+        }
+        let mount = FAULTS[0].replace("-t fuse", "-t fuse.other").replace("$SHARE", point.to_str().unwrap());
+        site.sh(0, &mount);
+
+        let cluster = &mut site.cluster.0;
+        let client = Client::new(cluster.credentials());
+        wait::until!(connect_to_share(cluster, &client, 0, "user").await.is_ok(), "smbd knows the share");
+        cluster.wait_for_log(0, "(fuse.other), because it does not know").await.unwrap();
+        assert!(!cluster.status(0).await.unwrap().is_protected);
+    });
+}
+
 /// The link stays up, so only the peers can notice the fault. CTDB does not notice it.
 #[test(Samba, Networks, Long)]
 fn a_node_whose_switch_port_forwards_nothing_hands_its_client_over() {

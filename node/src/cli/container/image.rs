@@ -77,7 +77,8 @@ impl Image {
             conf.iter().try_for_each(|conf| check_smb_conf(&samba, conf, environment.topology))?;
         }
         let mounts = Mounts::read().context("cannot read the mounts; is /proc mounted?")?;
-        let storage = conf.and_then(|conf| Some(decisive(&recognise(&conf.shares, &mounts))?.kind));
+        let storage = conf
+            .and_then(|conf| Some(decisive(&recognise(&conf.shares, &Default::default(), &mounts))?.kind));
         Ok(Self { holdfast: env::current_exe()?, shim, smbd, winbindd, storage })
     }
 }
