@@ -8,7 +8,7 @@ use futures::stream::{self, BoxStream};
 use samba::config::ShareSection;
 use smb_service::service::{self, SmbService};
 use statedb::Owner;
-use storage::config::EnteredRoots;
+use storage::config::RootsInUse;
 use storage::context::{Context, SmbServer};
 use support::checks::{Demand, Probe};
 
@@ -41,8 +41,8 @@ impl SmbServer for LocalSamba {
         self.service.get().map(|service| service.protected_shares()).unwrap_or_default()
     }
 
-    fn entered_roots(&self) -> EnteredRoots {
-        self.service.get().map(|service| service.entered_roots()).unwrap_or_default()
+    fn roots_in_use(&self) -> RootsInUse {
+        self.service.get().map(|service| service.roots_in_use()).unwrap_or_default()
     }
 
     fn has_completed_drain(&self, drained_at: u64) -> bool {

@@ -350,10 +350,10 @@ impl SmbService {
             .collect()
     }
 
-    /// For each section of `smb.conf` that has no fixed path, the roots at which clients have entered the
-    /// share since this sidecar started.
-    pub fn entered_roots(&self) -> BTreeMap<ShareName, Vec<Directory>> {
-        self.registrar.smbd.shares.entered_roots()
+    /// For each section of `smb.conf` that has no fixed path, the roots in which clients of other nodes have
+    /// handles.
+    pub fn roots_in_use(&self) -> BTreeMap<ShareName, BTreeSet<Directory>> {
+        self.registrar.smbd.shares.roots_in_use()
     }
 
     /// Checks whether the process that sent `hello` belongs to this node's `smbd`. Returns `None` if it does,

@@ -126,12 +126,12 @@ impl Storage {
     /// storage driver in `of_driver`, as [`Self::check`] does. Returns all other findings.
     async fn check_volumes(&self, now: &Checked, of_driver: &mut Vec<Finding>) -> Vec<Finding> {
         let shares = self.context.server.protected_shares();
-        let entered = self.context.server.entered_roots();
+        let in_use = self.context.server.roots_in_use();
         let smbd = now.smbd;
         let read = move || {
             let of_smbd = smbd.and_then(|smbd| Mounts::of_process(smbd).ok());
             let mounts = of_smbd.map_or_else(Mounts::read, Ok);
-            mounts.map(|mounts| SharesOnStorage::find(&shares, &entered, &mounts))
+            mounts.map(|mounts| SharesOnStorage::find(&shares, &in_use, &mounts))
         };
         let SharesOnStorage { recognised, volumes, automounted } = match os::run_blocking(read).await {
             Ok(found) => found,

@@ -221,13 +221,14 @@ pub struct Recognised {
     pub(crate) is_from_automount_map: bool,
 }
 
-/// For each section of `smb.conf` whose path differs between clients, the roots at which clients have entered
-/// the share. Only `smbd` can expand a path such as `%H`, and it has already resolved the symbolic links.
-pub type EnteredRoots = BTreeMap<ShareName, Vec<Directory>>;
+/// For each section of `smb.conf` whose path differs between clients, the roots in which clients have
+/// handles. Only `smbd` can expand a path such as `%H`. It records the result in each handle, with symbolic
+/// links resolved.
+pub type RootsInUse = BTreeMap<ShareName, BTreeSet<Directory>>;
 
 /// Recognises the storage of each share from its VFS modules, or else from the mounts at and below its roots.
 /// The call blocks.
-pub fn recognise(shares: &[ShareSection], entered: &EnteredRoots, mounts: &Mounts) -> Vec<Recognised> {
+pub fn recognise(shares: &[ShareSection], in_use: &RootsInUse, mounts: &Mounts) -> Vec<Recognised> {
     let of_share = |share: &ShareSection| {
         let found = |kind, mount: Option<Mount>| {
             let is_from_automount_map = mount
@@ -240,35 +241,34 @@ pub fn recognise(shares: &[ShareSection], entered: &EnteredRoots, mounts: &Mount
         } else if share.has_module("glusterfs") {
             vec![found(StorageKind::Glusterfs, None)]
         } else {
-            let roots = roots_of(share, entered, |path| mounts.at(path).and_then(kind_of).is_some());
+            let roots = roots_of(share, in_use, |path| mounts.at(path).and_then(kind_of).is_some());
             let mut points = BTreeSet::new();
             let of_roots = roots.iter().flat_map(|root| mounts_with_files(root, mounts));
             let distinct = of_roots.filter(|mount| points.insert(&mount.point));
             distinct.filter_map(|mount| Some(found(kind_of(mount)?, Some(mount.clone())))).collect()
         }
     };
-    let has_root = |share: &&ShareSection| share.path.is_absolute() || entered.contains_key(&share.name);
+    let has_root = |share: &&ShareSection| share.path.is_absolute() || in_use.contains_key(&share.name);
     shares.iter().filter(has_root).flat_map(of_share).collect()
 }
 
-/// The share's configured path, if that is absolute, and the roots at which clients have entered the share.
+/// The share's configured path, if that is absolute, and the roots in which clients have handles.
 /// Blocks to resolve the configured path, for which it passes `is_storage` to [`resolved`].
-fn roots_of(
-    share: &ShareSection,
-    entered: &EnteredRoots,
-    is_storage: impl Fn(&Path) -> bool,
-) -> Vec<PathBuf> {
+fn roots_of(share: &ShareSection, in_use: &RootsInUse, is_storage: impl Fn(&Path) -> bool) -> Vec<PathBuf> {
     let configured = share.path.is_absolute().then(|| resolved(&share.path_with_name, is_storage));
-    let entered = entered.get(&share.name).into_iter().flatten();
-    configured.into_iter().chain(entered.map(|root| root.as_str().into())).collect()
+    let in_use = in_use.get(&share.name).into_iter().flatten();
+    configured.into_iter().chain(in_use.map(|root| root.as_str().into())).collect()
 }
 
 /// Whether `path` is at or below a directory that the automounter manages with a direct or indirect map.
 fn is_in_automount_map(path: &Path, mounts: &Mounts) -> bool {
-    // Ignore the autofs mounts that systemd creates for `x-systemd.automount`. Their file systems have an
-    // entry in `/etc/fstab`, so they can be listed in `[storage] mounts`.
-    let mut maps = mounts.of_type("autofs").filter(|autofs| !autofs.source.starts_with("systemd-"));
-    maps.any(|map| path.starts_with(map.point.as_str()))
+    mounts.of_type("autofs").any(|mount| is_automount_map(mount) && path.starts_with(mount.point.as_str()))
+}
+
+/// Whether this is the autofs mount of a map. systemd creates autofs mounts too, for `x-systemd.automount`.
+/// Their file systems have an entry in `/etc/fstab`, so they can be listed in `[storage] mounts`.
+fn is_automount_map(mount: &Mount) -> bool {
+    mount.file_system == "autofs" && !mount.source.starts_with("systemd-")
 }
 
 /// Where the shares keep their files, according to one mount table.
@@ -276,15 +276,15 @@ pub(crate) struct SharesOnStorage {
     pub(crate) recognised: Vec<Recognised>,
     /// Each mount that contains files of a share, including the mounts below a share's root.
     pub(crate) volumes: Vec<Mount>,
-    /// The shares whose files come from an automount map. A share whose root is in a map is listed even while
-    /// nothing is mounted there, as on a standby.
+    /// The shares that have files in an automount map. A share is listed even while nothing is mounted from
+    /// the map, as on a standby.
     pub(crate) automounted: BTreeSet<ShareName>,
 }
 
 impl SharesOnStorage {
     /// Looks up the shares in `mounts`. The call blocks.
-    pub(crate) fn find(shares: &[ShareSection], entered: &EnteredRoots, mounts: &Mounts) -> Self {
-        let recognised = recognise(shares, entered, mounts);
+    pub(crate) fn find(shares: &[ShareSection], in_use: &RootsInUse, mounts: &Mounts) -> Self {
+        let recognised = recognise(shares, in_use, mounts);
         let with_module = recognised.iter().filter(|found| found.mount.is_none());
         let with_module = BTreeSet::from_iter(with_module.map(|found| &found.share.name));
         let may_hang = |path: &Path| mounts.at(path).is_some_and(|mount| !mount.is_local_disk());
@@ -292,19 +292,15 @@ impl SharesOnStorage {
         let mut volumes = Vec::new();
         let mut automounted = BTreeSet::new();
         for share in shares.iter().filter(|share| !with_module.contains(&share.name)) {
-            for root in roots_of(share, entered, may_hang) {
+            for root in roots_of(share, in_use, may_hang) {
                 volumes.extend(mounts_with_files(&root, mounts));
-                if is_in_automount_map(&root, mounts) {
+                let has_map_below = mounts_of_share_path(&root, mounts).into_iter().any(is_automount_map);
+                if has_map_below || is_in_automount_map(&root, mounts) {
                     automounted.insert(share.name.clone());
                 }
             }
         }
-        for found in &recognised {
-            volumes.extend(&found.mount);
-            if found.is_from_automount_map {
-                automounted.insert(found.share.name.clone());
-            }
-        }
+        volumes.extend(recognised.iter().filter_map(|found| found.mount.as_ref()));
         let by_point = BTreeMap::from_iter(volumes.into_iter().map(|mount| (&mount.point, mount)));
         let volumes = by_point.into_values().cloned().collect();
         Self { recognised, volumes, automounted }
@@ -451,7 +447,7 @@ mod tests {
               3 1 0:3 / /backup rw - nfs4 nas:/backup rw",
         );
         let kinds = |name| {
-            let found = recognise(&[share(name, "/%S")], &EnteredRoots::new(), &mounts);
+            let found = recognise(&[share(name, "/%S")], &RootsInUse::new(), &mounts);
             Vec::from_iter(found.iter().map(|found| found.kind))
         };
         assert_eq!(kinds("Data"), [StorageKind::Cephfs]);
@@ -467,7 +463,7 @@ mod tests {
               2 1 0:2 / /share/archive ro - nfs4 nas:/archive ro\n\
               3 1 0:3 / /share/current rw - nfs4 nas:/current rw",
         );
-        let found = recognise(&[share("data", "/share")], &EnteredRoots::new(), &mounts);
+        let found = recognise(&[share("data", "/share")], &RootsInUse::new(), &mounts);
         let lines = section(StorageKind::FenceAgent, &found);
         assert_eq!(lines.last().unwrap(), r#"mounts = ["/share/current"]"#);
     }
@@ -483,7 +479,7 @@ mod tests {
               7 1 0:7 / /direct rw - autofs /etc/auto.direct rw\n\
               8 7 0:8 / /direct rw - nfs4 nas:/direct rw",
         );
-        let found = recognise(&[share("all", "/")], &EnteredRoots::new(), &mounts);
+        let found = recognise(&[share("all", "/")], &RootsInUse::new(), &mounts);
         let from_map = found.iter().filter(|found| found.is_from_automount_map);
         let points = from_map.map(|found| found.mount.as_ref().unwrap().point.as_str());
         assert_eq!(Vec::from_iter(points), ["/home/anna", "/direct"]);
@@ -494,11 +490,10 @@ mod tests {
         let mounts = Mounts::parse(
             b"1 0 8:1 / / rw - ext4 /dev/sda1 rw\n\
               2 1 0:2 / /users rw - autofs auto.users rw\n\
-              3 1 0:3 / /projects/maps rw - autofs auto.projects rw\n\
-              4 3 0:4 / /projects/maps/a rw - ceph :/a rw",
+              3 1 0:3 / /projects/maps rw - autofs auto.projects rw",
         );
         let shares = [share("homes", "/users/%U"), share("local", "/local"), share("projects", "/projects")];
-        let found = SharesOnStorage::find(&shares, &EnteredRoots::new(), &mounts).automounted;
+        let found = SharesOnStorage::find(&shares, &RootsInUse::new(), &mounts).automounted;
         assert_eq!(Vec::from_iter(found.iter().map(ShareName::as_str)), ["homes", "projects"]);
     }
 

@@ -16,7 +16,7 @@ use support::checks::{Checks, Demand, Probe};
 use support::survey::Survey;
 use tokio::sync::watch;
 
-use crate::config::EnteredRoots;
+use crate::config::RootsInUse;
 
 /// Maps a share and a mount point to the id of the storage cluster that `smbd` found there.
 ///
@@ -52,8 +52,8 @@ pub trait SmbServer: Debug + Send + Sync {
     /// The `smb.conf` sections of the protected shares.
     fn protected_shares(&self) -> Vec<ShareSection>;
 
-    /// The roots at which clients have entered the shares that have no fixed path.
-    fn entered_roots(&self) -> EnteredRoots;
+    /// Where the clients of other nodes have handles, in the shares that have no fixed path.
+    fn roots_in_use(&self) -> RootsInUse;
 
     /// Whether a drain is complete, meaning that all clients have left and all hooks have run. The drain is
     /// identified by its [`drained_at`](statedb::Node::drained_at) value.

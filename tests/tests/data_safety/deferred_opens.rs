@@ -250,8 +250,9 @@ async fn another_client_may_set_attributes_before_the_commit() {
 }
 
 /// A timer in `smbd` replicates each deferred open within `DELAY`. Between one request and the next, `smbd`
-/// runs all timers that are due. Suppose that the client sends two more requests after an open's `DELAY` has
-/// passed. Once `smbd` has answered both, the open must be committed, however slow the machine is.
+/// runs all timers that are due. If the client sends two requests after an open's `DELAY` has passed, the
+/// timer therefore runs before the second response. By then the open must be replicated, however slow the
+/// machine is.
 #[test(Samba, Long)]
 async fn a_death_at_a_random_moment_loses_only_opens_within_their_delay() {
     const DELAY: Duration = Duration::from_millis(6);

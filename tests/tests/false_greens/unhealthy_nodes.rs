@@ -65,7 +65,7 @@ fn a_share_on_an_unknown_file_system_is_reported_as_unfenced() {
 }
 
 /// The user's directory is a symbolic link, so `smb.conf` does not show where the share's files are. Only
-/// `smbd` can tell, when the user enters the share. The same holds for `[homes]` and for `path = %H`.
+/// the user's handle can tell. The same holds for `[homes]` and for `path = %H`.
 #[test(Samba, Networks, Fuse, Long)]
 fn an_unknown_file_system_below_the_root_of_one_user_is_reported_as_unfenced() {
     in_network(async {
@@ -76,16 +76,24 @@ fn an_unknown_file_system_below_the_root_of_one_user_is_reported_as_unfenced() {
         let point = make_dir(&root.join("mounted"));
         std::os::unix::fs::symlink(&root, links.join(cluster.credentials().user)).unwrap();
         for node in 0..cluster.len() {
-            cluster.smbd(node).configure(&format!("[user]\npath = {}/%U\n", links.display())).unwrap();
+            cluster
+                .smbd(node)
+                .configure(&format!("[user]\npath = {}/%U\nread only = no\n", links.display()))
+                .unwrap();
         }
         let mount = FAULTS[0].replace("-t fuse", "-t fuse.other").replace("$SHARE", point.to_str().unwrap());
-        site.sh(0, &mount);
+        site.sh(1, &mount);
 
         let cluster = &mut site.cluster.0;
         let client = Client::new(cluster.credentials());
-        wait::until!(connect_to_share(cluster, &client, 0, "user").await.is_ok(), "smbd knows the share");
-        cluster.wait_for_log(0, "(fuse.other), because it does not know").await.unwrap();
-        assert!(!cluster.status(0).await.unwrap().is_protected);
+        let share = wait::until!(connect_to_share(cluster, &client, 0, "user").await.ok(), "the new share");
+        let open = open_durable(&share, "file").await;
+        cluster.wait_for_log(1, "(fuse.other), because it does not know").await.unwrap();
+        assert!(!cluster.status(1).await.unwrap().is_protected);
+
+        // Without a handle in that root, nothing is at risk any more.
+        open.close().await.unwrap();
+        cluster.wait_for_protection(1).await.unwrap();
     });
 }
 

@@ -133,8 +133,8 @@ impl KeyProbe {
             }
             None => format!("{:#}", self.require().err()?),
         };
-        // Warn even if every node appears to be a file server. A malicious node that only votes could falsely
-        // claim to be a file server.
+        // The risk comes from voters, but warn even if the cluster appears to have none. A malicious voter
+        // could pretend to be a file server.
         Some(finding(
             Cost::Attention,
             format!("it still accepts records that a voter could have forged: {obstacle}"),

@@ -386,8 +386,8 @@ impl Rehearser<'_> {
         self.silent.values().any(|since| since.elapsed() < RECOVERY_TIMEOUT)
     }
 
-    /// Connects to `smbd` and negotiates. Returns the forked process, and the fields of the response that a
-    /// reconnecting client compares.
+    /// Connects to `smbd` and negotiates. Returns the forked process, and some fields of the NEGOTIATE
+    /// response. A client expects these fields to have the same values after a reconnect.
     async fn connect(&mut self) -> Result<(Process, String), Unreached> {
         let rehearsals = &self.context.rehearsals;
         let (socket, to) =

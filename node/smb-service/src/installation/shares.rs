@@ -4,7 +4,7 @@
 //! registry has thousands of shares. For each tree connect, `smbd` therefore reports the share's name,
 //! directory and options itself.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,10 +33,6 @@ const WRITE_BACK_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long a share counts as requested after a tree connect, even if the tree connect failed.
 const REQUESTED_FOR: Duration = Duration::from_secs(60);
-
-/// How many of the roots that clients have entered are remembered. The number is limited because every check
-/// of the storage compares each root with the whole mount table.
-const ENTERED_ROOTS_MAX: usize = 1024;
 
 /// The share for named pipes. It has no files.
 const IPC: &str = "ipc$";
@@ -74,14 +70,8 @@ struct Known {
     /// The `smb.conf` sections that have problems. The key is the section's name, and the value is the share
     /// name that a client used to access the section. The two names can differ, as they do for `[homes]`.
     troubled: BTreeMap<ShareName, ShareName>,
-    /// The roots at which clients have entered shares that have no fixed path, the newest last.
-    entered_roots: VecDeque<EnteredRoot>,
-}
-
-#[derive(Clone, Debug, PartialEq)]
-struct EnteredRoot {
-    share: ShareName,
-    root: Directory,
+    /// See [`Shares::roots_in_use`].
+    roots_in_use: BTreeMap<ShareName, BTreeSet<Directory>>,
 }
 
 impl Known {
@@ -94,7 +84,7 @@ impl Known {
             used: BTreeSet::new(),
             requested_at: BTreeMap::new(),
             troubled: BTreeMap::new(),
-            entered_roots: VecDeque::new(),
+            roots_in_use: BTreeMap::new(),
         }
     }
 }
@@ -219,33 +209,15 @@ impl Shares {
         requested_at.keys().cloned().collect()
     }
 
-    /// Remembers the root at which a client has entered `share`, unless `smb.conf` gives all clients the same
-    /// root. The storage check needs these roots to find the mounts of each user.
-    pub(crate) fn note_root(&self, share: &ShareName, root: &Directory) {
-        if self.config().section_of(share).is_some_and(ShareSection::has_fixed_path) {
-            return;
-        }
-        let entered = EnteredRoot { share: share.clone(), root: root.clone() };
-        let roots = &mut self.known.lock().entered_roots;
-        roots.retain(|other| *other != entered);
-        if roots.len() == ENTERED_ROOTS_MAX {
-            roots.pop_front();
-        }
-        roots.push_back(entered);
+    /// For each section that has no fixed path, the roots in which clients of other nodes have handles. The
+    /// rehearsals find these roots, and the storage check looks at their mounts.
+    pub(crate) fn roots_in_use(&self) -> BTreeMap<ShareName, BTreeSet<Directory>> {
+        self.known.lock().roots_in_use.clone()
     }
 
-    /// The roots that [`Self::note_root`] has remembered, by the name of their section. The sections are looked
-    /// up only now, because a client can enter a new share before the sidecar has read its section.
-    pub(crate) fn entered_roots(&self) -> BTreeMap<ShareName, Vec<Directory>> {
-        let config = self.config();
-        let entered = self.known.lock().entered_roots.clone();
-        let mut by_section = BTreeMap::<_, Vec<_>>::new();
-        for EnteredRoot { share, root } in entered {
-            if let Some(section) = config.section_of(&share).filter(|section| !section.has_fixed_path()) {
-                by_section.entry(section.name.clone()).or_default().push(root);
-            }
-        }
-        by_section
+    /// Replaces the value of [`Self::roots_in_use`].
+    pub(crate) fn set_roots_in_use(&self, roots: BTreeMap<ShareName, BTreeSet<Directory>>) {
+        self.known.lock().roots_in_use = roots;
     }
 
     /// Whether a share is both available to clients and protected.

@@ -176,8 +176,8 @@ impl Incarnation {
     /// Delays a process until the orphans of a file are placed in Samba's databases. This is called just
     /// before the process uses the file's share modes.
     ///
-    /// All errors except a lost connection are ignored. An error would refuse the request, and `smbd` panics
-    /// if it cannot unlock the share modes.
+    /// All errors except a lost connection are ignored. An error would refuse the request, which may be the
+    /// store that unlocks the share modes. `smbd` panics if that store fails.
     async fn before_share_modes(&self, key: &[u8], connection: &mut SmbdConnection) -> Result<(), Refused> {
         let Some(file) = file_of_key(key) else { return Ok(()) };
         match self.coordination.before_share_modes(file, connection).await {

@@ -1,8 +1,9 @@
 //! Renews a trial lease while `smbd` runs in observe mode, to measure the pauses that would have caused a
 //! self-fence.
 //!
-//! The observer registers an incarnation of its own. The cluster declares this incarnation down by the normal
-//! rules, and the observer then registers a new one. Nothing here can signal a process or open a database.
+//! The observer registers an incarnation of its own. If the node is silent for too long, the cluster declares
+//! this incarnation down, as it would any other. The observer then registers a new incarnation. Nothing here
+//! can signal a process or open a database.
 
 use std::time::Duration;
 

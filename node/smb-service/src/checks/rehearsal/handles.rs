@@ -18,7 +18,7 @@ use samba::OpenImage;
 use samba::config::SambaConfig;
 use samba::records::file_key;
 use shim_protocol::{Appended, FileState, Rehearsal};
-use statedb::{CopiedOpens, DurableFileId, NodeId, Open, OpenDescription, ShareName, Sid};
+use statedb::{CopiedOpens, Directory, DurableFileId, NodeId, Open, OpenDescription, ShareName, Sid};
 use support::health_warning::{Topic, finding};
 
 use super::job::{Job, Urgency};
@@ -127,6 +127,8 @@ pub(super) struct HandleJobs {
     /// The time of the last successful rehearsal for each user.
     proved_at: BTreeMap<User, Instant>,
     tried: HashSet<DurableFileId>,
+    /// The share's root for each of the `users`, if the share has no fixed path.
+    roots: BTreeMap<User, Directory>,
     /// The shares that have handles on any node.
     pub(super) shares: BTreeSet<ShareName>,
 }
@@ -160,6 +162,12 @@ impl HandleJobs {
             self.users.insert(user);
         }
         self.proved_at.retain(|user, at| self.users.contains(user) || at.elapsed() < PROOF_KEPT_FOR);
+        self.roots.retain(|user, _| self.users.contains(user));
+    }
+
+    /// The roots of the rehearsed users in shares without a fixed path, each with the name of its share.
+    pub(super) fn roots(&self) -> impl Iterator<Item = (&ShareName, &Directory)> {
+        self.roots.iter().map(|(user, root)| (&user.share, root))
     }
 
     /// Forgets all successes, so that everything is tried again after a change to the configuration or the
@@ -199,7 +207,14 @@ impl HandleJobs {
         self.candidates.retain(|user, _| is_usable(&user.share));
         for (user, urgency) in self.next_users() {
             let candidate = self.candidates.remove(&user).expect("only candidates are chosen");
-            self.jobs.extend(new_job(replica.authenticator().verified(candidate.open), false, urgency));
+            let open = replica.authenticator().verified(candidate.open);
+            let Some((id, handle)) = new_job(open, false, urgency) else { continue };
+            let Rehearsal { has_fixed_path, directory, .. } = &handle.job.rehearsal;
+            // The root `/` belongs to a VFS module such as `ceph`. It is not a path on this machine.
+            if !has_fixed_path && directory != b"/" {
+                self.roots.insert(user, Directory::new(&String::from_utf8_lossy(directory)));
+            }
+            self.jobs.insert(id, handle);
         }
         self.jobs.retain(|id, handle| {
             let open = find(*id, handle.is_own);

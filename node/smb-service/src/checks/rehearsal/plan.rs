@@ -234,6 +234,19 @@ impl<'a> Plan<'a> {
         self.handles = os::run_blocking(scan).await;
         self.scanned_at = Some(Instant::now());
         self.scanned_len = len;
+        self.publish_roots();
+    }
+
+    /// Tells the storage check where the users of shares such as `[homes]` have their files.
+    fn publish_roots(&mut self) {
+        let look_up = |share: &ShareName| self.config.section_of(share).map(|section| section.name.clone());
+        let mut by_section = BTreeMap::<_, BTreeSet<_>>::new();
+        for (share, root) in self.handles.roots() {
+            if let Some(section) = self.section_names.entry(share.clone()).or_insert_with_key(look_up) {
+                by_section.entry(section.clone()).or_default().insert(root.clone());
+            }
+        }
+        self.smbd.opens.smbd.shares.set_roots_in_use(by_section);
     }
 
     /// Maps share names to the names of their `smb.conf` sections. For example, a user's home directory has

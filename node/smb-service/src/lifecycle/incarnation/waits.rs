@@ -104,7 +104,6 @@ impl Incarnation {
             return Ok(reply_to(&GateDecision::Undecided));
         }
         self.context.problems.note_entry(&share);
-        self.opens.smbd.shares.note_root(&share, &root.directory);
         // Retry the share's pending file deletions, but only if the record layout of this Samba version is
         // known. Otherwise the deletions cannot be completed here. They then stay pending until a node with a
         // known Samba version serves the share.
