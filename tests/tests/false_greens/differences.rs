@@ -41,6 +41,38 @@ async fn another_sid_or_share_is_found_while_the_cluster_runs() {
     }
 }
 
+/// While `smbd` opens its ports, the kernel's socket table can show only port 139, where Samba answers a
+/// NEGOTIATE with other capabilities. To provoke this, one `smbd` opens that port first, and then pauses.
+#[test(Samba, Networks, Ci)]
+fn a_port_that_smbd_opens_first_is_not_taken_for_the_port_of_its_clients() {
+    let pause_at_139 = Preload::compile(
+        r#"#define _GNU_SOURCE
+        #include <dlfcn.h>
+        #include <netinet/in.h>
+        #include <unistd.h>
+        int listen(int fd, int backlog) {
+            struct sockaddr_in own = {0};
+            socklen_t len = sizeof own;
+            int (*next)(int, int) = dlsym(RTLD_NEXT, "listen");
+            int result = next(fd, backlog);
+            getsockname(fd, (struct sockaddr *)&own, &len);
+            if (own.sin_family == AF_INET && ntohs(own.sin_port) == 139) sleep(2);
+            return result;
+        }"#,
+    )
+    .unwrap();
+    in_network(async {
+        let mut cluster = Cluster::start(separate().with_preload(&pause_at_139)).await.unwrap();
+        let ports = format!("[global]\nsmb ports = 139 {}\n", cluster.smb_address(0).port());
+        cluster.smbd(0).configure(&ports).unwrap();
+        let began = Instant::now();
+        cluster.restart_smbd(0).await.unwrap();
+        assert!(began.elapsed() >= Duration::from_secs(2), "smbd has not paused");
+        // Ask another node, which learns of the rehearsal and of its result in the same report.
+        cluster.wait_for_protection(1).await.unwrap();
+    });
+}
+
 #[test(Samba, Long)]
 async fn options_with_which_nothing_is_durable_are_named() {
     let cases = [("a", "oplocks = No"), ("b", "fake oplocks = Yes"), ("c", "veto oplock files = /*/")];

@@ -390,22 +390,27 @@ impl Rehearser<'_> {
     /// response. A client expects these fields to have the same values after a reconnect.
     async fn connect(&mut self) -> Result<(Process, String), Unreached> {
         let rehearsals = &self.context.rehearsals;
-        let (socket, to) =
-            self.reach.prepare(self.smbd.processes.main_process, self.site.public_addresses.get()).await?;
-        let source = socket.local_addr()?;
-        let requests = rehearsals.expect(source);
-        self.smbd.opens.key_filter.page().set_rehearsal_port(source.port());
-        let connected =
-            timeout(HANGS_AFTER / 2, socket.connect(to)).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
-        let mut stream = connected.map_err(|error| Unreached::Blocked(to, error))?;
-        TcpCounters::ignore_own_connection();
-        let mut lines = reach::negotiate(&mut stream, to).await?;
-        rehearsals.admit(source);
-        rehearsals.own.send_modify(|own| own.smb_address = Some(to).filter(|to| !to.ip().is_loopback()));
-        lines.extend(self.reach.port());
-        // With DFS, the servers may have different ServerGuids, so omit the first line, which contains the
-        // GUID.
-        Ok((Process { stream, requests }, lines[usize::from(self.site.has_dfs)..].join("\n")))
+        let main_process = self.smbd.processes.main_process;
+        loop {
+            let (socket, to) = self.reach.prepare(main_process, self.site.public_addresses.get()).await?;
+            let source = socket.local_addr()?;
+            let requests = rehearsals.expect(source);
+            self.smbd.opens.key_filter.page().set_rehearsal_port(source.port());
+            let connected = timeout(HANGS_AFTER / 2, socket.connect(to)).await;
+            let connected = connected.unwrap_or_else(|elapsed| Err(elapsed.into()));
+            let mut stream = connected.map_err(|error| Unreached::Blocked(to, error))?;
+            TcpCounters::ignore_own_connection();
+            let mut lines = reach::negotiate(&mut stream, to).await?;
+            if !self.reach.confirm_listeners(main_process).await? {
+                continue;
+            }
+            rehearsals.admit(source);
+            rehearsals.own.send_modify(|own| own.smb_address = Some(to).filter(|to| !to.ip().is_loopback()));
+            lines.extend(self.reach.port());
+            // With DFS, the servers may have different ServerGuids, so omit the first line, which contains
+            // the GUID.
+            return Ok((Process { stream, requests }, lines[usize::from(self.site.has_dfs)..].join("\n")));
+        }
     }
 
     /// Runs the jobs that are due, and publishes all results. Returns whether `smbd` currently accepts jobs.

@@ -63,6 +63,8 @@ pub(super) enum Unreached {
 #[derive(Default)]
 pub(super) struct Reach {
     listeners: Vec<SocketAddr>,
+    /// Whether `smbd` has answered a NEGOTIATE. It answers only after it has opened all its listeners.
+    has_answered: bool,
     /// Whether to connect from the node's own address instead of loopback. `hosts allow` may admit only one
     /// of the two.
     is_from_own_address: bool,
@@ -110,6 +112,19 @@ impl Reach {
         let socket = if to.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
         socket.bind((if self.is_from_own_address { to.ip() } else { loopback(to.ip()) }, 0).into())?;
         Ok((socket, to))
+    }
+
+    /// Records that `smbd` has answered a NEGOTIATE. Returns false if the NEGOTIATE may have gone to the
+    /// wrong listener, because [`Self::prepare`] saw only some of them while `smbd` was starting.
+    pub(super) async fn confirm_listeners(&mut self, smbd: u32) -> io::Result<bool> {
+        if self.has_answered {
+            return Ok(true);
+        }
+        let all = listeners_of(smbd).await?;
+        let were_complete = all == self.listeners;
+        self.listeners = all;
+        self.has_answered = true;
+        Ok(were_complete)
     }
 
     /// The links over which clients would reach the listener at `to`. `own` lists this machine's addresses.
