@@ -18,6 +18,7 @@ use support::config::is_host;
 use support::program::{last_lines, run, stdout_of};
 use tokio::process::Command;
 use tokio::time::sleep;
+use tracing::warn;
 
 use crate::config::Recognised;
 use crate::context::SmbServer;
@@ -46,11 +47,21 @@ struct Agent {
     options: String,
 }
 
+/// How an agent fences a machine.
+#[derive(PartialEq)]
+enum Method {
+    /// It switches the machine's power.
+    Power,
+    /// It cuts off the machine's access to the storage, as `fence_scsi` does. Such an agent asks for
+    /// automatic unfencing in its metadata.
+    Storage,
+}
+
 #[async_trait]
 impl Driver for Agents {
     async fn fence(&self, replica: &Replica, node: NodeId) -> Result<String> {
         let agent = self.of(&host_of(replica, node)?)?;
-        let action = if agent.cuts_off_storage().await { "off" } else { "reboot" };
+        let action = if agent.method().await == Some(Method::Storage) { "off" } else { "reboot" };
         agent.run(action, Duration::MAX).await?;
         Ok(String::new())
     }
@@ -61,7 +72,7 @@ impl Driver for Agents {
 
     async fn reboots_this_machine(&self) -> bool {
         let Ok(agent) = self.of(&host_name()) else { return false };
-        !agent.cuts_off_storage().await
+        agent.method().await == Some(Method::Power)
     }
 
     /// Runs the fence agent's `status` action for each of the `other_hosts`. This action fails if the
@@ -134,7 +145,9 @@ fn host_of(replica: &Replica, node: NodeId) -> Result<String> {
 impl Agents {
     async fn unfence_this_machine(&self) -> Result<()> {
         match self.of(&host_name()) {
-            Ok(agent) if agent.cuts_off_storage().await => agent.run("on", PROGRAM_TIMEOUT).await.map(drop),
+            Ok(agent) if agent.method().await == Some(Method::Storage) => {
+                agent.run("on", PROGRAM_TIMEOUT).await.map(drop)
+            }
             // A missing options file must not keep this node from serving. The periodic check reports it.
             _ => Ok(()),
         }
@@ -167,10 +180,13 @@ impl Agent {
         stdout_of(&[&self.program], &format!("{}action={action}\n", self.options), timeout).await
     }
 
-    /// Whether the agent cuts off storage access, as `fence_scsi` does, instead of switching the power. Such
-    /// an agent asks for automatic unfencing in its metadata.
-    async fn cuts_off_storage(&self) -> bool {
-        self.run("metadata", PROGRAM_TIMEOUT).await.is_ok_and(|metadata| metadata.contains("automatic=\"1\""))
+    /// Asks the agent how it fences. Returns `None` if its `metadata` action fails.
+    async fn method(&self) -> Option<Method> {
+        let metadata = self.run("metadata", PROGRAM_TIMEOUT).await;
+        let metadata = metadata
+            .inspect_err(|error| warn!("cannot ask the fence agent how it fences: {error:#}"))
+            .ok()?;
+        Some(if metadata.contains("automatic=\"1\"") { Method::Storage } else { Method::Power })
     }
 }
 
@@ -187,11 +203,15 @@ mod tests {
         assert!(!agents.reboots_this_machine().await, "there is no options file");
 
         // `cat` prints the options that it gets, so they serve as its metadata.
-        for (metadata, reboots) in [("automatic=\"0\"", true), ("automatic=\"1\"", false)] {
+        for (options, reboots) in [
+            ("agent=cat\nautomatic=\"0\"", true),
+            ("agent=cat\nautomatic=\"1\"", false),
+            ("agent=false", false),
+        ] {
             let file = dir.path().join(host_name());
-            fs::write(&file, format!("agent=cat\n{metadata}\n")).unwrap();
+            fs::write(&file, options).unwrap();
             fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
-            assert_eq!(agents.reboots_this_machine().await, reboots, "{metadata}");
+            assert_eq!(agents.reboots_this_machine().await, reboots, "{options}");
         }
     }
 
