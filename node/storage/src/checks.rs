@@ -1,9 +1,11 @@
 //! Checks whether the storage is set up for a safe failover. The findings go into the verdict, and tell the
 //! operator what to correct.
 
+mod schedule;
+
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use proto::pb::ops::v1::{Cost, Finding};
 use statedb::{NodeId, ShareName, State, Step, StorageState};
@@ -13,7 +15,8 @@ use support::os;
 use support::survey::Found;
 use tokio::time::sleep;
 
-use crate::config::{Recognised, SharesOnStorage, StorageConfig, StorageKind, decisive, section};
+use self::schedule::{Circumstances, Lookup, Schedule};
+use crate::config::{Recognised, RootsInUse, SharesOnStorage, StorageConfig, StorageKind, decisive, section};
 use crate::fuse::{FuseClient, fuse_clients};
 use crate::mounts::{mount_at, seal};
 use crate::objections::machine_of;
@@ -35,15 +38,6 @@ const INTERVAL_OF_WORKING_FENCE: Duration = Duration::from_secs(60);
 
 /// How often all processes are searched for users of the mounts.
 const BYSTANDERS_INTERVAL: Duration = Duration::from_secs(15);
-
-/// The inputs of the storage check. When any of them changes, the check is repeated at once.
-#[derive(PartialEq)]
-struct Checked {
-    other_hosts: Vec<String>,
-    smbd: Option<u32>,
-    /// The ids of this node's storage sessions that outlive `smbd`, such as the sessions of mounts.
-    shared_sessions: BTreeSet<u64>,
-}
 
 impl Storage {
     /// Returns the current findings about fences and mounts, without accessing the storage.
@@ -97,51 +91,67 @@ impl Storage {
     }
 
     pub(crate) async fn check_repeatedly(&self) {
-        let mut checked = None;
-        let mut due_at = Instant::now();
+        let mut schedule = Schedule::default();
         // The findings of the driver's last complete check. They are kept when a later check fails, because a
         // failed check does not show that the problems are gone.
         let mut of_driver = Vec::new();
         loop {
             let now = self.circumstances();
-            if self.context.server.is_served() && (Instant::now() >= due_at || checked.as_ref() != Some(&now))
-            {
-                let of_node = self.check_volumes(&now, &mut of_driver).await;
-                let findings = [of_driver.clone(), of_node].concat();
-                let works =
-                    self.driver().is_some() && findings.iter().all(|found| found.cost() == Cost::Nothing);
-                due_at = Instant::now() + if works { INTERVAL_OF_WORKING_FENCE } else { INTERVAL };
-                let kind = self.config.as_ref().map_or("none".to_owned(), |config| config.kind.to_string());
-                self.context.survey.set(
-                    Topic::Fence,
-                    Found { findings, facts: vec![KIND.facts([("", kind)])], ..Found::default() },
-                );
-                checked = Some(now);
+            let roots = self.context.server.roots_in_use();
+            if self.context.server.is_served() && schedule.needs_lookup(&now, &roots) {
+                let found = self.find_shares(now.smbd, roots.clone()).await;
+                schedule.note_lookup(roots);
+                if schedule.needs_check(&now, &found) {
+                    let pause = self.check_and_publish(&now, &found, &mut of_driver).await;
+                    schedule.note_check(now, found, pause);
+                }
             }
             sleep(INTERVAL / 10).await;
         }
     }
 
-    /// Finds out which volumes the shares are on, and checks those volumes. Stores the findings of the
-    /// storage driver in `of_driver`, as [`Self::check`] does. Returns all other findings.
-    async fn check_volumes(&self, now: &Checked, of_driver: &mut Vec<Finding>) -> Vec<Finding> {
+    /// Finds out which volumes the shares are on, as `smbd` sees them.
+    async fn find_shares(&self, smbd: Option<u32>, in_use: RootsInUse) -> Lookup {
         let shares = self.context.server.protected_shares();
-        let in_use = self.context.server.roots_in_use();
-        let smbd = now.smbd;
         let read = move || {
             let of_smbd = smbd.and_then(|smbd| Mounts::of_process(smbd).ok());
             let mounts = of_smbd.map_or_else(Mounts::read, Ok);
             mounts.map(|mounts| SharesOnStorage::find(&shares, &in_use, &mounts))
         };
-        let SharesOnStorage { recognised, volumes, automounted } = match os::run_blocking(read).await {
-            Ok(found) => found,
-            Err(error) => {
-                return vec![finding(Cost::Protection, format!("cannot read the mount table: {error}"))];
-            }
+        os::run_blocking(read).await.map_err(|error| format!("cannot read the mount table: {error}"))
+    }
+
+    /// Checks the storage, publishes the findings, and returns the pause until the next routine check.
+    async fn check_and_publish(
+        &self,
+        now: &Circumstances,
+        found: &Lookup,
+        of_driver: &mut Vec<Finding>,
+    ) -> Duration {
+        let of_node = match found {
+            Ok(found) => self.check_volumes(now, found, of_driver).await,
+            Err(why) => vec![finding(Cost::Protection, why.clone())],
         };
-        let mut others = self.check(&recognised, &now.other_hosts, of_driver).await;
-        others.extend(self.about_automounts(&automounted).await);
-        let unfenceable = self.about_volumes(&volumes);
+        let findings = [of_driver.clone(), of_node].concat();
+        let works = self.driver().is_some() && findings.iter().all(|found| found.cost() == Cost::Nothing);
+        let kind = self.config.as_ref().map_or("none".to_owned(), |config| config.kind.to_string());
+        let facts = vec![KIND.facts([("", kind)])];
+        self.context.survey.set(Topic::Fence, Found { findings, facts, ..Found::default() });
+        if works { INTERVAL_OF_WORKING_FENCE } else { INTERVAL }
+    }
+
+    /// Checks the volumes that the shares are on. Stores the findings of the storage driver in `of_driver`,
+    /// as [`Self::check`] does. Returns all other findings.
+    async fn check_volumes(
+        &self,
+        now: &Circumstances,
+        found: &SharesOnStorage,
+        of_driver: &mut Vec<Finding>,
+    ) -> Vec<Finding> {
+        let SharesOnStorage { recognised, volumes, automounted } = found;
+        let mut others = self.check(recognised, &now.other_hosts, of_driver).await;
+        others.extend(self.about_automounts(automounted).await);
+        let unfenceable = self.about_volumes(volumes);
         // If a volume cannot be fenced at all, report only that. The advice in the other findings would not
         // help.
         if unfenceable.is_empty() { others } else { unfenceable }
@@ -169,7 +179,7 @@ impl Storage {
         texts.map(|text| finding(Cost::Protection, text)).collect()
     }
 
-    fn circumstances(&self) -> Checked {
+    fn circumstances(&self) -> Circumstances {
         let replica = &self.context.replica;
         let members = replica.members();
         let smbd = self.context.lease.main_process();
@@ -181,7 +191,7 @@ impl Storage {
             others.filter_map(|id| Some(machine_of(replica, id).ok()?.host.to_string())).collect();
         replica.read(|state| {
             let sessions = state.fence_target(replica.id()).into_iter().flat_map(|own| &own.sessions);
-            Checked {
+            Circumstances {
                 other_hosts,
                 smbd,
                 shared_sessions: sessions.filter(|own| own.is_shared).map(|own| own.id).collect(),

@@ -209,7 +209,7 @@ impl StorageConfig {
 }
 
 /// A share on a known kind of storage.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct Recognised {
     pub(crate) share: ShareSection,
     /// The kind of storage, which determines how a node is fenced and what is checked.
@@ -272,6 +272,7 @@ fn is_automount_map(mount: &Mount) -> bool {
 }
 
 /// Where the shares keep their files, according to one mount table.
+#[derive(Default, PartialEq)]
 pub(crate) struct SharesOnStorage {
     pub(crate) recognised: Vec<Recognised>,
     /// Each mount that contains files of a share, including the mounts below a share's root.
