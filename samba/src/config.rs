@@ -10,6 +10,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use derive_more::Display;
+use shim_protocol::paths::fixed_part;
 use statedb::{Directory, ShareName};
 use thiserror::Error;
 
@@ -241,13 +242,9 @@ impl ShareSection {
     /// path is empty, or if its first component contains a variable.
     #[must_use]
     pub fn fixed_directory(&self) -> Option<Directory> {
-        let path = self.path.to_string_lossy();
-        let fixed = match path.split_once('%') {
-            Some((fixed, _)) => fixed.rsplit_once('/')?.0,
-            None if path == "/" => "/",
-            None => path.trim_end_matches('/'),
-        };
-        (!fixed.is_empty()).then(|| Directory::new(fixed))
+        // Going through the components removes a trailing slash.
+        let fixed = fixed_part(&self.path).components().as_path();
+        (self.has_fixed_path() || fixed.parent().is_some()).then(|| Directory::new(&fixed.to_string_lossy()))
     }
 
     /// Whether `service_path` can be this share's root directory for at least one client. The root may differ
@@ -805,8 +802,8 @@ mod tests {
         assert!(!share("").has_fixed_path() && share("").may_be_at("/home/ann"));
         let fixed = |path: &str| share(path).fixed_directory().map(|fixed| fixed.to_string());
         assert_eq!(
-            ["/srv/x/", "/srv/of-%U"].map(fixed),
-            ["/srv/x", "/srv"].map(|path| Some(path.to_owned()))
+            ["/srv/x/", "/srv/of-%U", "/"].map(fixed),
+            ["/srv/x", "/srv", "/"].map(|path| Some(path.to_owned()))
         );
         assert_eq!(["", "%H", "/%m"].map(fixed), [None, None, None]);
     }

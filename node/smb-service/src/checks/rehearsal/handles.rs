@@ -166,8 +166,8 @@ impl HandleJobs {
     }
 
     /// The roots of the rehearsed users in shares without a fixed path, each with the name of its share.
-    pub(super) fn roots(&self) -> impl Iterator<Item = (&ShareName, &Directory)> {
-        self.roots.iter().map(|(user, root)| (&user.share, root))
+    pub(super) fn roots(&self) -> Vec<(ShareName, Directory)> {
+        self.roots.iter().map(|(user, root)| (user.share.clone(), root.clone())).collect()
     }
 
     /// Forgets all successes, so that everything is tried again after a change to the configuration or the

@@ -239,24 +239,24 @@ impl<'a> Plan<'a> {
 
     /// Tells the storage check where the users of shares such as `[homes]` have their files.
     fn publish_roots(&mut self) {
-        let look_up = |share: &ShareName| self.config.section_of(share).map(|section| section.name.clone());
         let mut by_section = BTreeMap::<_, BTreeSet<_>>::new();
         for (share, root) in self.handles.roots() {
-            if let Some(section) = self.section_names.entry(share.clone()).or_insert_with_key(look_up) {
-                by_section.entry(section.clone()).or_default().insert(root.clone());
+            if let Some(section) = self.section(share) {
+                by_section.entry(section).or_default().insert(root);
             }
         }
         self.smbd.opens.smbd.shares.set_roots_in_use(by_section);
     }
 
-    /// Maps share names to the names of their `smb.conf` sections. For example, a user's home directory has
-    /// the section `[homes]`.
-    fn sections(&mut self, shares: Vec<ShareName>) -> BTreeSet<ShareName> {
+    /// The name of a share's section in `smb.conf`. For example, a user's home directory has the section
+    /// `[homes]`.
+    fn section(&mut self, share: ShareName) -> Option<ShareName> {
         let look_up = |share: &ShareName| self.config.section_of(share).map(|section| section.name.clone());
-        shares
-            .into_iter()
-            .filter_map(|share| self.section_names.entry(share).or_insert_with_key(look_up).clone())
-            .collect()
+        self.section_names.entry(share).or_insert_with_key(look_up).clone()
+    }
+
+    fn sections(&mut self, shares: Vec<ShareName>) -> BTreeSet<ShareName> {
+        shares.into_iter().filter_map(|share| self.section(share)).collect()
     }
 
     /// Whether any rehearsed handle is in a home directory on a local disk.
