@@ -105,7 +105,7 @@ impl Topology for SambaCluster {
     }
 
     fn placer(&self, state: &State, _: &ShareName, here: Owner) -> Placer {
-        if keeper_of_orphans(state) == Some(here.node) { Placer::OnlyHere } else { Placer::Elsewhere }
+        if placer_of_orphans(state) == Some(here.node) { Placer::OnlyHere } else { Placer::Elsewhere }
     }
 
     /// Catches up with the Raft log. When this node edits a record, it drops the share-mode entries and locks
@@ -141,9 +141,9 @@ impl Topology for SambaCluster {
     }
 }
 
-/// Returns the *keeper*: the node that places the orphans of a Samba cluster and removes them when they
-/// expire. The keeper is the node that has been up longest, so the role does not move when a node joins.
-pub(crate) fn keeper_of_orphans(state: &State) -> Option<NodeId> {
+/// Returns the *placer*: the node that places the orphans of a Samba cluster and removes them when they
+/// expire. The placer is the node that has been up longest, so the role does not move when a node joins.
+pub(crate) fn placer_of_orphans(state: &State) -> Option<NodeId> {
     let up =
         state.nodes().filter(|(_, node)| node.arbiter == Arbiter::SmbCluster && node.state == NodeState::Up);
     up.min_by_key(|(_, node)| node.registered_at).map(|(id, _)| id)
@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_that_joins_does_not_become_the_keeper_of_orphans() {
+    fn a_node_that_joins_does_not_become_the_placer_of_orphans() {
         let mut state = State::new(Limits::DEFAULT);
         let mut index = 0..;
         let mut start = |state: &mut State, node: u64, instance: u8| {
@@ -166,14 +166,14 @@ mod tests {
             let index = index.next().expect("there is no end");
             state.apply(LogId { term: 1, index }, Timestamp(0), &start);
         };
-        assert_eq!(keeper_of_orphans(&state), None);
+        assert_eq!(placer_of_orphans(&state), None);
         start(&mut state, 2, 1);
         start(&mut state, 1, 2);
         start(&mut state, 3, 3);
-        assert_eq!(keeper_of_orphans(&state), Some(NodeId(2)));
+        assert_eq!(placer_of_orphans(&state), Some(NodeId(2)));
         start(&mut state, 2, 4);
-        assert_eq!(keeper_of_orphans(&state), Some(NodeId(1)));
+        assert_eq!(placer_of_orphans(&state), Some(NodeId(1)));
         start(&mut state, 3, 5);
-        assert_eq!(keeper_of_orphans(&state), Some(NodeId(1)));
+        assert_eq!(placer_of_orphans(&state), Some(NodeId(1)));
     }
 }

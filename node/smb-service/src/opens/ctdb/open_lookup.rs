@@ -8,7 +8,7 @@
 //! So a lookup waits until the responsible node confirms that the records of the open are final
 //! ([`OpenLookup::is_settled`]). For a connected open, the owner's node is responsible, and its response
 //! proves that it is alive. For an orphan, the node that places the orphans is responsible
-//! (`keeper_of_orphans`).
+//! (`placer_of_orphans`).
 //!
 //! A file that the dead node should have deleted is handled in the same way: a client's first open in a share
 //! waits until the file is gone ([`OpenLookup::wait_for_deletions`]).
@@ -34,7 +34,7 @@ use tracing::{debug, warn};
 
 use crate::CLIENT_POLL_INTERVAL;
 use crate::HELD_MAX;
-use crate::installation::topology::samba_cluster::keeper_of_orphans;
+use crate::installation::topology::samba_cluster::placer_of_orphans;
 use crate::key_filter::KeyFilter;
 use crate::opens::local_opens::LocalOpens;
 use crate::opens::orphans::progress::Reconciled;
@@ -78,7 +78,7 @@ struct Smbd {
 struct Lookup {
     open: Option<FoundOpen>,
     /// The node that places orphans.
-    keeper: Option<NodeId>,
+    placer: Option<NodeId>,
     /// The index of the last applied log entry.
     applied: u64,
 }
@@ -98,7 +98,7 @@ impl Lookup {
             is_only_listed: open.description.is_only_listed(),
         });
         let applied = state.applied().map_or(0, |log_id| log_id.index);
-        Self { open, keeper: keeper_of_orphans(state), applied }
+        Self { open, placer: placer_of_orphans(state), applied }
     }
 }
 
@@ -273,7 +273,7 @@ impl OpenLookup {
     pub(super) async fn wait_until_settled(&self, open: DurableFileId) {
         let mut has_caught_up = false;
         loop {
-            let Lookup { open: found, keeper, applied } = self.replica.read(|state| Lookup::of(state, open));
+            let Lookup { open: found, placer, applied } = self.replica.read(|state| Lookup::of(state, open));
             match found.filter(|found| !found.is_only_listed) {
                 None if has_caught_up || !self.may_have_missed() => return,
                 None => {
@@ -283,8 +283,8 @@ impl OpenLookup {
                 Some(FoundOpen { holder: Some(owner), .. }) if self.running() == Some(owner) => return,
                 Some(FoundOpen { holder, .. }) => {
                     // Ask the node that holds the open or, for an orphan, the node that places orphans
-                    // (`keeper`). Such a node always exists, because at least this node is up.
-                    let node = holder.map(|owner| owner.node).or(keeper).unwrap_or(self.replica.id());
+                    // (`placer`). Such a node always exists, because at least this node is up.
+                    let node = holder.map(|owner| owner.node).or(placer).unwrap_or(self.replica.id());
                     // A live node can answer within one heartbeat interval. If it needs longer to get the
                     // records ready, the next iteration asks again.
                     let timeout = self.replica.timeouts().now().heartbeat_interval();
@@ -313,7 +313,7 @@ impl OpenLookup {
             let Some(found) = lookup.open else { return Some(()) };
             let is_ours = match found.holder {
                 Some(owner) => owner == smbd.opens.proposer.owner() && smbd.has(open),
-                None => lookup.keeper == Some(self.replica.id()),
+                None => lookup.placer == Some(self.replica.id()),
             };
             let is_kept = found.is_disconnected || found.holder.is_none();
             // Answer no while the client's previous process on this node has yet to disconnect the open,
