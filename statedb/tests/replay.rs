@@ -6,10 +6,10 @@
 //! proposers are consistent with each other and with the protocol.
 //!
 //! Method: the test applies commands of all kinds to a small cluster, so that the commands often interact.
-//! The cluster has four nodes, three clients, three files and three shares, and its nodes use both kinds of
-//! `Arbiter`. Three replicas apply the commands, and one of them is restored from a snapshot at random
-//! points. The invariants are checked after every command. An independent model, `Reference`, also checks the
-//! commands, answers and events.
+//! The cluster has four nodes, three clients, two users, three files and three shares, and its nodes use both
+//! kinds of `Arbiter`. Three replicas apply the commands, and one of them is restored from a snapshot at
+//! random points. The invariants are checked after every command. An independent model, `Reference`, also
+//! checks the commands, answers and events.
 //!
 //! Each run tries 256 logs. The long version tries more than a million commands in about two minutes:
 //! `HOLDFAST_PROPTEST_CASES=20000 cargo test --release -p statedb --test state replay::`.
@@ -29,7 +29,7 @@ use proptest::test_runner::{Config, TestCaseError, TestRunner};
 use statedb::{Changes, Limits, Millis, Outcome, Record, State, Timestamp};
 
 /// The limits are small, so that random logs reach them. The exception is `user_bytes_max`, which is larger
-/// than `state_bytes_max`.
+/// than `state_bytes_max`, so that it never hides the cluster's budget.
 const LIMITS: Limits = Limits {
     state_bytes_max: 7_000,
     user_bytes_max: 24_000,
@@ -41,6 +41,9 @@ const LIMITS: Limits = Limits {
     opens_per_entry_max: 1,
     ..Limits::DEFAULT
 };
+
+/// Limits under which random logs reach the budget of a user. Each user has room for two new opens.
+const SMALL_USER_BUDGET: Limits = Limits { user_bytes_max: 3_200, ..LIMITS };
 
 /// The default number of cases.
 const DEFAULT_CASES: u32 = 256;
@@ -95,8 +98,8 @@ fn assert_changes_are_reported(before: &State, after: &State, changes: &Changes)
 /// Each applied command with its answer, to be printed if a check fails.
 type AppliedLog = Vec<String>;
 
-fn check(steps: Vec<Step>, log: &mut AppliedLog) {
-    let mut replicas = [State::new(LIMITS), State::new(LIMITS), State::new(LIMITS)];
+fn check(limits: Limits, steps: Vec<Step>, log: &mut AppliedLog) {
+    let mut replicas = [State::new(limits), State::new(limits), State::new(limits)];
     let mut proposers = Proposers::default();
     let mut reference = Reference::default();
     let mut clock = Timestamp(10_000);
@@ -144,9 +147,12 @@ proptest! {
     #![proptest_config(proptest_config())]
 
     #[test]
-    fn replicas_stay_equal_and_no_open_has_two_owners(steps in steps()) {
+    fn replicas_stay_equal_and_no_open_has_two_owners(
+        limits in prop_oneof![Just(LIMITS), Just(SMALL_USER_BUDGET)],
+        steps in steps(),
+    ) {
         let mut log = AppliedLog::new();
-        let checked = catch_unwind(AssertUnwindSafe(|| check(steps, &mut log)));
+        let checked = catch_unwind(AssertUnwindSafe(|| check(limits, steps, &mut log)));
         if let Err(panicked) = checked {
             let message = panicked.downcast_ref::<String>().map_or("a check failed", String::as_str);
             return Err(TestCaseError::fail(format!("{message}\n\nafter:\n{}", log.join("\n"))));
@@ -175,13 +181,12 @@ fn random_logs_have_entries_before_all_opens_of_a_dead_node_are_handled() {
     );
 }
 
-/// Checks the generator: random logs must produce every kind of answer that they are meant to test.
-#[test]
-fn random_logs_reach_every_answer() {
+/// Applies 800 random logs, always the same ones, and counts the answers of each [`kind`].
+fn count_answers(limits: Limits) -> BTreeMap<String, u64> {
     let mut runner = TestRunner::deterministic();
     let mut reached = BTreeMap::<String, u64>::new();
     for _ in 0..800 {
-        let mut state = State::new(LIMITS);
+        let mut state = State::new(limits);
         let mut proposers = Proposers::default();
         for Step { elapsed, action, .. } in
             steps().new_tree(&mut runner).expect("steps do not filter").current()
@@ -193,6 +198,19 @@ fn random_logs_reach_every_answer() {
             *reached.entry(kind(&outcome)).or_default() += 1;
         }
     }
+    reached
+}
+
+#[test]
+fn random_logs_reach_the_budget_of_a_user() {
+    let reached = count_answers(SMALL_USER_BUDGET);
+    assert!(reached.get("UserOverBudget").is_some_and(|times| *times >= 20), "{reached:?}");
+}
+
+/// Checks the generator: random logs must produce every kind of answer that they are meant to test.
+#[test]
+fn random_logs_reach_every_answer() {
+    let reached = count_answers(LIMITS);
     let expected = [
         "ResponseEvicted",
         "Closed",

@@ -10,7 +10,7 @@ use statedb::{
     AccessMask, Arbiter, ByteRangeLock, ClientGuid, CloseReason, Command, CreateGuid, DeleteState, Directory,
     Durability, DurableFileId, FileChanging, FileKey, FileStamp, FileSynced, Incarnation, Instance,
     LocksChange, Millis, NodeId, NodeState, Open, OpenDescription, Oplock, OplockState, Origin, Outcome,
-    Owner, PublicAddress, Reclaim, Request, ShareAccess, ShareName, State, fixtures,
+    Owner, PublicAddress, Reclaim, Request, ShareAccess, ShareName, Sid, State, fixtures,
 };
 
 /// The arbiter of each node. Two nodes are separate SMB servers, and two share their records, as under CTDB.
@@ -23,6 +23,7 @@ const SHARES: [&str; 2] = ["data", "scratch"];
 const SHARED_BY_ALL: &str = "projects";
 const FILES: u64 = 3;
 const CLIENTS: u8 = 3;
+const USERS: u64 = 2;
 const COMMANDS_PER_LOG: usize = 100;
 
 /// One step of a random log. Steps are generated in advance, and each is turned into a command later, when
@@ -231,6 +232,7 @@ fn description() -> impl Strategy<Value = OpenDescription> {
             OpenDescription {
                 create_guid,
                 client_guid: ClientGuid([client; 16]),
+                durable_owner: Sid(format!("S-1-5-21-1-2-3-{}", 1000 + id.0 % USERS).into()),
                 share,
                 file,
                 granted_access: AccessMask(access),
@@ -388,6 +390,7 @@ fn aimed(which: Index, owner: Owner, request: Request, state: &State) -> (Owner,
             if let Some(first) = update.opens.first_mut() {
                 first.durable_file_id = id(open);
                 first.create_guid = target.create_guid;
+                first.durable_owner = target.durable_owner.clone();
                 first.share = target.share.clone();
                 first.file = target.file;
             }
