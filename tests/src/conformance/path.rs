@@ -21,6 +21,8 @@ pub struct TreeConnectBeside {
     pub backend: usize,
     /// The status with which the node responded to the tree connect, or `None` if it did not respond.
     pub status: Option<NtStatus>,
+    /// Whether the node closed or reset the connection before the client closed it.
+    pub is_closed_by_node: bool,
 }
 
 /// A connection that has been routed to a node and has not ended yet.
@@ -72,7 +74,12 @@ impl Path {
             match *event {
                 Event::Routed { connection, backend } => {
                     if open.iter().any(|other| other.is_served && other.backend != backend) {
-                        found.push(TreeConnectBeside { connection, backend, status: None });
+                        found.push(TreeConnectBeside {
+                            connection,
+                            backend,
+                            status: None,
+                            is_closed_by_node: false,
+                        });
                     }
                     open.push(OpenConnection { number: connection, backend, is_served: false });
                 }
@@ -81,6 +88,10 @@ impl Path {
                     beside.into_iter().for_each(|beside| beside.status = beside.status.or(Some(status)));
                     let granted = open.iter_mut().filter(|routed| routed.number == connection);
                     granted.for_each(|routed| routed.is_served |= status == NtStatus::SUCCESS);
+                }
+                Event::ClosedByNode { connection } => {
+                    let beside = found.iter_mut().find(|beside| beside.connection == connection);
+                    beside.into_iter().for_each(|beside| beside.is_closed_by_node = true);
                 }
                 Event::ClosedByClient { connection } => open.retain(|routed| routed.number != connection),
                 Event::Fault { backend, fault: Fault::Kill } => {
@@ -191,13 +202,14 @@ mod tests {
             tree_connect(3, NtStatus::SUCCESS),
             closed(1),
             routed(4, 2),
+            Event::ClosedByNode { connection: 4 },
             closed(3),
             routed(5, 1),
             tree_connect(5, NtStatus::SUCCESS),
         ]);
         let expected = [
-            TreeConnectBeside { connection: 2, backend: 1, status: Some(refused) },
-            TreeConnectBeside { connection: 4, backend: 2, status: None },
+            TreeConnectBeside { connection: 2, backend: 1, status: Some(refused), is_closed_by_node: false },
+            TreeConnectBeside { connection: 4, backend: 2, status: None, is_closed_by_node: true },
         ];
         assert_eq!(path.tree_connects_beside(), expected);
     }

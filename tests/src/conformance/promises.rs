@@ -162,13 +162,17 @@ impl<'a> Results<'a> {
     fn one_serving_node(&self, mode: Mode) -> Option<Promise> {
         let cells = self.cells_of(Column { servers: Servers::Protected, mode }, |_| true);
         let mut refused = 0;
+        let mut unanswered = 0;
         let mut broken = Vec::new();
         for cell in &cells {
             for beside in cell.path.tree_connects_beside() {
                 match beside.status {
-                    // A tree connect without a response also counts as refused. If the client has named a
-                    // previous session in its session setup, the node refuses by resetting the connection.
-                    Some(SERVED_ELSEWHERE) | None => refused += 1,
+                    Some(SERVED_ELSEWHERE) => refused += 1,
+                    // If the client has named a previous session in its session setup, the node refuses by
+                    // resetting the connection.
+                    None if beside.is_closed_by_node => refused += 1,
+                    // This proves nothing, because the client may not have sent a tree connect at all.
+                    None => unanswered += 1,
                     Some(status) => broken.push(format!(
                         "{}: node {} answered the tree connect of c{} with {}",
                         cell.test, beside.backend, beside.connection, status,
@@ -179,7 +183,10 @@ impl<'a> Results<'a> {
         let text = format!(
             "{mode}: while one node serves the share, a tree connect at another is answered {SERVED_ELSEWHERE}, or reset"
         );
-        (refused + broken.len() > 0).then(|| Promise { text, seen: format!("{refused} refused"), broken })
+        let unanswered =
+            if unanswered == 0 { String::new() } else { format!("; {unanswered} without a response") };
+        let seen = format!("{refused} refused{unanswered}");
+        (refused + broken.len() > 0).then_some(Promise { text, seen, broken })
     }
 
     fn cells_of(&self, column: Column, concerns: impl Fn(&str) -> bool) -> Vec<&'a Cell> {
@@ -192,4 +199,42 @@ fn why(cell: &Cell) -> String {
     let Cell { test, column, outcome, path, .. } = cell;
     let reason = cell.reason.lines().next().unwrap_or("no reason given");
     format!("{test} ({column}, {path}): {outcome}: {reason}")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::{conformance::path::Path, proxy::Event};
+
+    /// In each case, node 0 serves the share, and a second connection goes to node 1. The expected value says
+    /// whether the promise held, and is `None` if the run has not tested the promise.
+    #[test]
+    fn only_a_response_or_a_reset_counts_as_a_refused_tree_connect() {
+        for (last_event, expected) in [
+            (Event::TreeConnect { connection: 2, status: SERVED_ELSEWHERE }, Some(true)),
+            (Event::ClosedByNode { connection: 2 }, Some(true)),
+            (Event::TreeConnect { connection: 2, status: NtStatus::SUCCESS }, Some(false)),
+            (Event::ClosedByClient { connection: 2 }, None),
+        ] {
+            let cells = [Cell {
+                test: "test".to_owned(),
+                column: Column { servers: Servers::Protected, mode: Mode::RoundRobin },
+                outcome: TestOutcome::Fail,
+                reason: String::new(),
+                took: Duration::ZERO,
+                path: Path(vec![
+                    Event::Routed { connection: 1, backend: 0 },
+                    Event::TreeConnect { connection: 1, status: NtStatus::SUCCESS },
+                    Event::Routed { connection: 2, backend: 1 },
+                    last_event.clone(),
+                ]),
+                self_fence: None,
+            }];
+            let results = Results { cells: &cells, clustering: Clustering::Separate };
+            let held = results.one_serving_node(Mode::RoundRobin).map(|promise| promise.held());
+            assert_eq!(held, expected, "{last_event}");
+        }
+    }
 }

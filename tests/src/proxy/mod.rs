@@ -129,6 +129,11 @@ pub enum Event {
         /// The connection.
         connection: usize,
     },
+    /// The node closed or reset a connection that the client had not closed.
+    ClosedByNode {
+        /// The connection.
+        connection: usize,
+    },
     /// A fault was injected.
     Fault {
         /// The node.
@@ -152,6 +157,7 @@ impl fmt::Display for Event {
             Self::Refused { connection } => write!(f, "c{connection} -> nowhere: no backend accepts it"),
             Self::TreeConnect { connection, status } => write!(f, "c{connection} tree connect: {status}"),
             Self::ClosedByClient { connection } => write!(f, "c{connection} closed by the client"),
+            Self::ClosedByNode { connection } => write!(f, "c{connection} closed by the node"),
             Self::Fault { backend, fault: Fault::Kill } => write!(f, "backend {backend} killed"),
             Self::Fault { backend, fault: Fault::KillChild { .. } } => {
                 write!(f, "backend {backend}: the process of that connection killed")
@@ -450,6 +456,10 @@ impl Pump {
             // node.
             let _ = to_client.write_all(&buffer[..len]).await;
         }
+        // The connection no longer counts as open if the client has closed it, or a fault has ended it.
+        if self.router.lock().await.open.contains_key(&self.connection) {
+            self.log.note(Event::ClosedByNode { connection: self.connection });
+        }
         let _ = to_client.shutdown().await;
     }
 }
@@ -629,6 +639,24 @@ mod tests {
 
         assert_eq!(at_the_survivor.read_u8().await.unwrap(), b'x');
         assert!(is_dead.load(Ordering::Relaxed), "the first node is not dead yet");
+    }
+
+    #[tokio::test]
+    async fn a_reset_by_the_node_is_logged_before_the_client_sees_it() {
+        let listener = TcpListener::bind(net::free_endpoint()).await.unwrap();
+        let inject_fault: InjectFault = Box::new(|_, _| Box::pin(async { Ok(()) }));
+        let backends = vec![listener.local_addr().unwrap()];
+        let proxy = Proxy::start(Mode::Pin, usize::MAX, backends, inject_fault).await.unwrap();
+        let mut client = TcpStream::connect(proxy.address()).await.unwrap();
+        let mut at_the_node = listener.accept().await.unwrap().0;
+        client.write_all(b"x").await.unwrap();
+        at_the_node.read_u8().await.unwrap();
+
+        at_the_node.set_zero_linger().unwrap();
+        drop(at_the_node);
+
+        assert!(client.read_u8().await.is_err());
+        assert_eq!(said(&proxy), ["c1 -> backend 0", "c1 closed by the node"]);
     }
 
     #[tokio::test]
