@@ -127,6 +127,35 @@ async fn with_samba_the_commands_for_a_kept_cluster_work_as_printed() {
     assert!(tried.iter().any(|name| name == "smbclient"), "{tried:?}");
 }
 
+/// The drained node must stay alive. The failover after it must avoid that node, which refuses clients.
+#[test(Samba, Alone)]
+async fn the_client_of_a_kept_cluster_follows_a_drain_without_a_kill() {
+    let outputs = tempfile::tempdir().unwrap();
+    let output = outputs.path().join("demo");
+    let mut command = Command::new(crate::PROGRAM);
+    command.arg("--keep");
+    let mut demo = spawn(command, &output);
+    let printed = wait_for(&mut demo, &output, "The node restarts", 1).await;
+    let export = printed.lines().find(|line| line.starts_with("    export ")).unwrap();
+    let (_, rest) = printed.split_once("serves the client, now node ").unwrap();
+    let (serving, _) = rest.split_once('.').unwrap();
+    let run = |line: &str| {
+        let result = Command::new("/bin/sh").args(["-ec", &format!("{export}\n{line}")]).output().unwrap();
+        assert!(result.status.success(), "{line}: {result:?}");
+    };
+
+    run(&format!("holdfast nodes drain --force {serving}"));
+    let printed = wait_for(&mut demo, &output, "3 of 3 handles survived the reconnect", 1).await;
+    // The only kill is the one with which the demo begins.
+    assert_eq!(printed.matches("SIGKILL").count(), 1, "{printed}");
+
+    run("kill-node");
+    wait_for(&mut demo, &output, "3 of 3 handles survived their node", 2).await;
+
+    kill(Pid::from_raw(demo.pid()), Signal::SIGINT).unwrap();
+    assert!(demo.wait(wait::LIMIT).await.is_some(), "Ctrl-C does not end the demo");
+}
+
 /// After each node's death, the client opens the same files again. This purges the opens from the previous
 /// round, which the client left behind on a surviving node.
 #[test(Samba, Long, Alone)]

@@ -35,8 +35,8 @@ pub struct FailoverDemo {
     cluster: Cluster,
     /// The node that currently serves the client. It will be killed next.
     serving: usize,
-    /// The node to which the client fails over. It swaps roles with `serving` after each failover, so the
-    /// third node is never killed.
+    /// The node to which the client fails over. It swaps roles with `serving` after each failover. The
+    /// third node replaces it only if the user of `demo --keep` has drained it.
     standby: usize,
 }
 
@@ -145,12 +145,24 @@ impl FailoverDemo {
         self.cluster.kill(victim)?;
         self.serving = survivor;
         self.standby = victim;
-        let (connected, files) = match &mut self.client {
-            DemoClient::Samba(client) => client.fail_over(&self.cluster, survivor).await?,
-            DemoClient::Simulated(client) => client.fail_over(survivor).await?,
-        };
+        let (connected, files) = self.reclaim().await?;
         let phases = watch.phases(killed, connected, Instant::now());
         Ok(DemoResult { victim, survivor, phases, files })
+    }
+
+    /// Reclaims the client's files on the node `serving`. Also returns the time at which the client was
+    /// admitted to the share.
+    async fn reclaim(&mut self) -> Result<(Instant, Vec<ReclaimedFile>)> {
+        match &mut self.client {
+            DemoClient::Samba(client) => client.fail_over(&self.cluster, self.serving).await,
+            DemoClient::Simulated(client) => client.fail_over(self.serving).await,
+        }
+    }
+
+    /// The node that is neither `serving` nor `standby`.
+    fn third(&self) -> usize {
+        let third = (0..self.cluster.len()).find(|node| ![self.serving, self.standby].contains(node));
+        third.expect("there are three nodes")
     }
 
     /// Starts every sidecar and SMB server that was killed or has self-fenced.

@@ -2,15 +2,15 @@
 //! commands from another terminal.
 //!
 //! The demo writes two scripts into a temporary directory. The script `holdfast` runs commands against the
-//! one node that the demo never kills. The script `kill-node` sends SIGUSR1 to the demo, which then kills the
-//! serving node and measures the failover.
+//! node that takes no part in the next failover. The script `kill-node` sends SIGUSR1 to the demo, which then
+//! kills the serving node and measures the failover. If the user drains the serving node instead, the client
+//! moves to another node, and no node is killed.
 
 #![expect(clippy::print_stdout, reason = "the demo writes to the terminal")]
 
-use std::{env, fs, io, os::unix::fs::PermissionsExt, path::Path, process, time::Duration};
+use std::{env, fs, io, mem, os::unix::fs::PermissionsExt, path::Path, process, time::Duration};
 
 use anyhow::{Context, Result};
-use tempfile::TempDir;
 use tokio::{
     signal::unix::{SignalKind, signal},
     time::{Instant, sleep_until},
@@ -27,6 +27,17 @@ use crate::{
 /// How long a killed node stays down, so that the user can look at a degraded cluster.
 const RESTART_DELAY: Duration = Duration::from_secs(10);
 
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+const NO_SCRIPTS: &str = "cannot install the commands for the running cluster";
+
+/// Why the client has to reconnect.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Cause {
+    KillRequest,
+    LostConnection,
+}
+
 /// Restarts the killed node, and prints commands for the user to try. Then keeps the cluster running and
 /// handles `kill-node` requests, until SIGTERM or SIGHUP arrives or the future is dropped.
 ///
@@ -37,7 +48,8 @@ pub async fn keep_running(mut demo: FailoverDemo) -> Result<()> {
     let mut kill_requests = handle(SignalKind::user_defined1())?;
     let mut terminate = handle(SignalKind::terminate())?;
     let mut hangup = handle(SignalKind::hangup())?;
-    let scripts = write_scripts(&demo).context("cannot install the commands for the running cluster")?;
+    let scripts = tempfile::Builder::new().prefix("holdfast-demo-").tempdir().context(NO_SCRIPTS)?;
+    write_scripts(&demo, scripts.path()).context(NO_SCRIPTS)?;
     demo.restart_nodes().await?;
     print_commands(&demo, scripts.path());
 
@@ -45,7 +57,7 @@ pub async fn keep_running(mut demo: FailoverDemo) -> Result<()> {
     // requests to kill another node are postponed, so that the cluster keeps its quorum.
     let mut restart_at = None;
     loop {
-        tokio::select! {
+        let cause = tokio::select! {
             _ = terminate.recv() => return Ok(()),
             _ = hangup.recv() => return Ok(()),
             () = sleep_until(restart_at.unwrap_or_else(Instant::now)), if restart_at.is_some() => {
@@ -54,7 +66,7 @@ pub async fn keep_running(mut demo: FailoverDemo) -> Result<()> {
                 restart_at = None;
                 continue;
             }
-            _ = kill_requests.recv(), if restart_at.is_none() => {}
+            _ = kill_requests.recv(), if restart_at.is_none() => Cause::KillRequest,
             notification = next_break(&mut demo) => match (notification, &mut demo.client) {
                 (Some(notification), DemoClient::Samba(client)) => {
                     if let Some(path) = client.close_after(notification).await {
@@ -62,23 +74,75 @@ pub async fn keep_running(mut demo: FailoverDemo) -> Result<()> {
                     }
                     continue;
                 }
-                _ => println!("\nThe client has lost its connection, so the demo kills its node and fails over."),
+                _ => Cause::LostConnection,
             },
-        }
-        fail_over(&mut demo).await?;
-        restart_at = Some(Instant::now() + RESTART_DELAY);
+        };
+        let has_killed = move_client(&mut demo, cause, scripts.path()).await?;
+        restart_at = has_killed.then(|| Instant::now() + RESTART_DELAY);
     }
 }
 
-/// Kills the serving node, and prints the result of the failover. Before that, restarts any node that has
-/// stopped, because on a busy machine the other nodes can self-fence at any time. The new serving node may
-/// also self-fence later. The client then loses its connection, and `keep_running` starts another failover.
-async fn fail_over(demo: &mut FailoverDemo) -> Result<()> {
+/// Moves the client to a node that is not drained, and returns whether its old node was killed for that.
+///
+/// First restarts any node that has stopped, because on a busy machine the other nodes can self-fence at any
+/// time. The new serving node may also self-fence later. The client then loses its connection, and
+/// `keep_running` starts another failover.
+async fn move_client(demo: &mut FailoverDemo, cause: Cause, scripts: &Path) -> Result<bool> {
     demo.restart_nodes().await?;
-    match demo.kill_and_reclaim().await {
-        Ok(result) => Transcript::default().failover(&result),
+    // Ask the serving node, because the others may learn of its drain only after the client has left.
+    let status = demo.cluster.wait_until("a status", demo.serving, |_| true).await?;
+    let is_drained = |node: usize| {
+        status.nodes.iter().any(|member| member.node_id == node_id(node) && member.drain.is_some())
+    };
+    if is_drained(demo.standby) && !is_drained(demo.third()) {
+        demo.standby = demo.third();
+        write_scripts(demo, scripts).context(NO_SCRIPTS)?;
+    }
+    let serving = node_id(demo.serving);
+    if is_drained(demo.standby) {
+        match cause {
+            Cause::KillRequest => {
+                println!(
+                    "\nNode {serving} is not killed, because the others are drained. Undrain one first."
+                );
+            }
+            Cause::LostConnection => {
+                // The same node may refuse the client again, so do not retry in a busy loop.
+                sleep_until(Instant::now() + RETRY_PAUSE).await;
+                reconnect(demo).await?;
+            }
+        }
+        return Ok(false);
+    }
+    if cause == Cause::LostConnection {
+        if is_drained(demo.serving) {
+            println!("\nNode {serving} is drained. It gets no clients until you run:\n");
+            println!("    holdfast nodes undrain {serving}");
+            mem::swap(&mut demo.serving, &mut demo.standby);
+            reconnect(demo).await?;
+            return Ok(false);
+        }
+        println!("\nThe client has lost its connection, so the demo kills its node and fails over.");
+    }
+    let outcome = demo.kill_and_reclaim().await.map(|result| Transcript::default().failover(&result));
+    finish_move(demo, outcome)?;
+    Ok(true)
+}
+
+/// Reclaims the client's files on the serving node. Prints no timeline, because no node has died.
+async fn reconnect(demo: &mut FailoverDemo) -> Result<()> {
+    println!("\nThe client reconnects to node {}:", node_id(demo.serving));
+    let outcome =
+        demo.reclaim().await.map(|(_, files)| Transcript::default().handles(&files, "the reconnect"));
+    finish_move(demo, outcome)
+}
+
+/// Prints where the share is now. An error of the client is printed too, and does not end the demo.
+fn finish_move(demo: &FailoverDemo, outcome: Result<()>) -> Result<()> {
+    match outcome {
+        Ok(()) => {}
         Err(error) if error.is::<SmbError>() || error.is::<SmbServerError>() => {
-            println!("\nThe failover has failed (is this machine overloaded?): {error:#}");
+            println!("\nThe client could not reconnect (is this machine overloaded?): {error:#}");
         }
         Err(error) => return Err(error),
     }
@@ -99,10 +163,8 @@ async fn next_break(demo: &mut FailoverDemo) -> Option<Break> {
     }
 }
 
-fn write_scripts(demo: &FailoverDemo) -> io::Result<TempDir> {
-    let dir = tempfile::Builder::new().prefix("holdfast-demo-").tempdir()?;
-    let never_killed = (0..demo.cluster.len()).find(|node| ![demo.serving, demo.standby].contains(node));
-    let config = quoted(demo.cluster.config_file(never_killed.expect("there are three nodes")));
+fn write_scripts(demo: &FailoverDemo, dir: &Path) -> io::Result<()> {
+    let config = quoted(demo.cluster.config_file(demo.third()));
     let program = quoted(&env::current_exe()?);
     // Set `HOLDFAST_SHIM` to the path of the built shim. Otherwise `holdfast doctor` would look for the shim
     // at the path where the package installs it.
@@ -113,11 +175,11 @@ fn write_scripts(demo: &FailoverDemo) -> io::Result<TempDir> {
         ("holdfast", format!("{variables} exec {program} \"$@\"")),
         ("kill-node", format!("kill -s USR1 {}", process::id())),
     ] {
-        let script = dir.path().join(name);
+        let script = dir.join(name);
         fs::write(&script, format!("#!/bin/sh\n{command}\n"))?;
         fs::set_permissions(&script, fs::Permissions::from_mode(0o755))?;
     }
-    Ok(dir)
+    Ok(())
 }
 
 fn print_commands(demo: &FailoverDemo, scripts: &Path) {
@@ -133,7 +195,9 @@ fn print_commands(demo: &FailoverDemo, scripts: &Path) {
         node_id(demo.serving),
         RESTART_DELAY.as_secs()
     );
-    println!("The demo also kills that node if the client is disconnected in another way, as by a drain.");
+    if let DemoClient::Samba(_) = demo.client {
+        println!("If you drain that node with `holdfast nodes drain`, the client moves without a kill.");
+    }
 }
 
 /// Returns an `smbclient` command line that lists the files of the share on the serving node. Returns `None`

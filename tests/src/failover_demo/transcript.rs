@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use super::{DemoResult, FailoverDemo};
+use super::{DemoResult, FailoverDemo, ReclaimedFile};
 use crate::cluster::node_id;
 
 /// How long the SVG animation pauses between sections, to give the viewer time to read. The steps of a
@@ -85,8 +85,13 @@ impl Transcript {
             self.say(&format!("    {:>7.1} ms  {phase}", after.as_secs_f64() * 1000.0));
         }
         self.now += READING_PAUSE;
+        self.handles(&result.files, "their node");
+    }
+
+    /// Prints what happened to each handle, and how many of them `survived` something, such as "their node".
+    pub(super) fn handles(&mut self, files: &[ReclaimedFile], survived: &str) {
         self.say("");
-        for file in &result.files {
+        for file in files {
             let path = &file.path;
             let id = file.id;
             match &file.difference {
@@ -94,9 +99,9 @@ impl Transcript {
                 Some(what) => self.say_in(RED, &format!("    {path:<12} LOST: {what}")),
             }
         }
-        let kept = result.files.iter().filter(|file| file.difference.is_none()).count();
-        let colour = if kept == result.files.len() { GREEN } else { RED };
-        self.say_in(colour, &format!("\n{kept} of {} handles survived their node.", result.files.len()));
+        let kept = files.iter().filter(|file| file.difference.is_none()).count();
+        let colour = if kept == files.len() { GREEN } else { RED };
+        self.say_in(colour, &format!("\n{kept} of {} handles survived {survived}.", files.len()));
     }
 
     /// The recording, as an SVG document that plays in a loop.
@@ -137,7 +142,6 @@ text{{font:{FONT_SIZE}px ui-monospace,Menlo,Consolas,monospace;white-space:pre;a
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::failover_demo::ReclaimedFile;
 
     #[test]
     fn the_svg_escapes_text_and_shows_each_step_at_its_measured_time() {
