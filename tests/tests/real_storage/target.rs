@@ -1,5 +1,5 @@
-//! Checks that the CephFS fence evicts only the sessions that `smbd` uses, and delays access only to the dead
-//! node's files.
+//! Checks that the CephFS fence evicts only the sessions that `smbd` uses, and delays access only to what the
+//! dead node has used.
 
 use harness::cluster_fs::FsKind::{Cephfs, CephfsModule};
 
@@ -142,16 +142,19 @@ fn one_fence_ends_the_sessions_of_many_clients_even_if_they_have_opened_nothing(
 }
 
 /// Checks that clients of the surviving nodes can work before a dead node is fenced. The test disables
-/// fencing at first, so a client that waited for the fence would hang.
+/// fencing at first, so a client that waited for the fence would hang. The other client has no durable handle
+/// before the death, so that the dead node has not rehearsed a handle in that client's directory.
 async fn others_work_before_the_fence(cluster: &mut Cluster) {
     keep_sessions(cluster);
     ["dead", "alive"].into_iter().for_each(|name| _ = make_dir(&cluster.site().share_dir().join(name)));
     let mut files = TenFiles::open(cluster, 0, r"dead\file").await.unwrap();
-    let connected = TenFiles::open(cluster, 1, r"alive\first").await.unwrap();
+    let client = Client { request_timeout: wait::LIMIT, ..Client::new(cluster.credentials()) };
+    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
+    let _first = share.create(CreateRequest::new(r"alive\first")).await.unwrap();
     cluster.run(1, &["settings", "set", "remediation=drain"]).await.unwrap();
     cluster.kill(0).unwrap();
     let began = Instant::now();
-    connected.share().create(CreateRequest::durable_v2_with_lease(r"alive\second")).await.unwrap();
+    share.create(CreateRequest::durable_v2_with_lease(r"alive\second")).await.unwrap();
     eprintln!("a client of another node has waited for {:.1?}", began.elapsed());
     TenFiles::open(cluster, 2, r"alive\third").await.unwrap();
     assert_eq!(lasting_entries(cluster), "");
@@ -167,4 +170,20 @@ fn the_clients_of_other_nodes_do_not_wait_for_the_fence() {
 #[test(Samba, Ceph, Ctdb, Manual)]
 fn the_clients_of_other_nodes_do_not_wait_for_the_fence_beside_ctdb() {
     on(Cephfs, with_ctdb(), others_work_before_the_fence);
+}
+
+/// A rehearsal looks up the handle's file, and the mount keeps the capabilities for its directory. Only the
+/// fence can take them from a dead node before its session times out.
+#[test(Samba, Ceph, Manual)]
+fn the_fence_frees_a_directory_in_which_the_dead_node_has_rehearsed_a_handle() {
+    on(Cephfs, all_active(), async |cluster| {
+        keep_sessions(cluster);
+        make_dir(&cluster.site().share_dir().join("alive"));
+        let files = TenFiles::open(cluster, 1, r"alive\first").await.unwrap();
+        wait::let_pass("the rehearsals of the other nodes", Duration::from_secs(15)).await;
+        cluster.kill(0).unwrap();
+        let began = Instant::now();
+        files.share().create(CreateRequest::durable_v2_with_lease(r"alive\second")).await.unwrap();
+        eprintln!("a client of another node has waited for {:.1?}", began.elapsed());
+    });
 }
