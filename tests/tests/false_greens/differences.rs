@@ -41,6 +41,25 @@ async fn another_sid_or_share_is_found_while_the_cluster_runs() {
     }
 }
 
+/// Both paths begin with the same directory, which is all that the rehearsal of a share can enter.
+#[test(Samba, Ci)]
+async fn paths_that_differ_only_in_their_variables_are_found() {
+    let mut cluster = Cluster::start(separate()).await.unwrap();
+    let parent = cluster.site().share_dir();
+    let set_path = |cluster: &Cluster, node, variable| {
+        let section = format!("[users]\npath = {}/{variable}\nposix locking = no\n", parent.display());
+        cluster.smbd(node).configure(&section).unwrap();
+    };
+    for (node, variable) in ["%S", "%U", "%U"].into_iter().enumerate() {
+        set_path(&cluster, node, variable);
+    }
+    let difference = r#"share users differs: node 2 has "path = …/%U", and node 1 has "path = …/%S""#;
+    until_red(&mut cluster, 0, &[difference]).await;
+
+    set_path(&cluster, 0, "%U/");
+    cluster.wait_for_protection(0).await.unwrap();
+}
+
 /// While `smbd` opens its ports, the kernel's socket table can show only port 139, where Samba answers a
 /// NEGOTIATE with other capabilities. To provoke this, one `smbd` opens that port first, and then pauses.
 #[test(Samba, Networks, Ci)]

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant, SystemTime};
 use cluster::authentication::Authenticator;
 use nix::sys::statvfs::statvfs;
 use proto::pb::ops::v1::{Cost, Facts, Finding};
-use samba::config::Overlap;
+use samba::config::{Overlap, ShareSection};
 use samba::identity::Tools;
 use samba::{CommandError, VersionError};
 use statedb::State;
@@ -65,6 +65,14 @@ const SHARE: Kind = Kind {
     advice: "give it the same section of smb.conf on all file servers, or name it in [samba] unprotected_shares",
     cost: Cost::Protection,
     is_complete: true,
+};
+/// A rehearsal cannot expand the variables in a path, because it has no client. It compares only the
+/// directory before the first variable, so the rest of the path is compared as text.
+const PATH_VARIABLES: Kind = Kind {
+    what: "the path of share",
+    advice: "a client could get another directory after a failover: use the same variables on all file servers",
+    is_complete: false,
+    ..SHARE
 };
 const MACHINE_SID: Kind = Kind {
     what: "the SID of the machine",
@@ -190,6 +198,7 @@ fn options(
     let protected = config.shares.iter().filter(|share| shares.is_offered(share));
     let of_logon = config.logon_options.iter().map(|(option, value)| (format!("\"{option}\""), value));
     let of_shares = protected.clone().map(|share| (&share.name, &share.options));
+    let of_paths = protected.clone().map(|share| (&share.name, variables_in_path(share)));
     let names =
         shares.is_complete().then(|| {
             SHARE.facts(protected.map(|share| {
@@ -229,6 +238,7 @@ fn options(
             SERVER_OPTION.facts(of_server),
             LOGON_OPTION.facts(of_logon),
             SHARE_OPTIONS.facts(of_shares),
+            PATH_VARIABLES.facts(of_paths),
             TOPOLOGY.facts([("", topology)]),
         ]
         .into_iter()
@@ -237,6 +247,17 @@ fn options(
         .collect(),
         faults: 0,
         read_at,
+    }
+}
+
+/// Describes the part of a share's path that depends on the client, such as `…/%U/mail`.
+fn variables_in_path(share: &ShareSection) -> String {
+    if share.has_fixed_path() {
+        return "no variables".to_owned();
+    }
+    match share.fixed_directory().and_then(|fixed| share.path.strip_prefix(fixed.as_str()).ok()) {
+        Some(rest) => format!("path = …/{}", rest.display()),
+        None => format!("path = {}", share.path.components().as_path().display()),
     }
 }
 
