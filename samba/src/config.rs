@@ -237,12 +237,21 @@ impl ShareSection {
         !path.is_empty() && !path.contains(&b'%')
     }
 
+    /// Returns a variable in the path whose value changes in a failover, although the client stays the same.
+    /// These variables are the server's host name, the process id and the time (smb.conf(5), VARIABLE
+    /// SUBSTITUTIONS).
+    #[must_use]
+    pub fn variable_that_a_failover_changes(&self) -> Option<&'static str> {
+        let path = self.path.to_string_lossy();
+        ["%h", "%d", "%T", "%t"].into_iter().find(|variable| path.contains(variable))
+    }
+
     /// Returns the deepest directory that contains the share's root for every client. That is `path` up to
     /// the first component with a variable, or all of `path` if it has no variable. Returns `None` if the
     /// path is empty, or if its first component contains a variable.
     #[must_use]
     pub fn fixed_directory(&self) -> Option<Directory> {
-        // Going through the components removes a trailing slash.
+        // `components` drops a trailing slash, so that `/srv/x/` and `/srv/x` give the same result.
         let fixed = fixed_part(&self.path).components().as_path();
         (self.has_fixed_path() || fixed.parent().is_some()).then(|| Directory::new(&fixed.to_string_lossy()))
     }

@@ -43,7 +43,7 @@ async fn another_sid_or_share_is_found_while_the_cluster_runs() {
 
 /// Both paths begin with the same directory, which is all that the rehearsal of a share can enter.
 #[test(Samba, Ci)]
-async fn paths_that_differ_only_in_their_variables_are_found() {
+async fn paths_that_differ_only_in_their_variables_or_in_the_host_name_are_found() {
     let mut cluster = Cluster::start(separate()).await.unwrap();
     let parent = cluster.site().share_dir();
     let set_path = |cluster: &Cluster, node, variable| {
@@ -58,6 +58,10 @@ async fn paths_that_differ_only_in_their_variables_are_found() {
 
     set_path(&cluster, 0, "%U/");
     cluster.wait_for_protection(0).await.unwrap();
+
+    // The text is the same on all nodes, but real nodes have different host names.
+    (0..cluster.len()).for_each(|node| set_path(&cluster, node, "%h"));
+    until_red(&mut cluster, 0, &["the path of share users contains %h"]).await;
 }
 
 /// While `smbd` opens its ports, the kernel's socket table can show only port 139, where Samba answers a

@@ -230,8 +230,9 @@ fn options(
         (config.clustering.is_none() || daemon == "clusterd").then(|| finding(Cost::Attention, text))
     });
     let overlaps = config.unprotected_overlaps(shares.unprotected());
-    let findings =
-        overlaps.map(|overlap| finding(Cost::Attention, format!("{overlap}: {}", Overlap::ADVICE)));
+    let findings = overlaps
+        .map(|overlap| finding(Cost::Attention, format!("{overlap}: {}", Overlap::ADVICE)))
+        .chain(config.shares.iter().filter(|share| shares.is_offered(share)).find_map(about_changing_path));
     Found {
         findings: findings.chain(in_database).chain(changed).chain(moved).chain(unusable).collect(),
         facts: [
@@ -248,6 +249,17 @@ fn options(
         faults: 0,
         read_at,
     }
+}
+
+/// Reports a share whose root would be another directory after a failover. Comparing the nodes cannot reveal
+/// this, because the path has the same text on all of them.
+fn about_changing_path(share: &ShareSection) -> Option<Finding> {
+    let variable = share.variable_that_a_failover_changes()?;
+    let text = format!(
+        "the path of share {} contains {variable}, which has another value after a failover: remove the variable, or name the share in [samba] unprotected_shares",
+        share.name
+    );
+    Some(finding(Cost::Protection, text))
 }
 
 /// Describes the part of a share's path that depends on the client, such as `…/%U/mail`.
