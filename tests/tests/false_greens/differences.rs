@@ -91,7 +91,7 @@ fn a_port_that_smbd_opens_first_is_not_taken_for_the_port_of_its_clients() {
         let began = Instant::now();
         cluster.restart_smbd(0).await.unwrap();
         assert!(began.elapsed() >= Duration::from_secs(2), "smbd has not paused");
-        // Ask another node, which learns of the rehearsal and of its result in the same report.
+        // Node 1 is green only once node 0 has reported a NEGOTIATE response that equals those of the others.
         cluster.wait_for_protection(1).await.unwrap();
     });
 }

@@ -66,12 +66,17 @@ pub(crate) async fn run(parts: Arc<Parts>) {
 
 impl Parts {
     /// Asks all nodes for their reports, unless the last exchange ended less than [`INTERVAL_MIN`] ago.
+    ///
+    /// If this node's own facts have changed, the exchange takes place anyway. The verdict always uses this
+    /// node's newest results, so it would otherwise count a new result without having compared its facts.
     pub(super) async fn exchange_reports(&self) {
         let mut exchanged_at = self.reports.exchanged_at.lock().await;
-        if exchanged_at.is_some_and(|at| at.elapsed() < INTERVAL_MIN) {
+        let here = NodeId(self.config.node.id);
+        let (facts_version, _) = self.smbd.survey.facts(|_| false);
+        let has_new_facts = facts_version != self.reports.facts_version(here);
+        if !has_new_facts && exchanged_at.is_some_and(|at| at.elapsed() < INTERVAL_MIN) {
             return;
         }
-        let here = NodeId(self.config.node.id);
         let asked_at = Instant::now();
         let peers = self.raft.peer_client();
         let asked = peers.reachable().map(async |node| {
