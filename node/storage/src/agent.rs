@@ -183,9 +183,13 @@ impl Agent {
     /// Asks the agent how it fences. Returns `None` if its `metadata` action fails.
     async fn method(&self) -> Option<Method> {
         let metadata = self.run("metadata", PROGRAM_TIMEOUT).await;
-        let metadata = metadata
-            .inspect_err(|error| warn!("cannot ask the fence agent how it fences: {error:#}"))
-            .ok()?;
+        let log = |error: &anyhow::Error| {
+            warn!(
+                "the action `metadata` of {0} failed, so Holdfast will fence with `reboot` and will not unfence: {error:#}; run `{0} -o metadata`",
+                self.program
+            );
+        };
+        let metadata = metadata.inspect_err(log).ok()?;
         Some(if metadata.contains("automatic=\"1\"") { Method::Storage } else { Method::Power })
     }
 }
