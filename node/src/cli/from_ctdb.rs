@@ -25,6 +25,10 @@ const EVENT_SCRIPTS: &str = "/etc/ctdb/events/legacy";
 const REPLACED: [&str; 6] =
     ["00.ctdb", "01.reclock", "10.interface", "49.winbind", "50.samba", "95.database"];
 
+/// The CTDB event scripts that a hook cannot replace, because they act when an address moves or use features
+/// that only `ctdbd` has.
+const NEED_CTDB: [&str; 6] = ["11.natgw", "11.routing", "13.per_ip_routing", "60.nfs", "70.iscsi", "91.lvs"];
+
 /// Runs `ctdb -X` and returns one column of its output, counting from 1. `ctdb` enforces its own timeout.
 fn column(command: &[&str], column: usize) -> anyhow::Result<Vec<String>> {
     let ended = Command::new("ctdb").arg("-X").args(command).output().context("cannot run `ctdb`")?;
@@ -81,9 +85,19 @@ impl Findings {
         let (replaced, others): (Vec<_>, Vec<_>) =
             scripts.into_iter().partition(|script| REPLACED.contains(&&**script));
         self.ok("event scripts", format!("Holdfast replaces these: {}", replaced.join(", ")));
+        let (need_ctdb, others): (Vec<_>, Vec<_>) =
+            others.into_iter().partition(|script| NEED_CTDB.contains(&&**script));
         if !others.is_empty() {
             let advice = "turn those that you need into hooks: docs/operating/hooks.md";
             self.warning("event scripts", format!("these will no longer run: {}", others.join(", ")), advice);
+        }
+        if !need_ctdb.is_empty() {
+            let advice = "if you need one of them, keep CTDB: docs/operating/ctdb.md";
+            self.warning(
+                "event scripts",
+                format!("no hook can replace these: {}", need_ctdb.join(", ")),
+                advice,
+            );
         }
     }
 }

@@ -41,6 +41,7 @@ fn start_ctdb(site: &SambaSite, [files1, files2, _]: &[Machine; 3], public: &str
             r"printf '[cluster]\ncluster lock = %s\n[legacy]\nrealtime scheduling = false\n' $PWD/lock >>/etc/ctdb/ctdb.conf
             cd /etc/ctdb; printf '192.0.2.1\n192.0.2.2\n' >nodes; echo {public} >public_addresses
             ln -s /usr/share/ctdb/events/legacy/50.samba.script events/legacy
+            ln -s /bin/true events/legacy/91.lvs.script
             ln -s /bin/true events/legacy/99.site.script; systemctl enable --now ctdb"
         ));
     }
@@ -92,7 +93,9 @@ fn the_guide_leads_from_a_running_ctdb_and_back() {
         let (session, _) = connect(&client, PUBLIC).await;
 
         steps("from-ctdb.md", "Prepare").iter().for_each(|step| follow(step, &machines));
-        assert!(files2.run("holdfast samba check").contains("no longer run: 05.system, 99.site"));
+        let check = files2.run("holdfast samba check");
+        assert!(check.contains("no longer run: 05.system, 99.site"), "{check}");
+        assert!(check.contains("no hook can replace these: 91.lvs"), "{check}");
         files1.until_status_warns(&["still uses CTDB"]);
         session.logoff().await.unwrap();
         let change = outage(&steps("from-ctdb.md", "Change"), &machines, &client).await;
