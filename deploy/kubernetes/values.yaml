@@ -44,7 +44,8 @@ storage:
 
 # Each pod gets its own volume for the Raft log and Samba's databases.
 state:
-  size: 2Gi
+  # This size is enough for the largest number of handles that the default limits allow.
+  size: 4Gi
   storageClass: ""
 
 service:

@@ -36,7 +36,7 @@ def create_volume(name, mode):
     create(
         "PersistentVolume",
         name,
-        capacity={"storage": "2Gi"},
+        capacity={"storage": "4Gi"},
         accessModes=[mode],
         hostPath={"path": f"/srv/{name}"},
     )
