@@ -179,26 +179,32 @@ impl<'a> Guests<'a> {
     }
 }
 
+/// Boots two guests with a DRBD resource and its hook. The first guest is primary, and has the volume mounted.
+fn boot_with_drbd(site: &SambaSite) -> Guests<'_> {
+    let [one, two] = ADDRESSES;
+    let guests = Guests::boot(site, ["disk1", "disk2"], "/dev/drbd0 /srv/data ext4 noauto");
+    // DRBD's `fence-peer` handler would normally switch the peer off. Here it only exits with code 7,
+    // which tells DRBD that the peer is off.
+    on_both(&format!(
+        "echo 'global {{ usage-count no; }} resource r0 {{
+             device /dev/drbd0; disk /dev/vda; meta-disk internal; net {{ protocol C; ping-timeout 50; }}
+             disk {{ fencing resource-and-stonith; }} handlers {{ fence-peer \"exit 7\"; }}
+             on files1 {{ address {one}:7789; }} on files2 {{ address {two}:7789; }} }}' >/etc/drbd.conf
+         install -D /usr/share/doc/holdfast/deploy/hooks/drbd /etc/holdfast/hooks.d/50-drbd
+         modprobe drbd; drbdadm create-md r0; drbdadm up r0; drbdadm wait-connect r0"
+    ));
+    run(
+        0,
+        "drbdadm new-current-uuid --clear-bitmap r0; drbdadm primary r0; mkfs.ext4 /dev/drbd0; mount /srv/data",
+    );
+    guests
+}
+
 #[test(Samba, Packages(PACKAGES), Networks, Manual, Alone)]
 fn on_drbd_an_outdated_standby_is_found_and_all_handles_survive_a_power_cut() {
     in_network(async {
         let site = SambaSite::new(samba()).unwrap();
-        let [one, two] = ADDRESSES;
-        let mut guests = Guests::boot(&site, ["disk1", "disk2"], "/dev/drbd0 /srv/data ext4 noauto");
-        // DRBD's `fence-peer` handler would normally switch the peer off. Here it only exits with code 7,
-        // which tells DRBD that the peer is off.
-        on_both(&format!(
-            "echo 'global {{ usage-count no; }} resource r0 {{
-                 device /dev/drbd0; disk /dev/vda; meta-disk internal; net {{ protocol C; ping-timeout 50; }}
-                 disk {{ fencing resource-and-stonith; }} handlers {{ fence-peer \"exit 7\"; }}
-                 on files1 {{ address {one}:7789; }} on files2 {{ address {two}:7789; }} }}' >/etc/drbd.conf
-             install -D /usr/share/doc/holdfast/deploy/hooks/drbd /etc/holdfast/hooks.d/50-drbd
-             modprobe drbd; drbdadm create-md r0; drbdadm up r0; drbdadm wait-connect r0"
-        ));
-        run(
-            0,
-            "drbdadm new-current-uuid --clear-bitmap r0; drbdadm primary r0; mkfs.ext4 /dev/drbd0; mount /srv/data",
-        );
+        let mut guests = boot_with_drbd(&site);
         guests.start("drbd");
         run(1, "drbdadm disconnect r0");
         guests.until_status("(files2): a DRBD replica cannot take over");
@@ -206,6 +212,32 @@ fn on_drbd_an_outdated_standby_is_found_and_all_handles_survive_a_power_cut() {
         run(1, "drbdadm adjust all");
         guests.until_status(ONLY_A_DRILL_IS_MISSING);
         guests.fail_over(0, |guests| guests.processes[0].kill().unwrap()).await;
+    });
+}
+
+#[test(Samba, Packages(PACKAGES), Networks, Manual, Alone)]
+fn the_drbd_hook_does_not_promote_a_copy_that_has_missed_writes() {
+    const HOOK: &str = "/etc/holdfast/hooks.d/50-drbd";
+    in_network(async {
+        let site = SambaSite::new(samba()).unwrap();
+        let mut guests = boot_with_drbd(&site);
+        // A standby that is in sync takes over, and hands the volume back.
+        for (from, to) in [(0, 1), (1, 0)] {
+            run(from, &format!("{HOOK} released"));
+            run(to, &format!("{HOOK} takeover {SHARE}; {HOOK} takeover {SHARE}; mountpoint /srv/data"));
+        }
+
+        // The standby loses its peer and is stopped, as by a fence. It starts again after the primary has died.
+        run(1, "drbdadm disconnect --force r0");
+        run(0, "echo acknowledged >/srv/data/file; sync");
+        run(1, "drbdadm down r0");
+        guests.processes[0].kill().unwrap();
+        run(1, "drbdadm up r0");
+
+        let refusal = try_on(1, &format!("{HOOK} takeover {SHARE}")).unwrap_err().to_string();
+        assert!(refusal.contains("r0 may be outdated (Consistent/DUnknown)"), "{refusal}");
+        // The control: DRBD alone promotes the copy, and the file is lost.
+        run(1, "drbdadm primary r0; mount /srv/data; test ! -e /srv/data/file");
     });
 }
 
