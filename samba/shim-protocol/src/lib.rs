@@ -66,9 +66,9 @@ pub const PRINT_FIELDS_ENV: &str = "HOLDFAST_PRINT_FIELDS";
 /// The usual data directory of the sidecar.
 pub const DEFAULT_DATA_DIR: &str = "/var/lib/holdfast";
 
-/// The name of a symbolic link in the data directory. The link points to the run directory. If the link
-/// exists, `smbd` assumes [`Mode::Observe`] until the sidecar sets a mode in the shared page. The link thus
-/// tells `smbd` the mode after a reboot, when the sidecar has not started yet.
+/// The name of a symbolic link in the data directory that marks observe mode. It tells `smbd` the mode after
+/// a reboot, before the sidecar has started. If the link points to the sidecar's run directory, `smbd`
+/// assumes [`Mode::Observe`] until the sidecar sets a mode in the shared page.
 pub const OBSERVE_LINK: &str = "observe";
 
 /// The name of the shim's thread in `ps -T`. An `smbd` with this thread is controlled by a sidecar.

@@ -115,9 +115,10 @@ impl LateClient {
         }
     }
 
-    /// Waits until just before the opens expire. If `too_late` is set, waits until just after they expire
-    /// instead. Returns false if a fault has made it uncertain whether the opens have expired. `left` says
-    /// whether the client disconnected voluntarily.
+    /// Keeps the client away until just before its opens expire or, with `too_late`, until just after.
+    ///
+    /// `left` is true if the client has disconnected by choice, in which case the timeout starts at once.
+    /// Returns false if a fault has made it uncertain whether the opens have expired.
     async fn stay_away(&self, shared: &SharedState, too_late: bool, left: bool) -> bool {
         let Some((lost, node)) = self.opens.iter().map(|open| (open.confirmed, open.node)).min() else {
             return true;

@@ -75,8 +75,8 @@ pub(super) struct File {
     /// Whether `highest_change_time_ns` was in the future when this process last changed the file. If so,
     /// another machine's clock is ahead.
     pub(super) is_behind: bool,
-    /// Set while this process measures the storage's clock, which it does by looking at the change time that
-    /// its next modification gives this file.
+    /// Set while a measurement of the storage's clock is pending. The process reads that clock from the
+    /// file's `ctime`, after the next change to the file.
     pub(super) clock_probe: Option<ClockProbe>,
     /// The write time that was last reported to the cluster.
     pub(super) write_time_ns: Option<i64>,
