@@ -237,13 +237,14 @@ impl ShareSection {
         !path.is_empty() && !path.contains(&b'%')
     }
 
-    /// Returns a variable in the path whose value changes in a failover, although the client stays the same.
-    /// These variables are the server's host name, the process id and the time (smb.conf(5), VARIABLE
-    /// SUBSTITUTIONS).
+    /// Returns a message for operators if the same client would get another root after a failover. That is
+    /// the case if the path contains the server's host name, the process id or the time (smb.conf(5),
+    /// VARIABLE SUBSTITUTIONS).
     #[must_use]
-    pub fn variable_that_a_failover_changes(&self) -> Option<&'static str> {
+    pub fn changing_path(&self) -> Option<String> {
         let path = self.path.to_string_lossy();
-        ["%h", "%d", "%T", "%t"].into_iter().find(|variable| path.contains(variable))
+        let variable = ["%h", "%d", "%T", "%t"].into_iter().find(|variable| path.contains(variable))?;
+        Some(format!("the path of share {} contains {variable}, which changes in a failover", self.name))
     }
 
     /// Returns the deepest directory that contains the share's root for every client. That is `path` up to

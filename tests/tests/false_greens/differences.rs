@@ -62,6 +62,9 @@ async fn paths_that_differ_only_in_their_variables_or_in_the_host_name_are_found
     // The text is the same on all nodes, but real nodes have different host names.
     (0..cluster.len()).for_each(|node| set_path(&cluster, node, "%h"));
     until_red(&mut cluster, 0, &["the path of share users contains %h"]).await;
+    let check = cluster.holdfast(0, &["samba", "check"]).output().unwrap().stdout;
+    let check = String::from_utf8_lossy(&check);
+    assert!(check.contains("the path of share users contains %h"), "{check}");
 }
 
 /// While `smbd` opens its ports, the kernel's socket table can show only port 139, where Samba answers a

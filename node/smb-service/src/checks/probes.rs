@@ -254,11 +254,8 @@ fn options(
 /// Reports a share whose root would be another directory after a failover. Comparing the nodes cannot reveal
 /// this, because the path has the same text on all of them.
 fn about_changing_path(share: &ShareSection) -> Option<Finding> {
-    let variable = share.variable_that_a_failover_changes()?;
-    let text = format!(
-        "the path of share {} contains {variable}, which has another value after a failover: remove the variable, or name the share in [samba] unprotected_shares",
-        share.name
-    );
+    let problem = share.changing_path()?;
+    let text = format!("{problem}: change it, or name the share in [samba] unprotected_shares");
     Some(finding(Cost::Protection, text))
 }
 
