@@ -59,8 +59,9 @@ test-status:
 	HOLDFAST_REQUIRE_SAMBA=1 $(NEXTEST) --release --test acceptance --profile status --run-ignored all
 
 # Whether Holdfast does harm where plain Samba or CTDB does none. Needs root. EVENTS="one another" names some.
+# It runs three busy clusters at a time, and limits the waits of their clients, so it needs a release build.
 test-ordinary-days:
-	HOLDFAST_REQUIRE_SAMBA=1 $(NEXTEST) --profile ordinary-days --run-ignored all
+	HOLDFAST_REQUIRE_SAMBA=1 $(NEXTEST) --release --test acceptance --profile ordinary-days --run-ignored all
 
 # How long each fuzz target runs.
 FUZZ_SECONDS ?= 60
