@@ -179,7 +179,7 @@ impl<'a> Guests<'a> {
     }
 }
 
-/// Boots two guests with a DRBD resource and its hook. The first guest is primary, and has the volume mounted.
+/// Boots two guests with a DRBD resource and its hook. The first guest has the volume mounted.
 fn boot_with_drbd(site: &SambaSite) -> Guests<'_> {
     let [one, two] = ADDRESSES;
     let guests = Guests::boot(site, ["disk1", "disk2"], "/dev/drbd0 /srv/data ext4 noauto");
@@ -227,7 +227,7 @@ fn the_drbd_hook_does_not_promote_a_copy_that_has_missed_writes() {
             run(to, &format!("{HOOK} takeover {SHARE}; {HOOK} takeover {SHARE}; mountpoint /srv/data"));
         }
 
-        // The standby loses its peer and is stopped, as by a fence. It starts again after the primary has died.
+        // The standby loses its peer and is stopped, as by a fence. It returns after the primary has died.
         run(1, "drbdadm disconnect --force r0");
         run(0, "echo acknowledged >/srv/data/file; sync");
         run(1, "drbdadm down r0");
