@@ -85,7 +85,7 @@ impl Observed {
         let takeover = [
             ("the dead node is declared down", declared_down),
             ("the survivor has taken over its opens, and admits the client", connected),
-            ("all handles are reclaimed and checked", reclaimed),
+            ("the client has checked each handle", reclaimed),
         ];
         election.into_iter().chain(takeover).map(|(phase, at)| (phase, at.duration_since(killed))).collect()
     }
