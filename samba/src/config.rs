@@ -237,16 +237,6 @@ impl ShareSection {
         !path.is_empty() && !path.contains(&b'%')
     }
 
-    /// Returns a message for operators if the same client would get another root after a failover. That is
-    /// the case if the path contains the server's host name, the process id or the time (smb.conf(5),
-    /// VARIABLE SUBSTITUTIONS).
-    #[must_use]
-    pub fn changing_path(&self) -> Option<String> {
-        let path = self.path.to_string_lossy();
-        let variable = ["%h", "%d", "%T", "%t"].into_iter().find(|variable| path.contains(variable))?;
-        Some(format!("the path of share {} contains {variable}, which changes in a failover", self.name))
-    }
-
     /// Returns the deepest directory that contains the share's root for every client. That is `path` up to
     /// the first component with a variable, or all of `path` if it has no variable. Returns `None` if the
     /// path is empty, or if its first component contains a variable.
@@ -548,6 +538,7 @@ impl TestparmOutput {
             problems: self
                 .wrong_options(section)
                 .chain(self.without_oplocks(section))
+                .chain(self.changing_path(section))
                 .chain(self.unknown_durability(section))
                 .collect(),
             dfs_problems: self.wrong_dfs_options(section).collect(),
@@ -581,6 +572,15 @@ impl TestparmOutput {
             found: value(option).to_owned(),
         };
         wrong.map(problem).collect()
+    }
+
+    /// Finds a variable in the path that has another value after a failover: the server's host name, the
+    /// process id or the time (smb.conf(5), VARIABLE SUBSTITUTIONS). Comparing the nodes cannot reveal such a
+    /// variable, because the path has the same text on all of them.
+    fn changing_path(&self, section: &str) -> Option<Problem> {
+        let path = self.parameter(section, "path");
+        let variable = ["%h", "%d", "%T", "%t"].into_iter().find(|variable| path.contains(variable))?;
+        Some(Problem::ChangingPath { share: section.to_owned(), variable })
     }
 
     /// The value of [`DURABILITY`], converted to lower case because testparm does not normalise the options
@@ -720,6 +720,14 @@ pub enum Problem {
         /// The option's current value.
         found: String,
     },
+    /// The same client would get another root directory after a failover.
+    #[error("[{share}] has {variable} in its path, which changes in a failover; remove the variable")]
+    ChangingPath {
+        /// The share's section.
+        share: String,
+        /// The variable, such as `%h`.
+        variable: &'static str,
+    },
     /// `holdfast:durability` has an unknown value, which counts as `strict`.
     #[error("[{share}] has \"{DURABILITY} = {found}\"; set it to \"strict\" or \"{RELAXED}\"")]
     UnknownDurability {
@@ -767,6 +775,19 @@ mod tests {
         assert_eq!(dump.wrong_options("data").count(), 0);
         let wrong: Vec<_> = dump.wrong_options("scratch").map(|problem| problem.to_string()).collect();
         assert_eq!(wrong, ["[scratch] has \"posix locking = Yes\"; set \"posix locking = no\""]);
+    }
+
+    #[test]
+    fn a_path_may_depend_on_the_client_but_not_on_the_server_or_the_time() {
+        let problem = |variable| {
+            TestparmOutput::parse(&format!("[users]\npath = /srv/{variable}/mail\n")).changing_path("users")
+        };
+        for variable in ["%h", "%d", "%T", "%t"] {
+            assert_eq!(problem(variable), Some(Problem::ChangingPath { share: "users".into(), variable }));
+        }
+        for variable in ["%H", "%D", "%U", "%S"] {
+            assert_eq!(problem(variable), None);
+        }
     }
 
     #[test]

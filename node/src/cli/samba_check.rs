@@ -256,9 +256,7 @@ smbd.display(), functions.join(", ")
         for overlap in conf.unprotected_overlaps(&unprotected) {
             self.warning("smb.conf", overlap, Overlap::ADVICE);
         }
-        let problems: Vec<_> = protected
-            .flat_map(|share| share.problems.iter().map(ToString::to_string).chain(share.changing_path()))
-            .collect();
+        let problems: Vec<_> = protected.flat_map(|share| &share.problems).collect();
         if problems.is_empty() {
             self.ok("smb.conf", "every protected share can give durable handles");
         }

@@ -61,10 +61,10 @@ async fn paths_that_differ_only_in_their_variables_or_in_the_host_name_are_found
 
     // The text is the same on all nodes, but real nodes have different host names.
     (0..cluster.len()).for_each(|node| set_path(&cluster, node, "%h"));
-    until_red(&mut cluster, 0, &["the path of share users contains %h"]).await;
+    until_red(&mut cluster, 0, &["[users] has %h in its path"]).await;
     let check = cluster.holdfast(0, &["samba", "check"]).output().unwrap().stdout;
     let check = String::from_utf8_lossy(&check);
-    assert!(check.contains("the path of share users contains %h"), "{check}");
+    assert!(check.contains("[users] has %h in its path"), "{check}");
 }
 
 /// While `smbd` opens its ports, the kernel's socket table can show only port 139, where Samba answers a
@@ -94,7 +94,8 @@ fn a_port_that_smbd_opens_first_is_not_taken_for_the_port_of_its_clients() {
         let began = Instant::now();
         cluster.restart_smbd(0).await.unwrap();
         assert!(began.elapsed() >= Duration::from_secs(2), "smbd has not paused");
-        // Node 1 is green only once node 0 has reported a NEGOTIATE response that equals those of the others.
+        // The restarted node can be green for a moment, until it has looked at its new `smbd`. So we ask
+        // another node, which compares the NEGOTIATE response that the restarted node reports with its own.
         cluster.wait_for_protection(1).await.unwrap();
     });
 }

@@ -230,9 +230,8 @@ fn options(
         (config.clustering.is_none() || daemon == "clusterd").then(|| finding(Cost::Attention, text))
     });
     let overlaps = config.unprotected_overlaps(shares.unprotected());
-    let findings = overlaps
-        .map(|overlap| finding(Cost::Attention, format!("{overlap}: {}", Overlap::ADVICE)))
-        .chain(config.shares.iter().filter(|share| shares.is_offered(share)).find_map(about_changing_path));
+    let findings =
+        overlaps.map(|overlap| finding(Cost::Attention, format!("{overlap}: {}", Overlap::ADVICE)));
     Found {
         findings: findings.chain(in_database).chain(changed).chain(moved).chain(unusable).collect(),
         facts: [
@@ -249,14 +248,6 @@ fn options(
         faults: 0,
         read_at,
     }
-}
-
-/// Reports a share whose root would be another directory after a failover. Comparing the nodes cannot reveal
-/// this, because the path has the same text on all of them.
-fn about_changing_path(share: &ShareSection) -> Option<Finding> {
-    let problem = share.changing_path()?;
-    let text = format!("{problem}: change it, or name the share in [samba] unprotected_shares");
-    Some(finding(Cost::Protection, text))
 }
 
 /// Describes the part of a share's path that depends on the client, such as `…/%U/mail`.

@@ -362,7 +362,7 @@ impl Shares {
         };
         let unprotected = known.config.shares.iter().chain(used).filter(is_wanted).map(|section| {
             let problems = section.problems.iter().map(|problem| match problem {
-                Problem::WrongOption { .. } | Problem::NoOplocks { .. } => {
+                Problem::WrongOption { .. } | Problem::NoOplocks { .. } | Problem::ChangingPath { .. } => {
                     format!(
                         "{problem}; until then clients of the share lose their handles when this node dies"
                     )
