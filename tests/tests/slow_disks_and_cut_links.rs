@@ -1,7 +1,7 @@
 //! Slow disks, a cut link between two nodes, and the loss of the majority.
 //!
-//! The SMB servers are attached over gRPC, and the timeout is short, so that a late lease renewal makes a
-//! test fail.
+//! The SMB servers are attached over gRPC. The clusters have a short `node_down_after_ms`, so that a late
+//! lease renewal makes a test fail.
 
 use harness::process::processor_time;
 use tokio::time;

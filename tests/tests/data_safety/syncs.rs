@@ -303,8 +303,8 @@ async fn begin_write(scene: &Scene, open: &Opened) {
     }
 }
 
-/// Since 4.23, Samba restores a sticky write time only after a write has completed. An interrupted write
-/// therefore leaves the wrong time on the file.
+/// Since 4.23, Samba restores a sticky write time only after a write has completed. Without Holdfast, an
+/// interrupted write would therefore leave the wrong time on the file.
 #[test(EverySamba, Long)]
 async fn an_interrupted_write_does_not_replace_a_sticky_write_time() {
     let endless = endless_write(Duration::ZERO);

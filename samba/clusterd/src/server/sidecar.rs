@@ -52,7 +52,7 @@ pub(super) struct Sidecar {
     /// How many updates are being written to the files.
     writes_in_progress: usize,
     /// How long the pending file writes have made no progress. A process that reads one of the files can
-    /// block them.
+    /// block these writes.
     writes_stalled_for: Duration,
     /// Instructions that tell the administrator to import CTDB's databases. `Some` while that import is
     /// outstanding and this `clusterd` therefore refuses to initialise the cluster's databases.
