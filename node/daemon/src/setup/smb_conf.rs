@@ -3,7 +3,7 @@
 use std::fmt;
 
 use proto::pb::join::v1::Site;
-use samba::config::DATABASES_OF_OPENS;
+use samba::config::{DATABASES_OF_OPENS, Problem};
 use smb_service::config::SambaConfig;
 
 /// The options that Samba needs in order to grant and keep durable handles. Each row has the option, its
@@ -59,7 +59,8 @@ pub fn missing(
     let protected = Vec::from_iter(conf.shares.iter().filter(|share| !unprotected.contains(&share.name)));
     // The global lines are not needed if the administrator has already set these options in each protected
     // share.
-    if protected.is_empty() || protected.iter().any(|share| !share.problems.is_empty()) {
+    let mut problems = protected.iter().flat_map(|share| &share.problems);
+    if protected.is_empty() || problems.any(|problem| matches!(problem, Problem::WrongOption { .. })) {
         lines.extend(FOR_DURABLE_HANDLES.map(|[option, value, cost]| Line::new(option, value, cost)));
     }
     if site.has_public_addresses {
