@@ -509,12 +509,16 @@ impl TestparmOutput {
     }
 
     fn share(&self, section: &str) -> ShareSection {
+        self.share_at(section, self.parameter(section, "path"))
+    }
+
+    /// A share with the options of `section`, but with the root `path`.
+    fn share_at(&self, section: &str, path: &str) -> ShareSection {
         let modules =
             Vec::from_iter(self.parameter(section, "vfs objects").split([' ', '\t', ',']).map(str::to_owned));
         let volume = Some(self.parameter(section, "glusterfs:volume")).filter(|name| !name.is_empty());
         let servers = self.parameter(section, "glusterfs:volfile_server");
         let name = ShareName::new(section);
-        let path = self.parameter(section, "path");
         ShareSection {
             path: path.into(),
             path_with_name: if name.as_str() == HOMES {
@@ -538,7 +542,7 @@ impl TestparmOutput {
             problems: self
                 .wrong_options(section)
                 .chain(self.without_oplocks(section))
-                .chain(self.changing_path(section))
+                .chain(Self::changing_path(section, path))
                 .chain(self.unknown_durability(section))
                 .collect(),
             dfs_problems: self.wrong_dfs_options(section).collect(),
@@ -577,8 +581,7 @@ impl TestparmOutput {
     /// Finds a variable in the path that has another value after a failover: the server's host name, the
     /// process id or the time (smb.conf(5), VARIABLE SUBSTITUTIONS). Comparing the nodes cannot reveal such a
     /// variable, because the path has the same text on all of them.
-    fn changing_path(&self, section: &str) -> Option<Problem> {
-        let path = self.parameter(section, "path");
+    fn changing_path(section: &str, path: &str) -> Option<Problem> {
         let variable = ["%h", "%d", "%T", "%t"].into_iter().find(|variable| path.contains(variable))?;
         Some(Problem::ChangingPath { share: section.to_owned(), variable })
     }
@@ -608,10 +611,8 @@ impl TestparmOutput {
             directory: self.parameter(GLOBAL, "usershare path").into(),
             // Leave the template's path empty, because each usershare defines its own path.
             template: ShareSection {
-                path: PathBuf::new(),
-                path_with_name: PathBuf::new(),
                 admits_guests: self.is_set(GLOBAL, "usershare allow guests"),
-                ..self.share(template)
+                ..self.share_at(template, "")
             },
         })
     }
@@ -780,7 +781,8 @@ mod tests {
     #[test]
     fn a_path_may_depend_on_the_client_but_not_on_the_server_or_the_time() {
         let problem = |variable| {
-            TestparmOutput::parse(&format!("[users]\npath = /srv/{variable}/mail\n")).changing_path("users")
+            let dump = TestparmOutput::parse(&format!("{PRINTED}[users]\npath = /srv/{variable}/mail\n"));
+            dump.share("users").problems.pop()
         };
         for variable in ["%h", "%d", "%T", "%t"] {
             assert_eq!(problem(variable), Some(Problem::ChangingPath { share: "users".into(), variable }));
