@@ -253,9 +253,9 @@ impl<V: Clone + Default + PartialEq> Machine<V> {
                 Request::Pull { is_shared, .. } => {
                     let own = step.record.take().filter(|own| own.rsn > newest.0);
                     let (newest, value) = own.map_or(newest, |own| (own.rsn, own.value));
-                    // Choose the record's new RSN. The view number goes into the high bits, so the new RSN
-                    // exceeds every RSN that a removed member has assigned. Adding 2 rather than 1 reserves
-                    // RSN - 1, which `replace_older` gives to the other members' copies.
+                    // Choose the record's new `rsn`. The view number goes into the high bits, so the result
+                    // exceeds every `rsn` that a removed member has assigned. Adding 2 rather than 1 reserves
+                    // `rsn - 1`, which `replace_older` gives to the other members' copies.
                     *step.clock = newest.max(*step.clock).max(step.view.number << CLOCK_BITS) + 2;
                     let may_have_readers = is_shared && role == Role::SharingOwner && value != V::default();
                     let role = if may_have_readers { Role::Reader } else { role };

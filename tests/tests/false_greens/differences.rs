@@ -95,7 +95,7 @@ fn a_port_that_smbd_opens_first_is_not_taken_for_the_port_of_its_clients() {
         cluster.restart_smbd(0).await.unwrap();
         assert!(began.elapsed() >= Duration::from_secs(2), "smbd has not paused");
         // The restarted node can be green for a moment, until it has looked at its new `smbd`. So we ask
-        // another node, which compares the NEGOTIATE response that the restarted node reports with its own.
+        // another node, which compares its own NEGOTIATE response with that of the restarted node.
         cluster.wait_for_protection(1).await.unwrap();
     });
 }
