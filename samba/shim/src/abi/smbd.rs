@@ -710,6 +710,9 @@ real! {
     fn loadparm_s3_global_substitution() -> Opaque;
     fn lpcfg_noop_substitution() -> Opaque;
     fn lp_path(parent: Opaque, substitution: Opaque, share: c_int) -> *const c_char;
+    fn lp_veto_files(parent: Opaque, substitution: Opaque, share: c_int) -> *const c_char;
+    fn lp_case_sensitive(share: c_int) -> c_int;
+    fn mask_match(name: *const c_char, pattern: *const c_char, is_case_sensitive: bool) -> bool;
     fn lp_read_only(share: c_int) -> bool;
     fn lp_do_parameter(share: c_int, name: *const c_char, value: *const c_char) -> bool;
     fn get_dyn_MODULESDIR() -> *const c_char;

@@ -254,6 +254,9 @@ fn reclaim_as(conn: Conn, session: Opaque, job: &Rehearsal, directory: &CStr) ->
                 .into(),
         );
     }
+    if is_vetoed(conn, &job.path) {
+        return Err("the share hides the file: check \"veto files\"".into());
+    }
     reach_virus_scanner(conn)?;
     let flags = match (job.access & READS != 0, job.access & WRITES != 0) {
         (_, false) => libc::O_RDONLY,
@@ -266,6 +269,34 @@ fn reclaim_as(conn: Conn, session: Opaque, job: &Rehearsal, directory: &CStr) ->
     let open = || if job.path.is_empty() { Ok(()) } else { try_open(conn, job, directory, &path, flags) };
     as_user(conn, session, open)
         .map_err(|_| "its \"force user\" or \"force group\" is unknown: see `getent`")?
+}
+
+/// Whether the share's `veto files` matches a component of `path` (smb.conf(5)). Samba applies that option
+/// only after a real tree connect, so a rehearsal would find the file although a client does not.
+fn is_vetoed(conn: Conn, path: &[u8]) -> bool {
+    fn components(text: &[u8]) -> Vec<CString> {
+        let parts = text.split(|byte| *byte == b'/').filter(|part| !matches!(part, [] | [b'.']));
+        parts.filter_map(|part| c_string(part).ok()).collect()
+    }
+
+    let frame = Frame::new();
+    let share = conn.share_number();
+    // SAFETY: the share exists. The result is null, or a C string that lives as long as the frame.
+    let option =
+        unsafe { smbd::lp_veto_files(frame.as_parent(), smbd::loadparm_s3_global_substitution(), share) };
+    if option.is_null() {
+        return false;
+    }
+    // SAFETY: `option` is a C string, and the frame still exists.
+    let patterns = components(unsafe { CStr::from_ptr(option) }.to_bytes());
+    // The option's values are no (0), yes (1) and auto (2). For SMB2, auto means no.
+    // SAFETY: the share exists.
+    let is_case_sensitive = unsafe { smbd::lp_case_sensitive(share) } == 1;
+    // SAFETY: both arguments are C strings.
+    let matches = |name: &CStr, pattern: &CStr| unsafe {
+        smbd::mask_match(name.as_ptr(), pattern.as_ptr(), is_case_sensitive)
+    };
+    components(path).iter().any(|name| patterns.iter().any(|pattern| matches(name, pattern)))
 }
 
 /// Checks that the current user can find the handle's file, that the file is unchanged, and that the user may
