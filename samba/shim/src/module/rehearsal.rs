@@ -272,7 +272,7 @@ fn reclaim_as(conn: Conn, session: Opaque, job: &Rehearsal, directory: &CStr) ->
 }
 
 /// Whether the share's `veto files` matches a component of `path` (smb.conf(5)). Samba applies that option
-/// only after a real tree connect, so a rehearsal would find the file although a client does not.
+/// when it resolves a client's path, and a rehearsal finds its file without that step.
 fn is_vetoed(conn: Conn, path: &[u8]) -> bool {
     fn components(text: &[u8]) -> Vec<CString> {
         let parts = text.split(|byte| *byte == b'/').filter(|part| !matches!(part, [] | [b'.']));
@@ -292,9 +292,13 @@ fn is_vetoed(conn: Conn, path: &[u8]) -> bool {
     // The option's values are no (0), yes (1) and auto (2). For SMB2, auto means no.
     // SAFETY: the share exists.
     let is_case_sensitive = unsafe { smbd::lp_case_sensitive(share) } == 1;
-    // SAFETY: both arguments are C strings.
-    let matches = |name: &CStr, pattern: &CStr| unsafe {
-        smbd::mask_match(name.as_ptr(), pattern.as_ptr(), is_case_sensitive)
+    let matches = |name: &CStr, pattern: &CStr| {
+        // `mask_match` always ignores the case of a pattern without wildcards.
+        if is_case_sensitive && !pattern.to_bytes().iter().any(|byte| b"*?<>\"".contains(byte)) {
+            return name == pattern;
+        }
+        // SAFETY: both arguments are C strings.
+        unsafe { smbd::mask_match(name.as_ptr(), pattern.as_ptr(), is_case_sensitive) }
     };
     components(path).iter().any(|name| patterns.iter().any(|pattern| matches(name, pattern)))
 }
