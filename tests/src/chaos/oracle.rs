@@ -298,10 +298,11 @@ impl Account {
     pub(super) fn fault_at(&self, node: usize, held_until: Instant) -> Option<&InjectedFault> {
         self.injected.as_ref().filter(|injected| {
             // Normally, if the node confirmed an open after the fault, then the fault did not disconnect that
-            // open. Drains, gray faults and `Fault::Move` are exceptions, because the node keeps answering
-            // requests for a while after they begin.
-            let lives =
-                injected.fault.is_a_drain() || injected.fault.is_gray() || injected.fault == Fault::Move;
+            // open. The following faults are exceptions, because the node keeps answering requests for a
+            // while after they begin.
+            let lives = injected.fault.is_a_drain()
+                || injected.fault.is_gray()
+                || matches!(injected.fault, Fault::Move | Fault::SlowStorage);
             injected.victims.contains(&node) && (lives || held_until <= injected.at)
         })
     }
