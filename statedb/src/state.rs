@@ -75,7 +75,7 @@ pub use ids::{
     AppInstance, AppInstanceVersion, ClientGuid, CreateGuid, Directory, DurableFileId, FileKey, Incarnation,
     Instance, LeaseId, LeaseKey, LogId, NodeId, Owner, ShareName, Sid,
 };
-pub use limits::Limits;
+pub use limits::{BudgetTooSmall, Limits};
 pub use node::{Node, NodeState};
 pub use open::{
     AccessMask, CreateAction, CreateOptions, Durability, ImageDigest, Open, OpenDescription, OpenState,

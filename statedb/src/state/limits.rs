@@ -66,11 +66,60 @@ impl Limits {
     };
 }
 
+/// The part of a budget that new opens may fill.
+fn usable_by_new_opens(budget: u64) -> u64 {
+    budget / 4 * 3
+}
+
+/// The smallest budget in which `used` bytes leave the reserve for existing opens free.
+fn smallest_budget_for(used: u64) -> u64 {
+    used.div_ceil(3) * 4
+}
+
+/// The error of [`State::check_new_limits`]. All sizes are in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{name} = {budget}: open handles already use {used} bytes of this budget, and need room to grow; \
+     set at least {}, or close some handles first",
+    smallest_budget_for(*.used)
+)]
+pub struct BudgetTooSmall {
+    name: &'static str,
+    budget: u64,
+    used: u64,
+}
+
 impl State {
     /// The bytes that count against [`Limits::state_bytes_max`].
     #[must_use]
     pub fn held_bytes(&self) -> u64 {
         self.opens.bytes() + self.bytes_of_deletes.total
+    }
+
+    /// The bytes that count against [`Limits::user_bytes_max`] for `user`.
+    fn held_bytes_of(&self, user: &Sid) -> u64 {
+        self.opens.bytes_of(user) + self.bytes_of_deletes.of(user)
+    }
+
+    /// Checks that the existing opens could still grow under `limits`. Even a reclaim can make an open
+    /// larger, and an open that cannot grow loses its protection.
+    ///
+    /// Call this before proposing new limits. [`State::apply`] does not check them, because all releases must
+    /// compute the same state from the log.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a budget is lowered so far that more than three quarters of it would be in use.
+    pub fn check_new_limits(&self, limits: &Limits) -> Result<(), BudgetTooSmall> {
+        let check = |name, before, budget, used| {
+            if budget < before && used > usable_by_new_opens(budget) {
+                return Err(BudgetTooSmall { name, budget, used });
+            }
+            Ok(())
+        };
+        let largest_use = self.opens.users().map(|user| self.held_bytes_of(user)).max().unwrap_or(0);
+        check("user_bytes_max", self.limits.user_bytes_max, limits.user_bytes_max, largest_use)?;
+        check("state_bytes_max", self.limits.state_bytes_max, limits.state_bytes_max, self.held_bytes())
     }
 
     /// Checks that a new open is within all limits and budgets.
@@ -80,8 +129,7 @@ impl State {
     /// The first limit that the open exceeds.
     pub fn check_room_for(&self, description: &OpenDescription) -> Result<(), Rejection> {
         self.check_limits(description, 0)?;
-        // New opens may use only three quarters of each budget, which leaves room for existing opens to grow.
-        self.check_budgets(&description.durable_owner, description.held_bytes(), |limit| limit / 4 * 3)
+        self.check_budgets(&description.durable_owner, description.held_bytes(), usable_by_new_opens)
     }
 
     /// Checks that the existing opens of a user may grow by `bytes` bytes. A change that adds no bytes is
@@ -92,7 +140,7 @@ impl State {
 
     fn check_budgets(&self, user: &Sid, added: u64, usable: fn(u64) -> u64) -> Result<(), Rejection> {
         let limit = self.limits.user_bytes_max;
-        if self.opens.bytes_of(user) + self.bytes_of_deletes.of(user) + added > usable(limit) {
+        if self.held_bytes_of(user) + added > usable(limit) {
             return Err(Rejection::UserOverBudget { limit });
         }
         let limit = self.limits.state_bytes_max;

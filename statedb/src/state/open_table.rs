@@ -46,12 +46,16 @@ pub(super) struct OpenTable {
 pub(super) struct Usage {
     pub(super) total: u64,
     /// The bytes of each user. Users without opens have no entry.
-    by_user: UnorderedMap<Sid, u64>,
+    by_user: BTreeMap<Sid, u64>,
 }
 
 impl Usage {
     pub(super) fn of(&self, user: &Sid) -> u64 {
         self.by_user.get(user).copied().unwrap_or(0)
+    }
+
+    pub(super) fn users(&self) -> impl Iterator<Item = &Sid> {
+        self.by_user.keys()
     }
 
     /// Updates the sums after an open of `user` has changed in size from `before` to `after` bytes.
@@ -186,6 +190,11 @@ impl OpenTable {
     /// The bytes that all opens count against the budgets.
     pub(super) fn bytes(&self) -> u64 {
         self.usage.total
+    }
+
+    /// The users who have opens.
+    pub(super) fn users(&self) -> impl Iterator<Item = &Sid> {
+        self.usage.users()
     }
 
     /// The bytes that the opens of a user count against the budgets.

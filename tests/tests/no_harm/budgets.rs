@@ -92,6 +92,31 @@ async fn an_open_beyond_the_budget_works_and_is_not_durable() {
     until_durable(&share, "within the budget again").await.unwrap();
 }
 
+#[test(Samba, Root, Ci)]
+async fn a_budget_can_be_lowered_only_as_far_as_the_open_handles_stay_protected() {
+    let mut cluster = Cluster::start(options(&[])).await.unwrap();
+    let [client, _] = two_users(&cluster);
+    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+    let open = open_durable(&share, "file").await;
+    cluster.catch_up(0).await.unwrap();
+    let used = cluster.metric(0, "holdfast_state_bytes").await as u64;
+    let smallest = used.div_ceil(3) * 4;
+
+    for name in ["user_bytes_max", "state_bytes_max"] {
+        let set = async |bytes: u64| cluster.run(0, &["settings", "set", &format!("{name}={bytes}")]).await;
+        let refusal = set(smallest - 1).await.unwrap_err().to_string();
+        assert!(refusal.contains(name) && refusal.contains(&format!("at least {smallest}")), "{refusal}");
+        set(smallest).await.unwrap();
+    }
+
+    cluster.kill(0).unwrap();
+    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
+    let reclaimed = reclaim(&share, &open).await.unwrap();
+    reclaimed.lock(&[LockElement::exclusive(0, 1)]).await.unwrap();
+    cluster.catch_up(1).await.unwrap();
+    assert_eq!(cluster.opens(1).await.unwrap().len(), 1, "the handle is still protected");
+}
+
 #[test(Samba, Mounts, Long)]
 async fn a_user_with_the_longest_paths_stays_within_the_memory_and_disk_of_the_guide() {
     open_the_longest_paths(256).await;
@@ -148,7 +173,7 @@ async fn fail_over_within_the_guide(cluster: &mut Cluster, client: &Client, kept
     cluster.kill(0).unwrap();
     let _share = reclaim_at(cluster, client, 1, [kept]).await;
     // Change a setting to trigger a checkpoint, so that we can measure the size of the state on disk.
-    cluster.run(1, &["settings", "set", &format!("state_bytes_max={}", budget + 1)]).await.unwrap();
+    cluster.run(1, &["settings", "set", &format!("state_bytes_max={}", 2 * budget)]).await.unwrap();
     let file = data_dir(cluster, 1).join("applied/db");
     wait::until!(file.metadata().is_ok_and(|metadata| metadata.len() > held / 2), "the checkpoint");
     let memory = on_serving_node.max(peak_memory(cluster, 1));

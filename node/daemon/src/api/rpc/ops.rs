@@ -281,6 +281,9 @@ impl Ops for OpsService {
                     "remediation: not until all nodes run this release; see `holdfast status`",
                 ));
             }
+            self.raft
+                .read(|state| state.check_new_limits(&values.limits.into()))
+                .map_err(|error| Status::invalid_argument(error.to_string()))?;
             let change = ChangeSettings { after: Some(before.changed_at), change: values.into() };
             match self.commit(Command::ChangeSettings(Box::new(change))).await? {
                 Outcome::SettingsChanged => {
