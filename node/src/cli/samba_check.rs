@@ -242,7 +242,8 @@ smbd.display(), functions.join(", ")
     /// Checks that the options of each protected share allow durable handles.
     fn protected_shares(&mut self, samba: &SambaConfig, conf: &samba::config::SambaConfig) {
         let unprotected = samba.unprotected();
-        let protected = conf.shares.iter().filter(|share| !unprotected.contains(&share.name));
+        let protected =
+            conf.shares.iter().filter(|share| share.is_available && !unprotected.contains(&share.name));
         for share in protected.clone().filter(|share| share.is_relaxed) {
             self.warning(
                 "smb.conf",

@@ -65,6 +65,15 @@ async fn paths_that_differ_only_in_their_variables_or_in_the_host_name_are_found
     let check = cluster.holdfast(0, &["samba", "check"]).output().unwrap().stdout;
     let check = String::from_utf8_lossy(&check);
     assert!(check.contains("[users] has %h in its path"), "{check}");
+
+    // A share that no client can enter has no handles to lose.
+    for node in 0..cluster.len() {
+        cluster.smbd(node).configure("[users]\navailable = no\n").unwrap();
+    }
+    cluster.wait_for_protection(0).await.unwrap();
+    let check = cluster.holdfast(0, &["samba", "check"]).output().unwrap().stdout;
+    let check = String::from_utf8_lossy(&check);
+    assert!(check.contains("every protected share can give durable handles"), "{check}");
 }
 
 /// While `smbd` opens its ports, the kernel's socket table can show only port 139, where Samba answers a

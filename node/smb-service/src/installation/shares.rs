@@ -353,13 +353,11 @@ impl Shares {
         Ok(())
     }
 
-    /// Reports the configuration problems of shares. A share with its own `smb.conf` section is always
-    /// included. Any other share is included only if it is in use.
+    /// Reports the configuration problems of the shares that are available and protected. A share without its
+    /// own `smb.conf` section is included only if it is in use.
     fn report(&self, known: &Known) {
         let used = known.troubled.values().filter_map(|share| known.config.section_of(share));
-        let is_wanted = |section: &&ShareSection| {
-            !section.problems.is_empty() && !self.is_named_unprotected(&section.name)
-        };
+        let is_wanted = |section: &&ShareSection| !section.problems.is_empty() && self.is_offered(section);
         let unprotected = known.config.shares.iter().chain(used).filter(is_wanted).map(|section| {
             let problems = section.problems.iter().map(|problem| match problem {
                 Problem::WrongOption { .. } | Problem::NoOplocks { .. } | Problem::ChangingPath { .. } => {
