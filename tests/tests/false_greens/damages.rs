@@ -231,6 +231,11 @@ fn the_status_is_right_about_an_account_and_a_mount() {
     try_all(&separate(), "other-uid unmounted");
 }
 
+#[test(Samba, Networks, Ci)]
+fn the_status_is_right_about_a_vetoed_file() {
+    try_all(&separate(), "vetoed-file");
+}
+
 #[test(Samba, Networks, Manual)]
 fn the_status_predicts_the_failover_after_each_damage_with_separate_servers() {
     try_all(&separate(), "");
