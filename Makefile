@@ -14,11 +14,11 @@ quick:
 	$(NEXTEST) -E 'kind(lib) - ($(COMPUTATIONS)) - test(raft::tests::)'
 
 # The README's command leaves half of the processor time unused, so lint runs beside it. cargo-nextest then
-# leaves out the long computations that have just passed: they use no real clock.
+# runs the tests marked `Ci`, which that command skips.
 check:
 	cargo test --workspace --no-run
 	$(MAKE) --jobs 2 --output-sync test-readme lint
-	$(NEXTEST) -E 'not ($(COMPUTATIONS))'
+	$(NEXTEST) -E 'test(/^\[ci/)'
 
 test-readme:
 	timeout 20m cargo test --workspace
