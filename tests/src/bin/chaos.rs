@@ -101,8 +101,8 @@ struct Arguments {
     /// The seed of the schedule; by default a random one.
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
-    /// Directory in which the logs and the history of each affected open are saved if a promise is broken; by
-    /// default a new directory for each run.
+    /// Directory in which the logs and the history of each affected open are saved if a promise is broken or
+    /// a round ends in an error; by default a new directory for each run.
     #[arg(long, value_name = "FOLDER")]
     evidence: Option<PathBuf>,
     /// The log filter of the sidecars.
@@ -152,7 +152,7 @@ const ENTERING: Duration = Duration::from_secs(5);
 const OPERATORS: usize = 10;
 
 impl Arguments {
-    /// The directory for logs and histories if a promise is broken.
+    /// The directory for logs and histories if a promise is broken or a round ends in an error.
     fn evidence(&self, name: &str) -> PathBuf {
         let evidence = self.evidence.clone();
         evidence.unwrap_or_else(|| std::env::temp_dir().join(format!("holdfast-chaos-{name}")))

@@ -144,7 +144,7 @@ pub struct Options {
     /// The options for the cluster and its Samba. If they include spare nodes, a node is added or retired
     /// before each fault.
     pub cluster: ClusterOptions,
-    /// Directory for logs and histories, created if a promise is broken.
+    /// Directory for logs and histories, created if a promise is broken or a round ends in an error.
     pub evidence: PathBuf,
 }
 
@@ -165,28 +165,13 @@ pub async fn run(options: Options) -> Result<Report> {
         bail!("a power cut needs a file system of its own, and this machine cannot mount one");
     }
     let mut chaos = Chaos::begin(options, file_system).await?;
-    for (number, mut round) in rounds.into_iter().enumerate() {
-        let needs_holdfast =
-            round.fault.is_of_a_sidecar() || round.fault.is_a_drain() || round.fault.is_gray();
-        if (!chaos.options.cluster.protected && needs_holdfast)
-            || (power_cuts_left_out && round.fault == Fault::PowerCut)
-        {
-            round.fault = Fault::Node;
+    if let Err(error) = chaos.rounds(rounds, power_cuts_left_out).await {
+        // A failure to save the logs must not hide the original error.
+        match chaos.keep_evidence(&chaos.shared.oracle.account().violations) {
+            Ok(()) => chaos.say(format!("the logs are in {}", chaos.options.evidence.display())),
+            Err(unsaved) => chaos.say(format!("cannot save the logs: {unsaved:#}")),
         }
-        let has_old_release = chaos.node_to_upgrade().is_some();
-        for storage in &chaos.shared.storage {
-            storage.has_old_release.store(has_old_release, std::sync::atomic::Ordering::SeqCst);
-        }
-        if number % 2 == 0 && has_old_release {
-            round.fault = Fault::Upgrade;
-        }
-        chaos.shared.oracle.count(|account| account.round = number + 1);
-        chaos.resize(round).await?;
-        chaos.round(number + 1, round).await?;
-    }
-    let version = chaos.options.upgrade_to.as_ref().and_then(Release::newest_version);
-    if let Some(version) = version.filter(|_| chaos.node_to_upgrade().is_none()) {
-        chaos.cluster.wait_for_version(version).await?;
+        return Err(error);
     }
     chaos.end(power_cuts_left_out).await
 }
@@ -287,6 +272,34 @@ impl Chaos {
     fn say(&self, what: impl AsRef<str>) {
         self.shared.oracle.note(what.as_ref());
         eprintln!("{:8.3} s  {}", self.started.elapsed().as_secs_f64(), what.as_ref());
+    }
+
+    /// Runs all rounds. If they have upgraded every node, also waits for the new cluster version.
+    async fn rounds(&mut self, rounds: Vec<Round>, power_cuts_left_out: bool) -> Result<()> {
+        for (number, mut round) in rounds.into_iter().enumerate() {
+            let needs_holdfast =
+                round.fault.is_of_a_sidecar() || round.fault.is_a_drain() || round.fault.is_gray();
+            if (!self.options.cluster.protected && needs_holdfast)
+                || (power_cuts_left_out && round.fault == Fault::PowerCut)
+            {
+                round.fault = Fault::Node;
+            }
+            let has_old_release = self.node_to_upgrade().is_some();
+            for storage in &self.shared.storage {
+                storage.has_old_release.store(has_old_release, std::sync::atomic::Ordering::SeqCst);
+            }
+            if number % 2 == 0 && has_old_release {
+                round.fault = Fault::Upgrade;
+            }
+            self.shared.oracle.count(|account| account.round = number + 1);
+            self.resize(round).await?;
+            self.round(number + 1, round).await?;
+        }
+        let version = self.options.upgrade_to.as_ref().and_then(Release::newest_version);
+        if let Some(version) = version.filter(|_| self.node_to_upgrade().is_none()) {
+            self.cluster.wait_for_version(version).await?;
+        }
+        Ok(())
     }
 
     async fn round(&mut self, number: usize, round: Round) -> Result<()> {
@@ -563,7 +576,9 @@ impl Chaos {
                 let is_ceph = self.options.cluster.fs.is_some_and(|fs| fs.kind.is_ceph());
                 self.cluster.fs().stall(Duration::from_secs(if is_ceph { 20 } else { 5 }));
                 time::sleep(round.meanwhile).await;
-                self.cluster.restart_smbd(victims[0]).await?;
+                self.cluster.smbd_mut(victims[0]).stop().await?;
+                self.shared.oracle.count(|account| account.stalled_smbd_ended = Some(Instant::now()));
+                self.cluster.start_smbd(victims[0]).await?;
             }
             Fault::FrozenMount => self.cluster.fs().signal_client(victims[0], Signal::SIGSTOP),
             Fault::CrashedMount => self.cluster.fs().signal_client(victims[0], Signal::SIGKILL),

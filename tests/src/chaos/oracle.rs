@@ -148,6 +148,8 @@ pub(super) struct Oracle {
 pub(super) struct Account {
     pub(super) round: usize,
     pub(super) injected: Option<InjectedFault>,
+    /// If the current fault is [`Fault::SlowStorage`], the time at which the stalled `smbd` ended.
+    pub(super) stalled_smbd_ended: Option<Instant>,
     pub(super) acknowledged: u64,
     pub(super) closed: u64,
     /// The number of file changes that the server has acknowledged to the workers.
@@ -207,6 +209,7 @@ impl Oracle {
         self.count(|account| {
             account.tallies.entry(Some(injected.fault)).or_default().rounds += 1;
             account.injected = Some(injected);
+            account.stalled_smbd_ended = None;
         });
     }
 
@@ -300,9 +303,12 @@ impl Account {
             // Normally, if the node confirmed an open after the fault, then the fault did not disconnect that
             // open. The following faults are exceptions, because the node keeps answering requests for a
             // while after they begin.
+            let held_by_stalled_smbd = injected.fault == Fault::SlowStorage
+                && self.stalled_smbd_ended.is_none_or(|ended| held_until <= ended);
             let lives = injected.fault.is_a_drain()
                 || injected.fault.is_gray()
-                || matches!(injected.fault, Fault::Move | Fault::SlowStorage);
+                || injected.fault == Fault::Move
+                || held_by_stalled_smbd;
             injected.victims.contains(&node) && (lives || held_until <= injected.at)
         })
     }
@@ -310,5 +316,35 @@ impl Account {
     /// How often this promise was broken.
     pub(super) fn breached(&self, breach: ViolationKind) -> u64 {
         self.breaches.get(&breach).copied().unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::chaos::storage::{Storage, Unsynced};
+
+    #[test]
+    fn slow_storage_excuses_only_the_opens_of_the_stalled_smbd() {
+        let began = Instant::now();
+        let after = |seconds: u64| began + Duration::from_secs(seconds);
+        let storage = Arc::new(Storage::new(DurabilityMode::Relaxed, false));
+        let changes = Changes::new(&storage, true, Unsynced::default());
+        let oracle = Oracle::new();
+        let excuse = |confirmed: u64| oracle.excuse_for(&changes, (0, after(confirmed)), after(600));
+        let stall = InjectedFault { fault: Fault::SlowStorage, at: began, victims: vec![0] };
+
+        oracle.injected(stall.clone());
+        assert_eq!(excuse(1), Some(Excuse::Dirty));
+
+        oracle.count(|account| account.stalled_smbd_ended = Some(after(20)));
+        assert_eq!(excuse(1), Some(Excuse::Dirty));
+        assert_eq!(excuse(21), None);
+
+        // The end of an earlier `smbd` does not limit the next stall.
+        oracle.injected(stall);
+        assert_eq!(excuse(21), Some(Excuse::Dirty));
     }
 }

@@ -15,6 +15,7 @@ osd pool default size = 1
 osd crush chooseleaf type = 0
 # A placement group without replicas stays "laggy" for ever once its read lease has expired. By default the
 # lease is 0.8 times the heartbeat grace of 20 s, which is shorter than the pauses of the OSD in the tests.
+# A ratio of 30 makes the lease last ten minutes.
 osd pool default read lease ratio = 30
 mds beacon grace = 60
 mon data avail crit = 0
