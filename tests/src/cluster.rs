@@ -863,7 +863,7 @@ impl Cluster {
     /// a busy machine, late heartbeats can make the `smbd` self-fence before then. In that case this function
     /// restarts it, as a service manager would.
     pub async fn start_smbd(&mut self, node: usize) -> Result<()> {
-        until!(self, self.start_smbd_once(node).await?, "an smbd of node {node} that stays")
+        until!(self, self.start_smbd_once(node).await?, "an smbd of {} that stays", node_name(node))
     }
 
     /// Makes one attempt to start a node's `smbd`. Returns false if the `smbd` exits before the cluster
@@ -899,7 +899,8 @@ impl Cluster {
                 true => self.status(node).await.is_ok_and(is_up).then_some(true),
                 false => Some(false),
             },
-            "node {node} up"
+            "{} up",
+            node_name(node)
         )
     }
 
@@ -1258,7 +1259,8 @@ impl Cluster {
                 leader =>
                     Err(format!("{:?}", self.operator(leader).await?.transfer_leadership(request).await)),
             },
-            "node {node} as the leader"
+            "{} as the leader",
+            node_name(node)
         )
     }
 
@@ -1279,7 +1281,7 @@ impl Cluster {
         for asked in self.members() {
             newest = self.status(asked).await?.applied_index.max(newest);
         }
-        wait::try_until!(self.status(node).await?.applied_index >= newest, "node {node} to catch up")
+        wait::try_until!(self.status(node).await?.applied_index >= newest, "{} to catch up", node_name(node))
             .map_err(|wait| self.timed_out(wait))
     }
 
@@ -1302,7 +1304,7 @@ impl Cluster {
     /// Waits until every node reports the given cluster version.
     pub async fn wait_for_version(&mut self, version: ClusterVersion) -> Result<()> {
         for node in 0..self.len() {
-            let what = format!("cluster version {version} at node {node}");
+            let what = format!("cluster version {version} at {}", node_name(node));
             self.wait_until(&what, node, |status| status.cluster_version == version.0).await?;
         }
         Ok(())
@@ -1310,7 +1312,7 @@ impl Cluster {
 
     /// Waits until the log of a node's sidecar contains a text.
     pub async fn wait_for_log(&mut self, node: usize, text: &str) -> Result<()> {
-        until!(self, self.sidecar_log(node).contains(text), "{text:?} in the log of node {node}")
+        until!(self, self.sidecar_log(node).contains(text), "{text:?} in the log of {}", node_name(node))
     }
 
     /// Restarts each `clusterd` that has been expelled from the Samba cluster, as a service manager would.
@@ -1320,7 +1322,7 @@ impl Cluster {
         for (node, Node { sidecar, log, .. }) in self.nodes.iter_mut().enumerate() {
             if let Some(status) = sidecar.as_mut().and_then(ProcessGroup::try_exit_status) {
                 let log = last_lines(&[log]);
-                bail!("the sidecar of node {node} ended with {status}; the end of its log:\n{log}");
+                bail!("the sidecar of {} ended with {status}; the end of its log:\n{log}", node_name(node));
             }
         }
         Ok(())
@@ -1507,7 +1509,13 @@ pub(crate) fn node_index(id: u64) -> Option<usize> {
     usize::try_from(id.checked_sub(1)?).ok()
 }
 
+/// Names a node in an error by its id, as the demo and `holdfast` do. The name includes the word "id",
+/// because `chaos` and the names of log files use the node's index.
+fn node_name(node: usize) -> String {
+    format!("the node with id {}", node_id(node))
+}
+
 /// The error context for a request that a sidecar has not answered.
 fn no_answer(node: usize) -> String {
-    format!("the sidecar of node {node} does not answer an operator")
+    format!("the sidecar of {} does not answer an operator", node_name(node))
 }

@@ -75,7 +75,7 @@ async fn a_node_that_was_away_finds_its_new_peers_or_learns_of_its_removal() {
     cluster.start_sidecar(1).unwrap();
     cluster.start_sidecar(0).unwrap();
     let ended = cluster.wait_until("its end", 1, |_| false).await.unwrap_err();
-    assert!(ended.to_string().starts_with("the sidecar of node 1 ended"), "{ended}");
+    assert!(ended.to_string().starts_with("the sidecar of the node with id 2 ended"), "{ended}");
     assert!(cluster.sidecar_log(1).contains("was removed from the cluster"), "{ended}");
     cluster.kill(1).unwrap();
     cluster.wait_for_members().await.unwrap();

@@ -10,7 +10,7 @@ use anyhow::Result;
 use proto::pb::ops::v1::StatusResponse;
 use samba::ctdb::Connection;
 
-use super::{Cluster, Node, RUN_AS, Release, node_id};
+use super::{Cluster, Node, RUN_AS, Release, node_id, node_name};
 use crate::{
     files::{append_to, prepare, set_mode},
     machines::Machine,
@@ -136,7 +136,8 @@ impl Cluster {
                 .ok()
                 .and_then(has_joined)
                 .filter(|is_member| !is_member || self.clusterd(node).serves()),
-            "the clusterd of node {node}"
+            "the clusterd of {}",
+            node_name(node)
         )
     }
 

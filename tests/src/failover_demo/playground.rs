@@ -142,7 +142,7 @@ fn finish_move(demo: &FailoverDemo, outcome: Result<()>) -> Result<()> {
     match outcome {
         Ok(()) => {}
         Err(error) if error.is::<SmbError>() || error.is::<SmbServerError>() => {
-            println!("\nThe client could not reconnect (is this machine overloaded?): {error:#}");
+            println!("\nThe client could not reconnect: {error:#}");
         }
         Err(error) => return Err(error),
     }

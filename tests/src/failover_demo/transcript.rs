@@ -7,6 +7,8 @@
 
 use std::time::Duration;
 
+use statedb::DurableFileId;
+
 use super::{DemoResult, FailoverDemo, ReclaimedFile};
 use crate::cluster::node_id;
 
@@ -93,9 +95,9 @@ impl Transcript {
         self.say("");
         for file in files {
             let path = &file.path;
-            let id = file.id;
+            let id = DurableFileId(file.id);
             match &file.difference {
-                None => self.say(&format!("    {path:<12} the same handle {id:#010x}, with the same state")),
+                None => self.say(&format!("    {path:<12} the same handle {id}, with the same state")),
                 Some(what) => self.say_in(RED, &format!("    {path:<12} LOST: {what}")),
             }
         }
