@@ -16,9 +16,9 @@ use thiserror::Error;
 
 use crate::process::{self, CommandError};
 
-/// The timeouts for testparm. It normally takes about 20 ms, but much longer with thousands of registry
-/// shares.
+/// The timeout for `smbd -b`, and for testparm without the registry shares, which normally takes about 20 ms.
 const QUICK_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for a full run of testparm, which is slow if there are thousands of registry shares.
 const TESTPARM_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The options that a share needs for durable handles.
@@ -90,9 +90,8 @@ const POSIX_LOCKING: &str = "posix locking";
 const DURABILITY: &str = "holdfast:durability";
 const RELAXED: &str = "relaxed";
 
-/// The option that enables Samba's own persistent handles (since 4.25). In non-clustered databases, the
-/// option changes the format of the records. So Holdfast accepts it only if the databases in which Samba
-/// keeps its opens are clustered.
+/// The option that enables Samba's own persistent handles (since 4.25). Holdfast accepts it only if the
+/// databases of opens are clustered, because otherwise it changes the format of their records.
 const PERSISTENT_HANDLES: &str = "persistent handles";
 
 /// The databases in which Samba keeps opens and sessions. If `smb.conf` sets `ctdb:NAME = no` for all of

@@ -30,6 +30,6 @@ pub use node_map::NodeStatus;
 pub use packet::{DatabaseId, PacketError, Pnn};
 pub use record::RecordHeader;
 
-/// The key of a marker record. If a volatile database lacks this record, Samba 4.25 copies the backups of all
-/// persistent handles into the database.
+/// The key of the record by which Samba 4.25 knows that the backups of persistent handles have been copied
+/// into a volatile database. If the record is missing, Samba copies them all.
 pub const MIGRATION_MARKER: &[u8] = b"DBWRAP_PERSISTENT_MIGRATION_MARKER\0";

@@ -400,8 +400,8 @@ impl LocalDatabases {
         })
     }
 
-    /// Removes the entries that `decide` selects from the share modes of `file`. Afterwards, there may be
-    /// leases that no remaining open of `file` holds. This removes `file` from the record of each such lease.
+    /// Removes the entries that `decide` selects from the share modes of `file`. If that removes the file's
+    /// last open under a lease, also removes `file` from that lease's record.
     fn remove_entries(
         &mut self,
         file: FileKey,

@@ -236,9 +236,9 @@ impl OpenImage {
         self.replace(Self { entry, data: data.clone(), lease, ..self.clone() })
     }
 
-    /// Corrects the file name in the image. The name comes from the file's share-mode record, where it may
-    /// have been set by a different open. In that case, this replaces it with `known_as`, the name that this
-    /// open had before. `name_hash` computes smbd's name hash from a share's root and a relative path.
+    /// Resets the image's file name to `known_as`, the name that this open had before, if the image has taken
+    /// a wrong name from the file's share-mode record. A name is wrong if it does not match the hash in the
+    /// open's own entry. `name_hash` computes that hash from a share's root and a relative path.
     ///
     /// The share-mode record can have the wrong name in three cases. First, a file with two hard links has
     /// only one record, which holds the name under which the file was first opened. Second, smbd unlinks a

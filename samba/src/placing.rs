@@ -136,9 +136,8 @@ impl Traces {
     }
 }
 
-/// Whether smbd would keep this open after a clean loss of the connection, given the open's byte-range locks.
-/// The answer is for an smbd that uses the record layout of `image`. It is always true for an open without
-/// locks.
+/// Whether the open's byte-range locks, if any, allow it to survive a disconnect. Some Samba versions close
+/// an open that has locks but no write caching. The layout of `image` determines the version.
 #[must_use]
 pub fn keeps_open_with_locks(image: &OpenImage) -> bool {
     // A durable open without a lease has a batch oplock, which includes write caching.
@@ -325,10 +324,9 @@ fn flags_of(image: &OpenImage) -> u16 {
     set.fold(0, |flags, (_, _, flag)| flags | flag)
 }
 
-/// Returns the edit that writes an orphan's lease to `leases.tdb`. `local` is the existing record of the
-/// lease, if there is one. Files that `orphan` lists and `local` lacks are added to that record. The lease
-/// state in `local` is overwritten only if the state in `orphan` is newer. It is newer if `local` was written
-/// for another open under the same lease, and the lease was broken or upgraded afterwards.
+/// Returns the edit that writes an orphan's lease to `leases.tdb`. If the lease already has a record
+/// (`local`), the two are merged: the result has the files of both, and the newer lease state. `local` can be
+/// the older one, for example if it was written for another open before a break or an upgrade of the lease.
 #[must_use]
 pub fn place_lease(local: Option<LeaseRecord>, orphan: &LeaseRecord) -> Edit<LeaseRecord> {
     let Some(mut lease) = local else {

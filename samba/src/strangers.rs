@@ -110,8 +110,8 @@ impl Search {
         families.into_iter().map(|(pid, processes)| Stranger { pid, processes }).collect()
     }
 
-    /// Clears the caches of controlled processes and of examined programs. A cached result can become wrong:
-    /// a sidecar may reject an `smbd` after this search has cached it as controlled.
+    /// Clears the caches, so that the next search examines every process and program again. This is needed
+    /// because an `smbd` that was cached as controlled may later be rejected by its sidecar.
     pub fn forget(&mut self) {
         *self = Self::default();
     }

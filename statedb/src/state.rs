@@ -431,9 +431,8 @@ impl State {
         let caching = open.description.caching_after_reclaim();
         let has_lease = open.description.oplock.lease().is_some();
         let Some(Open { description: before, .. }) = self.opens.insert(open) else { return };
-        // Record any caching rights that the open has lost. Skip this if the open had a lease before and has
-        // none now. A lease break never removes the lease. So a missing lease means that the client is
-        // closing the file, not that its caching was revoked.
+        // Record any caching rights that the open has lost, unless its lease has disappeared altogether. That
+        // is not a revocation: it happens when the client closes the file, and never in a lease break.
         if has_lease || before.oplock.lease().is_none() {
             self.note_caching(before.file, before.caching_after_reclaim(), caching);
         }

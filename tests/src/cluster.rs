@@ -1024,7 +1024,7 @@ impl Cluster {
     }
 
     /// Like [`Self::install`], but also stops `smbd` and `clusterd`, so that they run the new release at
-    /// their next start. The environment variables from `smbd`'s options are discarded.
+    /// their next start. `smbd` loses any extra environment variables that the test has set in its options.
     pub async fn upgrade(&mut self, node: usize, release: Release) -> Result<()> {
         let env = protecting(&self.nodes[node].config.with_file_name("run"), &release)?;
         self.smbd_mut(node).stop().await?;

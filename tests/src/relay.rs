@@ -51,8 +51,9 @@ const SMALL_LEN_MAX: usize = 1400;
 /// descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// A relay looks up which process opened a connection once the connection has reached this age. If a link is
-/// cut before then, the relay does the lookup as soon as the connection has data to forward.
+/// How long a relay waits before it looks up which process opened a new connection. The delay saves the
+/// lookup for short-lived connections. While a link is cut, the relay does the lookup as soon as the
+/// connection has data to forward.
 const LOOK_UP_AFTER: Duration = Duration::from_millis(200);
 
 /// All relays of a cluster. Dropping it closes all connections through them.

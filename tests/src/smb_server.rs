@@ -305,11 +305,12 @@ impl Lease {
         let mut end = *self.told.borrow_and_update();
         loop {
             tokio::select! {
-                // Poll the expiry timer first, because an expired service lease must never be extended. As
-                // soon as this function returns, `keep_attached` stops reading extensions. However, if this
-                // task was delayed, it may not yet have seen an extension that arrived in time. So when the
-                // timer fires, look for a later end time in the sidecar's last message (`told_beyond`) and in
-                // the shared page (`in_page`), and return only if there is none.
+                // An expired service lease must never be extended, so poll the timer first. (Once this
+                // function returns, `keep_attached` stops reading extensions.)
+                //
+                // The timer alone does not prove that the lease has expired: if this task was delayed, it may
+                // have missed an extension that arrived in time. So before returning, look for a later end
+                // time in the sidecar's last message and in the shared page.
                 biased;
                 () = sleep_until(end) => match self.told_beyond(end).or_else(|| self.in_page()) {
                     Some(later) => end = later,

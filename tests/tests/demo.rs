@@ -175,8 +175,8 @@ fn the_benchmark_of_everyday_work_runs_with_delayed_round_trips() {
     assert!(output.status.success(), "{output:?}");
     let figures: serde_json::Value = serde_json::from_reader(json).unwrap();
     let figures = &figures["holdfast"]["everyday"][0];
-    // The test has asked for round trips of 2 ms. Whatever their own overhead is, the benchmark's relays add
-    // a delay of at least a fifth of that, which is 0.4 ms.
+    // The test has asked for round trips of 2 ms. The benchmark subtracts the relays' measured overhead from
+    // that delay, but never goes below a fifth of it, which is 0.4 ms.
     assert!(figures["round_trip_ms"].as_f64() > Some(0.4), "{figures:#}");
     // A save takes seven round trips of at least 0.4 ms. Two clients save in parallel, which halves the time
     // per save.

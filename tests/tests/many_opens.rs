@@ -10,8 +10,8 @@ use harness::{
 /// The number of opens in the control run. With so few opens, every step is quick.
 const FEW: usize = 100;
 
-/// With this many opens, an unoptimised sidecar would need far longer than a lease if it handled them all at
-/// once.
+/// The number of opens in the main run. If a debug build of the sidecar processed them all without a break,
+/// it would stall for far longer than a service lease.
 const MANY: usize = 20_000;
 
 /// How many operators list all opens at the same time.

@@ -1,5 +1,5 @@
-//! Tests the cluster's timeout. A pause that is shorter than the timeout must not cause a self-fence. If a
-//! death is certain, the failover must not wait for the timeout.
+//! Tests the timeout after which a silent node is declared down. A shorter pause must not cause a self-fence.
+//! If `smbd` or `clusterd` is known to have exited, the failover must not wait for the timeout.
 
 use std::sync::Arc;
 

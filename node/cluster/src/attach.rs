@@ -199,8 +199,9 @@ impl AttachPoint {
         attached.filter(asks).cloned().ok_or_else(|| self.gone())
     }
 
-    /// Returns the gRPC error for a server whose incarnation has ended. While this process is shutting down,
-    /// returns an error that tells any caller to attach again later.
+    /// Returns the gRPC error for a request from an incarnation that is not attached. Normally the error
+    /// tells the server to stop serving. While this sidecar is shutting down, it tells the server to reattach
+    /// later.
     #[must_use]
     pub fn gone(&self) -> Status {
         if self.stop.is_cancelled() {

@@ -95,8 +95,9 @@ impl Authenticator {
 
 /// Methods that authenticate opens and their pending deletions.
 impl Authenticator {
-    /// Sets the tags of the opens in a request. The tags stay empty while any node may still run release
-    /// 0.2.0. Such a node would drop the tags, and its state would then differ from that of its peers.
+    /// Sets the authentication tags of the opens in a request. Unless tags are required, they are left empty
+    /// while any node may still run release 0.2.0. Such a node would drop the tags, and its state would then
+    /// differ from that of its peers.
     pub(crate) fn tag_opens(&self, request: &mut Request, version: ClusterVersion) {
         let opens = match request {
             Request::Grant(open) => std::slice::from_mut(&mut **open),
@@ -116,9 +117,10 @@ impl Authenticator {
         }
     }
 
-    /// Verifies the tag of `open`, which comes from the replicated state, and returns `open`. If the tag is
-    /// rejected, `image` is cleared first. Without its image, the open cannot be placed in Samba's databases,
-    /// reclaimed, used in a takeover rehearsal, or updated.
+    /// Makes a forged open from the replicated state unusable. Returns `open` unchanged if its tag is
+    /// accepted. Otherwise clears its `image`, the data from which an SMB server rebuilds its records of the
+    /// open. The open then cannot be placed in Samba's databases, reclaimed, used in a takeover rehearsal, or
+    /// updated.
     #[must_use]
     pub fn verified(&self, open: OpenDescription) -> OpenDescription {
         let tag = open.tag.get(..TAG_LEN).unwrap_or_default();

@@ -38,9 +38,9 @@ const FAILOVERS_MAX: usize = 128;
 /// not count towards this limit.
 const LOST_MAX: usize = 4096;
 
-/// The number of rows in the `waiting` table, which lists the opens that wait to be reclaimed. An open's row
-/// is its id modulo this number. Rows are copied on write. With this many rows, each copy is only a few KiB
-/// even with a million opens. The number is prime, so that evenly spaced ids do not end up in the same rows.
+/// The number of rows in `waiting`, a hash table of the opens that wait to be reclaimed. An open's row is its
+/// id modulo this number. The number is large because rows are copied on write: even with a million opens, a
+/// row takes only a few KiB. It is prime, so that evenly spaced ids are spread over all rows.
 const WAITING_ROWS: u64 = 4093;
 
 /// The period that one activity sample covers.
@@ -49,9 +49,10 @@ pub const SAMPLE_MS: u64 = 30_000;
 /// How many samples are retained. Together they cover one hour.
 const SAMPLES: u64 = 120;
 
-/// The threshold for detecting that cluster time has stood still. A standstill is detected if, between two
-/// log entries, the wall clock has advanced by at least this many milliseconds more than cluster time has. A
-/// smaller difference may just be clock skew between two leaders.
+/// The shortest standstill of cluster time that is recorded, in milliseconds. Standstills reveal outages,
+/// because cluster time stops when nothing commits. A standstill is measured between two log entries, as the
+/// elapsed wall-clock time minus the elapsed cluster time. A smaller difference may just be clock skew
+/// between two leaders.
 const STANDSTILL_MIN_MS: u64 = 500;
 
 /// Two standstills of cluster time count as one outage if they are less than this many milliseconds apart.
@@ -250,9 +251,9 @@ impl ReplicatedHistory {
             let was_claimed = self.was_claimed(transition.open);
             let resolved = self.note_in_failover(transition, drained);
             self.note_close(transition, resolved.map(|(id, _)| id));
-            // If a client has already tried to reclaim this open, count the open as lost now that it is
-            // closed. It was not counted earlier, because a refused reclaim can leave the open in place for
-            // the client to retry.
+            // A refused reclaim can leave the open in place for the client to retry, so the refusal alone
+            // does not count as a loss. Count the loss here, if the cluster closes an open that a client has
+            // tried to reclaim.
             if was_claimed && matches!(transition.kind, TransitionKind::Closed { reason: Some(_), .. }) {
                 progress.extend(self.note_loss(transition.open));
             }
@@ -278,9 +279,9 @@ impl ReplicatedHistory {
         let counted = now_ms.saturating_sub(position.now_ms);
         position.unix_ms = unix_ms;
         position.now_ms = now_ms;
-        // Use the higher threshold while `clients_wait` is set. The leader then stops cluster time on
-        // purpose, although the nodes keep committing their periodic test entries (canaries). With the lower
-        // threshold, the normal interval between two of these entries would be mistaken for an outage.
+        // While clients wait, for example for a storage fence, the leader stops cluster time on purpose. Even
+        // the normal gap between two periodic test entries (canaries) then looks like a standstill. Raise the
+        // threshold, so that these gaps are not mistaken for an outage.
         let shortest = if position.clients_wait { OUTAGE_MIN_MS } else { STANDSTILL_MIN_MS };
         if before_ms == 0 || unix_ms.saturating_sub(before_ms).saturating_sub(counted) < shortest {
             return;
@@ -344,9 +345,9 @@ impl ReplicatedHistory {
         *self.failovers.entry(id) = failover;
 
         while self.failovers.keys().len() > FAILOVERS_MAX {
-            // Evict the oldest failover that affected no opens, if such failovers fill more than half of the
-            // list. Otherwise evict the oldest failover of all. Without this preference, an `smbd` in a
-            // restart loop would displace the failovers that have affected clients.
+            // An `smbd` in a restart loop causes many failovers without opens, and these must not displace
+            // the failovers that have affected clients. So if failovers without opens fill more than half of
+            // the list, evict the oldest of them. Otherwise evict the oldest failover of all.
             let without_opens = self.failovers.values().rev().filter(|failover| opens_of(failover) == 0);
             let oldest = without_opens.skip(FAILOVERS_MAX / 2).last().or(self.failovers.values().next());
             let Some(id) = oldest.map(|oldest| oldest.id) else { break };

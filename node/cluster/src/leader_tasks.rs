@@ -1,6 +1,6 @@
-//! The leader's background tasks. The leader declares nodes down, turns the opens of those nodes into
-//! orphans, closes expired opens, and requests state digests. It transfers its leadership if its own node is
-//! drained, or if another node makes most of the requests.
+//! The leader's background tasks. The leader declares nodes down, and turns their opens into *orphans*:
+//! disconnected opens that belong to no SMB server. It also closes expired opens, and requests state digests.
+//! It transfers its leadership if its own node is drained, or if another node makes most of the requests.
 //!
 //! The work on opens is split into log entries that each handle a bounded number of opens, because all
 //! requests have to wait while an entry is applied. Other requests are applied between these entries. If the

@@ -400,8 +400,9 @@ impl Liveness {
     }
 
     /// Returns the last time that this node was in contact with the leader. On a follower, this is when the
-    /// leader's last heartbeat arrived. On the leader, it is when a quorum last followed it. If other nodes
-    /// have granted opens since that time, this node may not know of them yet.
+    /// leader's last heartbeat arrived. On the leader, it is the send time of the newest heartbeat that a
+    /// quorum has accepted. If other nodes have granted opens since that time, this node may not know of them
+    /// yet.
     #[must_use]
     pub fn heard_leader_at(&self) -> Option<LeaseInstant> {
         match self.shared.leads_in() {
@@ -659,9 +660,8 @@ impl Shared {
     }
 
     fn end_generation(&self, next: Generation, entry: Entry) {
-        // Ignore `next` unless it is newer than this node's generation. Also ignore it if `next.forced_node`,
-        // which began that generation, has been removed from the cluster. Such a generation can still be
-        // reported to this node, by a current member that has entered it.
+        // Enter only a newer generation, and never one that was begun by a removed node. This node can hear
+        // of a removed node's generation indirectly, from a current member that has entered it.
         if next <= self.identity.generation || self.identity.members.now().is_removed(next.forced_node) {
             return;
         }

@@ -1,9 +1,9 @@
 //! The nodes of the cluster, and the steps by which they change. See `docs/internals/consensus.md`.
 //!
-//! ```text
-//!   add      Joining (a learner) ── has caught up ──► Regular: joint voters ──► new voters
-//!   remove   Retiring: joint voters ──► new voters: its peers refuse it ── is declared down ──► deleted
-//! ```
+//! - An added node is first `Joining`, as a Raft learner. Once it has caught up, it becomes `Regular`, and
+//!   joins the voters through joint consensus.
+//! - A node that is being removed becomes `Retiring`, and leaves the voters through joint consensus. Its
+//!   peers then refuse its messages. Once it is declared down, it is deleted from the membership.
 //!
 //! [`Members`] is the content of a membership entry of the Raft log. This module has no clock and no I/O.
 

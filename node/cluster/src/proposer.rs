@@ -143,8 +143,9 @@ impl Proposer {
     }
 
     /// Like [`Self::propose`], but also waits until a quorum has synced the request's log entry. Use this
-    /// method if a request revokes a client's caching, but the replicated state cannot tell that from the
-    /// request.
+    /// method if the request revokes a client's right to cache a file, but looks like an ordinary request.
+    /// For example, closing an open that its client may still reclaim uses the same `Request::Close` as a
+    /// client's CLOSE.
     ///
     /// # Errors
     ///

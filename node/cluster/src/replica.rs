@@ -137,9 +137,11 @@ impl Replica {
     }
 
     /// Registers `instance`, a run of this node's SMB service, and waits until this node has applied the
-    /// registration. The cluster assigns the instance an incarnation number. Returns the `Proposer` for that
-    /// incarnation. Returns `None` if the cluster refuses the instance, and the instance must then exit. If
-    /// the instance is already registered, it keeps its earlier arbiter, and `arbiter` is ignored.
+    /// registration. Returns the `Proposer` for the incarnation number that the cluster has assigned. Returns
+    /// `None` if the cluster refuses the instance, which must then exit.
+    ///
+    /// `arbiter` says who resolves conflicts between opens. It is ignored if the instance is already
+    /// registered.
     ///
     /// If this sidecar is shutting down, the call never returns. The instance then registers with the next
     /// sidecar process instead.

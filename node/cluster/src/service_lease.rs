@@ -165,9 +165,9 @@ pub struct ServiceLease {
     trial: OnceLock<Box<Self>>,
 }
 
-/// A marker file that records the time at which a restarted sidecar first resumed the lease. It is removed
-/// once a sidecar is ready. The marker is a symbolic link whose target is that time, so that it can be
-/// created even if the file system is full.
+/// A marker file that enforces `RESUMED_FOR_MAX` across restarts, so that a sidecar in a crash loop cannot
+/// block a failover. It records when the lease was first resumed, and is removed once a sidecar is ready. The
+/// time is stored as the target of a symbolic link, which can be created even if the file system is full.
 #[derive(Debug)]
 struct ResumeMarker(PathBuf);
 
@@ -432,12 +432,12 @@ impl ServiceLease {
         }
     }
 
-    /// Extends the lease of `owner` after the leader has granted a request.
+    /// Extends the lease of `owner` after the leader has granted a renewal.
     ///
-    /// `asked_at` is the time at which this node sent the request. `quorum_age` is the time from the last
-    /// confirmation of the leader by a quorum until the leader's response. `length` is the length of the
-    /// lease, counted from that confirmation. The call has no effect if it would shorten the lease, or if the
-    /// incarnation `owner` has ended.
+    /// The lease lasts for `length`, counted from when a quorum last confirmed the leader. `quorum_age` is
+    /// how old that confirmation was when the leader responded. `asked_at` is when this node sent its
+    /// request. The call has no effect if it would shorten the lease, or if the incarnation `owner` has
+    /// ended.
     pub fn extend(&self, owner: Owner, asked_at: LeaseInstant, quorum_age: Duration, length: Duration) {
         self.offer(owner, asked_at - quorum_age + length);
     }

@@ -26,8 +26,8 @@ pub struct Values {
     pub limits: LimitsConfig,
     /// `[cluster] observe`, as 0 or 1.
     pub observe: u64,
-    /// The remediation limit, as an index into [`RemediationLimit::ALL`]. This setting cannot be given in the
-    /// configuration file.
+    /// The most disruptive step that the cluster may take automatically against a faulty node, as an index
+    /// into [`RemediationLimit::ALL`]. This setting cannot be given in the configuration file.
     pub remediation: u64,
 }
 

@@ -65,9 +65,9 @@ impl Voters {
         Self(self.0.last().cloned().into_iter().chain([to]).collect())
     }
 
-    /// Returns the joint configuration that is the first step of toggling `node`: a voter is removed from the
-    /// voters, and any other node is added to them. Returns `None` if another change is in progress, or if
-    /// the `Staying` nodes would not form a quorum of that joint configuration.
+    /// Returns the joint configuration that begins to add `node` to the voters, or to remove it if it is
+    /// already a voter. Returns `None` if another change is in progress, or if the `Staying` nodes would not
+    /// form a quorum of that configuration.
     pub(crate) fn toggled(&self, node: u64, nodes: &BTreeMap<u64, Presence>) -> Option<Self> {
         let joint = self.joint_with(&self.ids() ^ &[node].into());
         let stays = |node| matches!(nodes.get(&node), Some(Presence::Staying { .. }));

@@ -223,10 +223,10 @@ impl Config {
         timeout.map_or_else(|| self.cluster.timing.into(), TimingConfig::following)
     }
 
-    /// Returns the nodes that the DFS settings and the public address settings are allowed to refer to. If
-    /// `node.toml` exists, the result includes every node that those settings mention, so this validation
-    /// always passes. We are lenient because a node that is removed from the cluster also disappears from the
-    /// list in `node.toml`. If the settings still mentioned that node, a strict check would keep the
+    /// Returns the nodes that count as known when the DFS and public address settings are validated.
+    ///
+    /// If `node.toml` exists, every node that those settings mention counts as known. Removing a node from
+    /// the cluster deletes it from `node.toml`, but the settings may still mention it. That must not keep the
     /// remaining sidecars from starting.
     fn nameable_nodes(&self) -> Vec<Peer> {
         let dfs = self.samba.iter().flat_map(|samba| &samba.dfs);

@@ -259,9 +259,8 @@ async fn run_until_stopped(
     ended
 }
 
-/// Handles the case in which the SMB server has kept running while the sidecar restarted. This function then
-/// resumes the server's service lease, and returns the `Owner` that identifies the server. Otherwise it
-/// returns `None`.
+/// Resumes the service lease of an SMB server that has kept running while the sidecar restarted. Returns that
+/// server, or `None` if no lease was resumed.
 fn resume_lease(config: &Config, lease: &Arc<ServiceLease>) -> anyhow::Result<Option<Owner>> {
     let Some(page) = config.lease_page() else { return Ok(None) };
     let opened = LeaseWriter::open(&page)?.map(ShimPage);

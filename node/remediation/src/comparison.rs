@@ -103,8 +103,8 @@ pub(crate) fn does_better(own: &Report, fault: &Check, theirs: &Report) -> bool 
 /// its longer variants.
 fn is_confirmed(fault: &Check, success: &Check) -> bool {
     let has_had_it = success.has_recovered && success.changed_ago < fault.changed_ago;
-    // If the other node was too busy to run probes, it may have missed a cluster-wide storage outage. Treat
-    // it as if it had recovered from the same fault.
+    // If the other node was too busy to run probes, it may have had the same storage outage without noticing
+    // it. Treat it as if it had just recovered from that outage.
     let may_have_missed_it =
         fault.probe.is_of_storage() && success.resumed_ago + CONFIRMED_AFTER < fault.changed_ago;
     let needed = if has_had_it || may_have_missed_it {

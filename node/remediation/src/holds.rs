@@ -76,9 +76,9 @@ fn followed_from(cluster: &Cluster<'_>, id: NodeId, fault: &Check) -> Option<Nod
     let (from, moved) = cluster.state.last_move().filter(|(from, _)| *from != id)?;
     let began_after = cluster.age(moved).checked_sub(fault.changed_ago)?;
     let has_followed = Probe::named(&cluster.state.remediation(from)?.moved_for)? == fault.probe
-        // The fault must have begun soon after the move. Clients may take a long time to cause a fault, so
-        // the allowed delay grows each time that the move is repeated. That way, we eventually recognise such
-        // a slow fault too.
+        // Blame the clients only if the fault began soon after they were moved here. The time window grows
+        // with each repeated move, so that we eventually also recognise a fault that the clients take long to
+        // cause.
         && began_after < FOLLOWS_WITHIN + wait_after(moved)
         && !cluster.reports.get(&from).and_then(|theirs| theirs.check(&fault.probe)).is_some_and(Check::is_fault);
     has_followed.then_some(from)

@@ -28,9 +28,8 @@ const SMBD_RESTARTS_WITHIN: Duration = Duration::from_secs(10);
 /// remount the storage. Both steps discard buffered writes, so we wait longer than we do before a drain.
 const STORAGE_FAILS_FOR: Duration = Duration::from_secs(15);
 
-/// This timeout applies to a volume that moves between nodes. After a node's `smbd` has ended, the node has
-/// this long to release the volume. If it does not, it is fenced. We cannot wait much longer, because clients
-/// give up after about a minute.
+/// How long a node may take, after its `smbd` has ended, to release a volume that moves between nodes. After
+/// that, the node is fenced. We cannot wait much longer, because clients give up after about a minute.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// A node is returned to service (`Step::Restore`) only after its failed probe has been working again for
@@ -108,9 +107,8 @@ fn fence_without_release<'a>(cluster: &Cluster<'_>, id: NodeId) -> Option<Wanted
         return (cluster.ages.of_silence(id) >= grace)
             .then(|| Wanted::because(Step::Fence, "it is down, and its writes may still reach the storage"));
     }
-    // The node is still reachable, so its storage may just be slow, and we wait longer before fencing it. If
-    // the node's report has probe results for mounts, return here, because `step_against_storage_client`
-    // decides about such nodes.
+    // The node is still reachable, so its storage may just be slow, and we wait longer before fencing it.
+    // Nodes that probe their mounts are left to `step_against_storage_client`.
     let report = cluster.reports.get(&id).filter(|report| !report.has_mounts())?;
     // If remediation itself ended `smbd`, assume that the storage is still faulty, and use the shorter
     // timeout. We cannot verify that assumption: a node without a mount can probe its storage only through
@@ -220,9 +218,9 @@ impl<'a> Server<'a> {
             let has_moved_clients = last_move.is_some_and(|moved| moved.index == drain);
             return has_moved_clients && is_attached && has_stalled && matches!(fault.probe, Probe::Mount(_));
         }
-        // If the node is attached to the storage, and the storage fails for all of the node's clients, end
-        // `smbd` without waiting for the drain to stall. This node may still have writes in flight. The other
-        // nodes must wait for those writes, but the cluster makes them wait only once `smbd` has ended.
+        // A node that is attached to the storage may have writes in flight, and the other nodes must wait for
+        // them. They start to wait only once this node's `smbd` has ended. So if the storage fails for all of
+        // its clients anyway, end `smbd` at once instead of waiting for the drain to stall.
         let cannot_end = is_attached && !serves_some;
         fault.demand == Demand::InUse && (has_stalled || cannot_end)
     }
@@ -295,9 +293,9 @@ impl<'a> Server<'a> {
         let is_restarting = |other: NodeId| {
             cluster.reports.contains_key(&other) && cluster.ages.of_outage(other) < SMBD_RESTARTS_WITHIN
         };
-        // This node need not return to service if a standby could start its `smbd` and take the clients.
-        // However, a standby does not count if this node is drained. In that case, no node at all would
-        // accept clients until the standby's `smbd` has started.
+        // A standby that could start its `smbd` can take the clients instead of this node. Rely on that only
+        // while this node still accepts clients. If it is drained, they would have no server until the
+        // standby's `smbd` has started.
         let has_standby = self.node.drained_at.is_none()
             && cluster.others(self.id).any(|(other, theirs)| {
                 cluster.is_in_service(other) && theirs.could_serve && !cluster.state.is_service_up(other)

@@ -111,9 +111,8 @@ impl HookEvent {
 pub struct Hooks {
     dir: PathBuf,
     replica: Replica,
-    /// The incarnation (run of `smbd`) that holds the storage, which the `takeover` hooks have acquired for
-    /// it. The value is `None` if the storage is released. The mutex stays locked while `released` or
-    /// `takeover` hooks run.
+    /// The incarnation (run of `smbd`) for which the `takeover` hooks have acquired the storage, or `None` if
+    /// the storage is released. The mutex stays locked while `released` or `takeover` hooks run.
     storage: Mutex<Option<Incarnation>>,
     taken_over: Notify,
     in_use: Mutex<()>,
@@ -233,8 +232,8 @@ impl Hooks {
         note(&self.drained, known);
     }
 
-    /// Returns the incarnation that holds the storage, which the `takeover` hooks have acquired for it. If
-    /// `takeover` or `released` hooks are running, this first waits for them to finish.
+    /// Returns the incarnation for which the `takeover` hooks have acquired the storage. If `takeover` or
+    /// `released` hooks are running, this first waits for them to finish.
     pub async fn storage_user(&self) -> Option<Incarnation> {
         *self.storage.lock().await
     }

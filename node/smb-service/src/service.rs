@@ -301,8 +301,8 @@ impl SmbService {
         })
     }
 
-    /// Answers a peer that asks whether Samba's records of `open` are in their final state. The answer
-    /// reflects the Raft log at least up to the index `applied`.
+    /// Tells a peer whether Samba's records of `open` are ready to be read for a reclaim. The answer reflects
+    /// the Raft log at least up to the index `applied`.
     pub async fn is_settled(&self, open: DurableFileId, applied: u64) -> bool {
         self.registrar.coordination.is_settled(open, applied).await
     }
@@ -350,8 +350,8 @@ impl SmbService {
             .collect()
     }
 
-    /// For each section of `smb.conf` that has no fixed path, the roots in which clients of other nodes have
-    /// handles.
+    /// For each section of `smb.conf` that has no fixed path, such as `[homes]`, the share root directories
+    /// in which clients of other nodes have handles.
     pub fn roots_in_use(&self) -> BTreeMap<ShareName, BTreeSet<Directory>> {
         self.registrar.smbd.shares.roots_in_use()
     }
@@ -382,8 +382,8 @@ impl SmbService {
                 info!(main_process, smb_conf = %theirs.display(), "ignoring an smbd whose smb.conf differs from [samba] smb_conf");
                 return Some(Reply::Stranger);
             }
-            // A second smbd with the same smb.conf has the same shares, so it is refused. Processes of an old
-            // smbd that is exiting are passed to the registrar, which tells them to exit.
+            // Refuse a second smbd with the same smb.conf, because it would serve the same shares. An old
+            // smbd that is exiting does not count as a second one: the registrar tells its processes to exit.
             (!is_ending(main_process) && admission::is_second_smbd(main_process, &pid_directory)).then(|| {
                 warn!(main_process, "refusing a second smbd with this node's smb.conf and another pid directory");
                 Reply::Refuse { tdb_error: TdbError::Io }
@@ -470,9 +470,8 @@ pub(crate) async fn protect(
     incarnation.unconnected.connected(pid);
     let served = serve_requests(&incarnation, connection).await;
     incarnation.unconnected.closed(pid);
-    // If the process has already exited, call `process_has_ended` once more. The last request of the process
-    // may have added an open after the first cleanup. If the process is still exiting, nothing is needed
-    // here, because the cleanup runs when it has exited.
+    // The cleanup after a process's exit may have run while its last request was still adding an open. So if
+    // the process has already exited, repeat the cleanup. Otherwise the cleanup is still to come.
     if !incarnation.processes.has(pid) {
         incarnation.process_has_ended(pid).await;
     }
@@ -503,8 +502,8 @@ async fn serve_requests(
         {
             context.note_reclaim(crate::process::file_state::open_of(*open));
         }
-        // After an accepted tree connect or claim, `smbd` accesses the storage and then sends another
-        // request. Count its client as waiting until that next request arrives.
+        // Pause the timeouts of disconnected opens while this client waits for the storage. `smbd` accesses
+        // the storage after an accepted tree connect or claim, and its next request shows that it is done.
         let goes_to_storage = match reply {
             Some(Reply::Proceed) => is_tree_connect,
             Some(Reply::Claimed { known: Some(_) }) => true,

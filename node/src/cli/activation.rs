@@ -166,9 +166,9 @@ impl<'a> Activation<'a> {
     }
 
     fn steps_with_samba(&self, site: &Site, conf: Option<&SambaConfig>) -> Vec<Step> {
-        // If CTDB is still in use or the cluster is in observe mode, the sidecar can start before `smb.conf`
-        // is edited. The steps run only up to the first one that lacks consent. So if the administrator has
-        // not consented to the edit, put the edit after `start`, where it cannot prevent the start.
+        // Orders the edit of `smb.conf` and the start of the sidecar. Execution stops at the first step that
+        // lacks consent, so an edit without consent goes last, where it cannot block the start. Starting
+        // before the edit is possible while CTDB is still in use, and in observe mode.
         let with_lines = |start| {
             if self.may_write { vec![Step::WriteSmbConf, start] } else { vec![start, Step::WriteSmbConf] }
         };
@@ -190,9 +190,9 @@ impl<'a> Activation<'a> {
         let pid = conf.and_then(|conf| running::pid_in(&conf.pid_directory));
         let smbd_runs = is_active(smbd) || pid.is_some_and(|pid| !matches!(RunningSmbd::of(pid), Ok(None)));
         let runs = smbd_runs || units.iter().copied().any(is_active);
-        // If this server is a domain member, start winbindd even if its unit is neither active nor enabled.
-        // winbindd needs the domain's machine account, which this server is only now receiving from the
-        // cluster.
+        // On a domain member, start winbindd even if its unit is neither active nor enabled. It may never
+        // have run here, because it needs the domain's machine account, which this server is only now
+        // receiving from the cluster.
         if has_clusterd && conf.is_some_and(|conf| conf.domain.is_some()) && !units.contains(&"winbind") {
             units.push("winbind");
         }

@@ -284,10 +284,9 @@ fn outage(failover: &Failover) -> Option<(u64, &'static str)> {
         && failover.cause() == FailoverCause::Replaced
         && failover.waiting == 0
     {
-        // The cause `Replaced` means that the old SMB service was declared down because its node had started
-        // a new one. So the `DeclaredDown` step marks the end of the outage. With any other cause, that step
-        // does not mark the end, because the remaining nodes may also have stopped serving when the quorum
-        // was lost.
+        // With the cause `Replaced`, the node started a new SMB service, and the old one was declared down as
+        // a result. So a service was running at the `DeclaredDown` step. With any other cause that is not
+        // certain, because the loss of the quorum may have stopped the other nodes too.
         (FailoverStepKind::DeclaredDown, "an SMB service was up again")
     } else {
         return None;

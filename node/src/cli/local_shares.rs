@@ -14,16 +14,16 @@ use support::mounts::{Mount, Mounts};
 /// The mount points at which installers commonly create separate system partitions.
 const SYSTEM_MOUNT_POINTS: [&str; 5] = ["/home", "/tmp", "/usr", "/var", "/var/tmp"];
 
-/// Samba's state directory. If a share's directory is empty, it is normally treated as a possible mount point
-/// on which nothing is mounted at present. That rule does not apply below this path, because Samba's package
-/// creates an empty directory here for the `[print$]` share.
+/// Samba's state directory. A share below it can count as local even if it is empty, because Samba's package
+/// creates an empty directory here for `[print$]`. Anywhere else, an empty share could be the mount point of
+/// an unmounted volume.
 const SAMBA_STATE_DIR: &str = "/var/lib/samba";
 
 /// The VFS modules that access the storage directly, so that a share's path is not a local directory.
 const STORAGE_MODULES: [&str; 3] = ["ceph", "ceph_new", "glusterfs"];
 
-/// The kind of storage that holds a set of files. The order of the variants matters: if parts of a share have
-/// different locations, the whole share gets the one that is declared last here.
+/// Where a set of files is stored. The order of the variants matters: a share that spans several locations
+/// gets their maximum, so it is `Local` only if all its parts are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Location {
     Local,

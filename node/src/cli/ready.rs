@@ -96,9 +96,9 @@ fn answer_from(status: &StatusResponse) -> Answer {
     }
 }
 
-/// Whether `node` has clients and should keep them, and must therefore report itself as ready even if it has
-/// faults. If it reported "not ready", Pacemaker or keepalived would move its clients. Only Holdfast's
-/// remediation should decide to move them.
+/// Whether `node` must report itself as ready despite any faults, in order to keep its clients. If it
+/// reported "not ready", Pacemaker or keepalived would move them, and only Holdfast's remediation should
+/// decide that.
 fn keeps_its_clients(node: &NodeStatus) -> bool {
     let has_clients = node.report.as_ref().is_some_and(|report| report.clients > 0 || report.has_connections);
     has_clients && node.up && node.votes && node.drain.is_none() && node.remedy() != RemediationStep::Yield

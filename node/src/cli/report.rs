@@ -158,9 +158,9 @@ impl Parts {
 
     fn add_document(&mut self, name: &'static str, document: anyhow::Result<Value>) {
         if let Some(mut document) = self.or_missing(name, document) {
-            // Filter a throwaway copy first. This pass adds the names that may be kept to the filter's
-            // allow-list. With only one pass, a name would be redacted wherever it occurs in free text before
-            // its first occurrence in a name field.
+            // Filter a throwaway copy first, so that with `--with-names` the filter learns all names from the
+            // document's name fields. A single pass would redact a name in any free text that precedes its
+            // field.
             self.filter.document("", &mut document.clone());
             self.filter.document("", &mut document);
             self.add(name, format!("{document:#}\n"));

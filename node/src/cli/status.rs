@@ -62,9 +62,9 @@ fn steps_table(status: &StatusResponse) -> String {
         _ if column == header.len() - 1 => {
             took_over(node).map_or("-".to_owned(), |time| time[..10].to_owned())
         }
-        // Show how long ago the step last succeeded, with one exception. If the nodes' results for a step
-        // differ, its overall result can be other than OK even though the latest attempt succeeded (`ms ==
-        // tried_ms_ago`). The time is then omitted, because showing a recent success would be misleading.
+        // Show how long ago the step last succeeded. Omit the time if the latest attempt succeeded but the
+        // result is not OK, which can happen if the nodes' results differ. A recent success would then be
+        // misleading.
         Some(proof @ Proof { result, worked_ms_ago: Some(ms), tried_ms_ago, .. })
             if verdict::StepResult::of(proof) == verdict::StepResult::Ok || ms != tried_ms_ago =>
         {

@@ -3,8 +3,9 @@
 //! [`ClusterAddresses`] lists them. The replicated state assigns each address to at most one SMB
 //! service, whose sidecar adds it to a network interface and announces it by gratuitous ARP.
 //!
-//! Each node acquires free addresses itself, because only it knows whether it can use them. All nodes compute
-//! the same ranking. The first node tries at once, and the others after increasing delays.
+//! Each node acquires free addresses itself, because no other node knows whether it can use them. For a free
+//! address, all nodes compute the same ranking of candidates. The first candidate tries at once, and the
+//! others after increasing delays.
 //!
 //! Once clients have used an address, a live node keeps the address until the node is drained. An operator
 //! can start the drain, or the node can drain itself. Moving the address without a drain would not help. The
@@ -414,11 +415,11 @@ impl OwnAddresses {
         self.lifetime() + 2 * EXTEND_INTERVAL
     }
 
-    /// Hands each address that has no clients to its preferred node, or to a node with fewer addresses. This
-    /// happens only if all nodes are active.
+    /// In the all-active topology, hands each address that has no clients to its preferred node, or to a node
+    /// with fewer addresses.
     async fn spread(&self, able_to_take_over: impl Fn() -> Vec<NodeId>) -> Infallible {
-        // `offered` records each pair of an address and a node incarnation to which the address has been
-        // handed. This prevents the address from being moved repeatedly to a node that cannot use it.
+        // Remember which address was offered to which node incarnation, and do not repeat an offer. Otherwise
+        // an address would keep moving to a node that cannot use it.
         let mut offered = BTreeSet::new();
         let mut owners = BTreeMap::<IpAddr, Option<Owner>>::new();
         let read = |state: &State| {
@@ -436,9 +437,9 @@ impl OwnAddresses {
                 continue;
             }
             let able = able_to_take_over();
-            // If an address has moved to this node from a node that is still serving, it was moved on
-            // purpose, perhaps by an operator. Keep it here by recording it in `offered` for every possible
-            // new owner. An address is never handed to a node to which it has already been offered.
+            // Do not undo a deliberate move, such as an operator's. A move to this node was deliberate if the
+            // previous owner is still serving. To keep such an address here, mark it as already offered to
+            // every node that could take it.
             let serving = self.replica.read(candidates);
             for (address, from) in before.into_iter().filter(|(address, _)| owners.get(address) == Some(&own))
             {
@@ -733,7 +734,7 @@ pub fn are_all_active(state: &State) -> bool {
 
 /// Finds an address that should move, and returns it with its current and its new owner. The new owner is the
 /// preferred node, or else a node with at least two fewer addresses. Only moves that `is_wanted` accepts are
-/// considered. Returns `None` unless all nodes are active.
+/// considered. Returns `None` unless the topology is all-active.
 pub fn next_move(
     state: &State,
     configured: &[PublicAddressConfig],

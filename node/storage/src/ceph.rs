@@ -160,8 +160,8 @@ impl Driver for Ceph {
     }
 
     async fn release(&self, mounts: &OwnMounts, _server: &dyn SmbServer) -> Result<()> {
-        // A failed eviction is not fatal. CephFS orders writes by itself, so a session that is left behind
-        // only delays other clients.
+        // A failed eviction is not fatal. On CephFS, a delayed write cannot overwrite newer data, so a
+        // session that is left behind only delays other clients.
         if let Err(error) = self.release_dead_processes().await {
             warn!(%error, "cannot evict the CephFS sessions of smbd; its files stay blocked until they time out");
         }
@@ -241,8 +241,8 @@ impl Ceph {
         points
     }
 
-    /// Returns those of this node's fenced CephFS sessions whose client still exists. The client is either a
-    /// mount or a libcephfsd process.
+    /// Returns this node's fenced CephFS sessions that belong to a mount or a libcephfsd process, unless that
+    /// mount or process is known to be gone.
     fn fenced_clients(&self) -> Vec<StorageSession> {
         let target = self.target(self.replica.id());
         target.sessions_to_end().filter(|session| session.is_shared && !has_ended(session)).cloned().collect()
@@ -421,10 +421,8 @@ fn has_ended(session: &StorageSession) -> bool {
     let parts = session.boot.split('/').zip(os::start_id().split('/'));
     let mut differs = parts.map(|(then, now)| !then.is_empty() && !now.is_empty() && then != now);
     let is_of_earlier_boot = differs.next() == Some(true);
-    // If the container has restarted since the session was recorded, the session's process is gone, even if
-    // another process now has the same pid. The restart proves nothing about a session without a known
-    // process: that session may belong to a mount on the host, and such a mount survives a restart of the
-    // container.
+    // A restart of the container ends its processes, even if their pids are in use again. It does not end a
+    // mount on the host. So the restart counts only for a session with a known process.
     let is_of_earlier_container = differs.next() == Some(true);
     let has_exited = |process| is_of_earlier_container || is_ending_or_killed(process);
     is_of_earlier_boot || session.process.is_some_and(has_exited)
@@ -453,9 +451,8 @@ async fn proxies() -> Vec<u32> {
 }
 
 /// Puts `sessions` on the blocklist, and waits until every metadata server (MDS) has dropped them. The fence
-/// is complete only after this wait. Once an MDS has dropped a session, it is known to have the new
-/// blocklist. The MDS then makes other clients fetch that blocklist before they take over the session's
-/// capabilities.
+/// needs this wait as proof that each MDS has the new blocklist. From then on, the MDS makes other clients
+/// fetch that blocklist before they take over a dropped session's capabilities.
 ///
 /// Sessions for which `may_return` is true get a long-lived entry, and their addresses are returned. The
 /// other entries expire after an hour.

@@ -221,9 +221,9 @@ pub struct Recognised {
     pub(crate) is_from_automount_map: bool,
 }
 
-/// For each section of `smb.conf` whose path differs between clients, the roots in which clients have
-/// handles. Only `smbd` can expand a path such as `%H`. It records the result in each handle, with symbolic
-/// links resolved.
+/// For each section of `smb.conf` whose path differs between clients, the expanded paths ("roots") in which
+/// clients have handles. They are taken from the handles, because only `smbd` can expand a variable such as
+/// `%H`. Symbolic links are already resolved.
 pub type RootsInUse = BTreeMap<ShareName, BTreeSet<Directory>>;
 
 /// Recognises the storage of each share from its VFS modules, or else from the mounts at and below its roots.
@@ -252,8 +252,8 @@ pub fn recognise(shares: &[ShareSection], in_use: &RootsInUse, mounts: &Mounts) 
     shares.iter().filter(has_root).flat_map(of_share).collect()
 }
 
-/// The share's configured path, if that is absolute, and the roots in which clients have handles.
-/// Blocks to resolve the configured path, for which it passes `is_storage` to [`resolved`].
+/// Returns the share's root directories: its configured path, if that is absolute, and its entries in
+/// `in_use`. Blocks to resolve symbolic links in the configured path. See [`resolved`] for `is_storage`.
 fn roots_of(share: &ShareSection, in_use: &RootsInUse, is_storage: impl Fn(&Path) -> bool) -> Vec<PathBuf> {
     let configured = share.path.is_absolute().then(|| resolved(&share.path_with_name, is_storage));
     let in_use = in_use.get(&share.name).into_iter().flatten();
@@ -265,8 +265,9 @@ fn is_in_automount_map(path: &Path, mounts: &Mounts) -> bool {
     mounts.of_type("autofs").any(|mount| is_automount_map(mount) && path.starts_with(mount.point.as_str()))
 }
 
-/// Whether this is the autofs mount of a map. systemd creates autofs mounts too, for `x-systemd.automount`.
-/// Their file systems have an entry in `/etc/fstab`, so they can be listed in `[storage] mounts`.
+/// Whether `mount` is the autofs mount of an automounter map. The autofs mounts that systemd creates for
+/// `x-systemd.automount` do not count, because their file systems are in `/etc/fstab`, and so can be listed
+/// in `[storage] mounts`.
 fn is_automount_map(mount: &Mount) -> bool {
     mount.file_system == "autofs" && !mount.source.starts_with("systemd-")
 }

@@ -20,9 +20,8 @@ use crate::config::FENCE_TIMEOUT_MAX_MS;
 use crate::objections::Objections;
 use crate::{POLL_INTERVAL, RETRY_INTERVAL};
 
-/// The time after which a node declares a fence failed even though it cannot carry out that fence itself.
-/// This timeout expires only if no other node is able to fence either, or if remediation holds the fence
-/// back.
+/// How long a node that cannot carry out a fence waits before it declares the fence failed. This is a last
+/// resort, for when no other node can fence either, or remediation does not order the fence.
 pub(crate) const LAST_TIMEOUT: Duration = Duration::from_millis(2 * FENCE_TIMEOUT_MAX_MS);
 
 /// Cuts machines off from one kind of storage.
@@ -81,9 +80,9 @@ impl<D: Fence> Fencer<D> {
         while let Some(client) =
             self.client(node).filter(|client| client.awaits_fence() && client.incarnation == incarnation)
         {
-            // Keep restarting the timeout while `node` is reachable, because a reachable node is expected to
-            // release the storage by itself. Do not restart it if remediation has stopped the `smbd` on
-            // `node` (`was_ended`), because `node` has then lost access to its storage.
+            // A reachable `node` is expected to release the storage by itself, so keep restarting the
+            // timeout. The exception is a node that has lost access to its storage, and whose `smbd`
+            // remediation has therefore killed (`was_ended`).
             let was_ended = replica
                 .read(|state| state.step_in_force(node).is_some_and(|taken| taken.step == Step::EndSmbd));
             let is_releasing = client.state == StorageState::Due && replica.is_reachable(node) && !was_ended;

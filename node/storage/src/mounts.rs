@@ -76,10 +76,9 @@ pub(crate) struct OwnMounts {
     /// The mount points whose FUSE process was killed. The dead mount stays in place until it is replaced, so
     /// that programs get errors instead of seeing an empty directory.
     killed: Mutex<BTreeSet<String>>,
-    /// The start of the period in which this sidecar has not interfered with the mounts. The sidecar cannot
-    /// have caused a fault that appears in this period. The value becomes `None` when the sidecar kills a
-    /// FUSE process or unmounts a mount. It is set again after the sidecar's next attempt to mount the
-    /// storage.
+    /// The time since which this sidecar has not interfered with the mounts. It tells real faults from those
+    /// that the sidecar may have caused. It is `None` from when the sidecar kills a FUSE process or unmounts
+    /// the storage until it has tried to mount the storage again.
     pub(crate) undisturbed_since: Mutex<Option<Instant>>,
     /// The current faults, by mount point and probe.
     faults: Mutex<BTreeMap<(String, MountProbe), Fault>>,

@@ -111,9 +111,9 @@ impl Objections {
         Ok(evidence)
     }
 
-    /// Stores `evidence` if the fence of `node` has begun. The caller passes the evidence that it used to
-    /// begin the fence. This lets the fence continue even if `node` objected while the log entry that begins
-    /// the fence was being committed.
+    /// Lets a fence that has begun run to completion. If `node` objects while the log entry that begins its
+    /// fence is being committed, `ask_repeatedly` discards the evidence for the fence. This function puts
+    /// that `evidence` back, provided that the fence has begun.
     pub(crate) fn keep(&self, replica: &Replica, node: NodeId, evidence: Evidence) {
         if has_fence_begun(replica, node) {
             self.evidence.send_modify(|all| drop(all.insert(node, evidence)));
@@ -139,8 +139,8 @@ fn has_fence_begun(replica: &Replica, node: NodeId) -> bool {
     replica.read(|state| state.storage(node).is_some_and(StorageClient::has_fence_begun))
 }
 
-/// Asks `node` whether it objects to being fenced. Returns `None` without asking unless a fence of `node` is
-/// due, or may soon be due.
+/// Asks `node` whether it objects to being fenced, but only if its fence is due or may soon be due. Returns
+/// `Some` if the answers justify the fence.
 async fn ask(replica: &Replica, node: NodeId, hits_machine: bool) -> Option<Evidence> {
     let peers = replica.peers();
     let node_down_after = replica.timeouts().now().node_down_after();

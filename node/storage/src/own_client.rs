@@ -1,4 +1,5 @@
-//! Attaches, releases and replaces this node's storage client.
+//! Attaches, releases and replaces this node's *storage client*: its connection to the shared storage, such
+//! as a CephFS mount.
 //!
 //! For each [`StorageState`] there is one action, or *step*, that this node has to perform. The step is
 //! retried until it succeeds, and is cancelled if another node changes the state.
@@ -229,9 +230,8 @@ impl Storage {
         }
         let mounted = self.mounts.mount_missing().await;
         let replica = &self.context.replica;
-        // Ignore an error in `mounted` if this node is about to serve SMB clients, because `attach` then runs
-        // and tries to mount the storage again. Otherwise return the error, so that this function is called
-        // again.
+        // A failed mount must be retried. If this node is about to serve SMB clients, `attach` runs next and
+        // retries it. Otherwise return the error, so that this function is called again.
         if !replica.read(|state| is_active(state) && may_have_clients(state, replica.id())) {
             mounted?;
         }

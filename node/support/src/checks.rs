@@ -196,9 +196,8 @@ impl Checks {
         // them.
         let continued = before
             .filter(|before| before.result == result || (is_outage(before.result) && is_outage(result)));
-        // Compute the time that becomes `changed_at` if the result has changed. This is normally `tried_at`,
-        // the start of this run. If this run hung before it succeeded, use the last time at which the hang
-        // was recorded instead.
+        // A new result counts from the start of this run. If the run hung first, the result counts only from
+        // the last time at which the hang was recorded.
         let new_since = before.map_or(tried_at, |before| before.tried_at.max(tried_at));
         let worked_as = before.and_then(|before| before.worked_as);
         let noted = Noted {

@@ -33,8 +33,7 @@ pub struct Found {
     pub facts: Vec<Facts>,
     /// The number of failures that kept the probe from trying the later steps of a takeover.
     pub faults: u32,
-    /// The time at which the probe's input data were read. It is set only if the probe used data that had
-    /// been read before it ran.
+    /// If the probe used cached input, such as the list of shares, the time at which that input was read.
     pub read_at: Option<Instant>,
 }
 
@@ -83,9 +82,8 @@ impl Survey {
                 let is_urgent;
                 (probe, is_urgent) = os::run_detached(move || {
                     let found = probe();
-                    // If a finding keeps this node from serving clients, keep the normal `pause` before the
-                    // next run, even if this run was slow. If the node recovers, we must notice that before a
-                    // cluster manager moves the clients away.
+                    // Do not back off after a slow run while this node is unable to serve clients. We must
+                    // notice its recovery before a cluster manager moves the clients away.
                     let is_urgent = found.findings.iter().any(|finding| finding.cost() == Cost::Service);
                     survey.prove(what, started_at, found);
                     (probe, is_urgent)
@@ -113,8 +111,8 @@ impl Survey {
         self.replace(what, Some(began_at), found);
     }
 
-    /// Returns a `Proof` that describes the last run of the probe for the topic `what`. It is the evidence
-    /// for whether the takeover step that belongs to this topic works.
+    /// Returns when the probe for `what` last ran, and when it last succeeded. The verdict uses this to
+    /// decide whether the takeover step that the probe tests works on this node.
     pub fn proof(&self, what: Topic) -> Option<Proof> {
         let results = self.0.lock();
         let ago = |at: Instant| statedb::Millis::from(at.elapsed()).0;

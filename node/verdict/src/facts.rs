@@ -61,8 +61,8 @@ fn compare_kind(of_nodes: &BTreeMap<u64, &Facts>) -> Vec<Difference> {
     for subject in shared {
         let groups = groups_by_value(of_nodes, subject, kind.is_complete);
         let [reference, runner_up, ..] = &groups[..] else { continue };
-        // Blame the nodes that disagree with the group of the highest weight. In a tie, blame all nodes,
-        // because nothing shows which value is right.
+        // Blame the nodes that disagree with `reference`, the group that is most likely to be right. In a
+        // tie, blame all nodes, because nothing shows which value is right.
         let blamed = if reference.weight() == runner_up.weight() { &groups[..] } else { &groups[1..] };
         for (are_empty, found) in [(true, &mut absences), (false, &mut others)] {
             let blamed = || blamed.iter().filter(|group| group.is_empty == are_empty);
@@ -145,10 +145,10 @@ fn is_local(of_nodes: &BTreeMap<u64, &Facts>, share: &str) -> bool {
         return false;
     };
     let directories = BTreeSet::from_iter(all.iter().map(|directory| directory.id)).len();
-    // Some of the nodes may use the same directory, as containers on one machine can. The share then normally
-    // does not count as local, because the comparison of the share roots already reports the nodes that use
-    // another directory. However, that comparison finds nothing if different disks happen to have the same
-    // device and inode numbers. In that case (`look_equal`), count the share as local after all.
+    // In a mixed case, some nodes share a directory (as containers on one machine can), and others have their
+    // own. That is normally reported as a difference between the share's roots. But roots on different disks
+    // look equal if they happen to have the same device and inode numbers. Then report the share as local, so
+    // that the problem is still shown.
     let look_equal =
         BTreeSet::from_iter(of_nodes.values().filter_map(|facts| facts.values.get(share))).len() == 1;
     directories > 1

@@ -336,9 +336,8 @@ fn gather(nodes: &mut [NodeStatus], evidence: &Evidence<'_>, needs_smbd: bool) -
         all.extend(why_drained(node).map(|found| Draft::naming(node.node_id, found)));
         all.extend(about_remediation(node));
     }
-    // If every file server is a standby, it is possible that no node has the storage. In that case, turn
-    // every finding with the topic `Standby` into a warning. This includes findings that were only notes
-    // because the standby has recently taken over successfully.
+    // A standby does not have the storage mounted. So if every file server is a standby, the storage may be
+    // mounted nowhere. Warn about each standby then, even if it has recently taken over successfully.
     let standbys = Vec::from_iter(all.iter_mut().filter(|draft| Topic::Standby.is_of(&draft.finding)));
     if standbys.len() == nodes.iter().filter(|node| is_file_server(node)).count() {
         standbys.into_iter().for_each(|draft| draft.finding.set_cost(Cost::Attention));

@@ -145,10 +145,9 @@ fn is_in_chain(found: &Finding) -> bool {
 
 /// Removes the findings that merely follow from a failure of an earlier step on the same node.
 ///
-/// There are two exceptions. First, a harmless failure never causes the removal of a failure that endangers
-/// handles. `counts` returns true for the failures that endanger handles. Second, a finding about a share
-/// that fails on many nodes does not cause the removal of a finding about another share that fails on fewer
-/// nodes.
+/// A node's earliest failure is taken as the cause of its other failures. Failures that endanger handles
+/// (`counts` returns true) take precedence, so that a harmless failure cannot hide them. If the cause is a
+/// failing share, another failing share is still reported if it fails on fewer nodes.
 pub(crate) fn drop_consequences(all: &mut Vec<Finding>, counts: impl Fn(&&Finding) -> bool) {
     let causes = all.clone();
     let cause = |node: &u64| {

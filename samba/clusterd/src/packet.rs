@@ -64,10 +64,9 @@ pub(crate) struct Packet<'a> {
 /// The kind of a CTDB call, which is Samba's request for a record. The kind determines what the reply
 /// contains.
 ///
-/// Every call fetches the record into this node's database file, even if Samba only wants to read the record.
-/// The reason is that `smbd` caches byte-range locks until the local file changes. Once the record is in that
-/// file, another node must take the record from this node before changing it. Taking the record modifies the
-/// local file, and so invalidates the cache of `smbd`.
+/// Even a call that only reads copies the record into this node's tdb file, to keep `smbd` from using stale
+/// byte-range locks. `smbd` caches those locks until the local tdb file changes. Before another node changes
+/// the record, it has to invalidate our copy. That writes to the file, so `smbd` drops its cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Call {
     Migrate,

@@ -30,11 +30,13 @@ use crate::numbering::Numbering;
 /// The key of the record that counts the transactions of a database.
 const SEQUENCE_KEY: &[u8] = b"__db_sequence_number__\0";
 
-/// The name of an internal database that lists the local copies from which the cluster's databases were
-/// initialised. A node uses it to tell whether its own copy has changes that the cluster lacks. There is one
-/// record for each database of each such copy. The record's key consists of the copy's origin (the `clusterd`
-/// instance that had initialised the databases in the copy) and the database's name. Its value is the
-/// sequence number that the database had in that copy. One more record stores the [`Numbering`].
+/// The name of an internal database that records which data the cluster's databases were initialised from,
+/// for example after `holdfast quorum force`. A node uses it to tell whether its old files have changes that
+/// the cluster lacks.
+///
+/// The member that initialises the databases adds one record for each of its files. The key is the file's
+/// origin (see the module's comment) and the database's name. The value is the file's sequence number. One
+/// more record stores the [`Numbering`].
 pub(crate) const RESTORED: &str = "holdfast_restored.tdb";
 
 /// The prefix of a directory name. If a local database file has changes that the cluster lacks, it is saved

@@ -25,8 +25,8 @@
 /// Identifies a member by the number of the view in which it joined.
 pub(crate) type MemberId = u64;
 
-/// The number of low bits that hold the logical clock in a record sequence number. The remaining high bits
-/// hold the number of the view in which the sequence number was assigned.
+/// The number of low bits that hold the logical clock in a record sequence number (`rsn`). The remaining high
+/// bits hold the number of the view in which the sequence number was assigned.
 pub(crate) const CLOCK_BITS: u32 = 40;
 
 /// The set of members between two changes of membership.

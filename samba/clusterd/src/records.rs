@@ -33,10 +33,10 @@ const VACUUM_BACKLOG_MAX: usize = 30_000;
 /// delayed for long.
 const STEP_LEN: usize = 256;
 
-/// The longest time for which a record is reserved for the process that requested it, after it has arrived on
-/// this node. Other nodes cannot take the record during this time. The limit matters if the process hangs, or
-/// if it runs without the shim, which would otherwise release the record. If another node takes the record
-/// before the process has used it, the process requests it again.
+/// The longest time for which a pulled record is held on this node, so that the requesting process can use it
+/// before another node takes it. Normally the shim ends the hold earlier. The limit is for a process that
+/// hangs, or that runs without the shim. If the record migrates away too early, the process requests it
+/// again.
 const HOLD_MAX: Duration = Duration::from_millis(10);
 
 pub(crate) type RecordKey = (DatabaseId, Arc<[u8]>);
@@ -486,10 +486,10 @@ impl Records {
             .extend(outgoing.into_iter().map(|(peer, message)| Output::Send(peer, key.clone(), message)));
     }
 
-    /// Restores `value`, the value of a record that has been pulled from the other nodes, from the backup
-    /// that Samba keeps for persistent handles. The backup is used only if the pulled value is empty. A
-    /// non-empty value is already up to date, because changes to persistent handles are mirrored to the other
-    /// nodes. `newest` is the sequence number of the pulled copy.
+    /// If a pulled record is empty, restores its `value` from the backup that Samba keeps for persistent
+    /// handles. A non-empty value is already up to date, because changes to persistent handles are mirrored
+    /// to the other nodes. Does nothing while a process on a current member is writing the backup. `newest`
+    /// is the sequence number of the pulled copy.
     fn restore(&self, key: &RecordKey, newest: u64, value: &mut Value) {
         let writer = value.bytes.first_chunk().filter(|_| value.is_in_progress());
         let writer = writer.map(|id| self.numbering.node(ServerId::from_bytes(*id).vnn).0);

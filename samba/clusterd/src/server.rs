@@ -215,9 +215,9 @@ struct Caller {
     client: u64,
     pid: u32,
     request: Option<u32>,
-    /// The id of the database to which this caller is committing. It is `Some` only if `clusterd` has locked
-    /// the record in `g_lock.tdb` that represents the database's transaction lock. `clusterd` keeps that
-    /// record locked until the commit ends, so that no other process can take the transaction lock.
+    /// The database to which this caller is committing, if `clusterd` holds the chain lock of that database's
+    /// record in `g_lock.tdb`. The chain lock is held until the commit ends, so that no other process can
+    /// begin a transaction on the database.
     locked: Option<DatabaseId>,
 }
 

@@ -62,10 +62,12 @@ fn counted(databases: &Databases) -> Vec<Transferred> {
 /// is a file or a directory. From a directory, only the databases that Samba shares between cluster nodes are
 /// imported.
 ///
-/// In two cases the files are only stored as this node's local copy: if this node has CTDB's databases but no
-/// copy of its own yet, or if `clusterd` has never served Samba on this node and the attempt to connect to it
-/// fails. The first member to join the cluster later commits its local copy to the cluster. In all other
-/// cases, the import waits for `clusterd` to serve, and commits the files through it.
+/// Normally the import waits for `clusterd` to serve, and commits the files through it. On a new node, it
+/// only stores them as the local copy; the first member to join the cluster later commits its local copy. A
+/// node counts as new in two cases:
+///
+/// - It has CTDB's databases, but no copy of its own yet.
+/// - `clusterd` has never served Samba on it, and the attempt to connect to `clusterd` fails.
 ///
 /// # Errors
 ///

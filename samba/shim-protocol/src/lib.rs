@@ -74,10 +74,10 @@ pub const OBSERVE_LINK: &str = "observe";
 /// The name of the shim's thread in `ps -T`. An `smbd` with this thread is controlled by a sidecar.
 pub const THREAD_NAME: &std::ffi::CStr = c"holdfast-fence";
 
-/// The delay between the expiry of the service lease and the moment when the self-fence timer kills the
-/// listening `smbd` process. The timer kills that process only if it is stopped or hung. A hung listener
-/// affects only new clients. The delay therefore equals the time for which remediation (the cluster's
-/// automatic response to faults) tolerates failing connection attempts.
+/// How long after the expiry of the service lease the self-fence timer kills the listening `smbd` process, if
+/// that process is stopped or hung. The kill can wait, because a hung listener affects only new clients. The
+/// value is the time for which remediation (the cluster's automatic response to faults) tolerates failing
+/// connection attempts.
 pub const LISTENER_TIMER_DELAY: std::time::Duration = std::time::Duration::from_secs(60);
 
 /// The name of the `smbd` threads that sync files in the background, when no client is waiting for the sync.

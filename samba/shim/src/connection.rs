@@ -11,12 +11,14 @@
 //! # Timeouts
 //!
 //! A process is *bound* once it has a service lease. A bound process waits for the sidecar without a timeout,
-//! because the self-fence kills the process when the lease expires. The requests of an unbound process time
-//! out after [`UNBOUND_WAIT_MAX_NS`]. An unbound process also resets its SMB client's connection as soon as
-//! it can no longer expect to get a lease ([`self_fence::is_without_service`]). After one timeout, further
-//! attempts to store a record fail at once until the sidecar is back. Otherwise `smbd` would wait again for
-//! each of the several calls that it makes before it exits. Such attempts also fail at once for
-//! [`REFUSAL_BACKOFF_NS`] after the sidecar has refused the process's hello.
+//! because the self-fence kills the process when the lease expires. For an unbound process:
+//!
+//! - A request times out after [`UNBOUND_WAIT_MAX_NS`].
+//! - After one timeout, further requests fail at once until the sidecar is back. Otherwise `smbd` would wait
+//!   again in each of the several database calls that it makes before it exits.
+//! - The SMB client's connection is reset as soon as no lease can be expected any more
+//!   ([`self_fence::is_without_service`]).
+//! - If the sidecar refuses the process's hello, requests fail at once for the next [`REFUSAL_BACKOFF_NS`].
 //!
 //! # Robustness
 //!

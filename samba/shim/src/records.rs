@@ -397,9 +397,8 @@ fn instead_of_storing(
     let open =
         open_of(database, key).map(|open| (open, own_opens(|own| own.store(open, module::is_claiming()))));
     let module::NewOpen { tree_id, deletes_file, file_state, file } = module::new_open();
-    // When the shim reports a new open to the sidecar, it also sends the share-mode record whose key was last
-    // passed to `recent::note`. With directory leases, that would be the record of the parent directory. So
-    // pass the key of the opened file now.
+    // Make sure that the report of a new open includes the share-mode record of the opened file. The report
+    // takes the record that was noted last, which with directory leases would be the parent directory's.
     if let (Some((_, Intent::New)), Some(file)) = (open, file) {
         recent::note(Database::Locking, &file.key());
     }
@@ -489,10 +488,10 @@ unsafe fn refuses_read(tdb: *mut Context, key: Data) -> bool {
     })
 }
 
-/// Delays the opening of a file for as long as a write from a killed process may still reach that file. This
-/// function reads only the local copy of the file's share-mode record. That is enough even if the file is
-/// open on other nodes: Samba then fetches the record from another node and locks it a second time, which
-/// calls this function again.
+/// Delays the opening of a file for as long as a write from a killed process may still reach that file. The
+/// sidecar is asked if the file's share-mode record lists any opens, or if it wants to be asked about all
+/// files. Checking the local copy of the record is enough: if another node has the record, Samba migrates it
+/// here and locks it again, which calls this function a second time.
 fn wait_for_late_writes(key: &[u8]) -> Option<Reply> {
     let page = self_fence::page().filter(|page| page.storage().has_late_writes)?;
     let stored = databases::stored(Database::Locking, key).ok()?.unwrap_or_default();

@@ -96,8 +96,8 @@ const CHECKS_IN_A_LEASE: u64 = 4;
 /// before the timer kills the process. With the default timeout, the reserve is 2.1 s.
 const RESERVE_PERCENT: u64 = 77;
 
-/// The maximum time that the self-fence thread sleeps because of [`RESERVE_PERCENT`]. The limit is needed
-/// because the thread must also notice promptly if the sidecar has restarted or the mode has changed.
+/// Caps the sleep that [`RESERVE_PERCENT`] allows, so that even with a long service lease the self-fence
+/// thread soon notices a restart of the sidecar or a change of the mode.
 const SLEEP_MAX_NS: u64 = 600_000_000;
 
 /// The niceness of the self-fence thread, as a fallback if real-time [`priority`] is not permitted.
@@ -216,9 +216,8 @@ pub(crate) fn serves_passively() {
     check();
 }
 
-/// Call this before a tree connect, so that the kill timer fires as soon as the service lease ends. In the
-/// main process, the timer normally fires later than that, because the main process only accepts connections.
-/// But with `smbd --interactive` it also serves the client, so this function removes the delay.
+/// Removes the delay from the main process's kill timer. Call this before a tree connect. The delay is safe
+/// only while that process serves no client, but with `smbd --interactive` it serves the client itself.
 pub(crate) fn before_tree_connect() {
     if listener::resign() && is_armed() {
         follow_lease();

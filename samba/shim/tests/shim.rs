@@ -175,8 +175,8 @@ fn share_modes_that_stay_the_same_are_stored_without_a_question() {
     rig.sidecar.proceed(&mut program, &locking(changed));
     rig.sidecar.proceed(&mut program, &locking(empty));
     assert_eq!(program.call(&format!("delete {} {FILE_ID}", Database::Locking)), "ok");
-    // The shim skips a value's prelude only in `locking.tdb`. The rest of `empty` lists no opens, so the
-    // first store of this test needed no request. In `brlock.tdb`, the same bytes do need a request.
+    // Only values of `locking.tdb` are compared in this way. Storing `empty` there needed no request at the
+    // start of this test, but storing the same bytes in `brlock.tdb` does.
     rig.sidecar.proceed(&mut program, &store(Database::Brlock, FILE_ID, empty));
 }
 

@@ -158,13 +158,14 @@ impl LocalDatabases {
             return Err(PlaceError::NotPreserved { id });
         }
         let local = self.open_global(id)?;
-        // Check for a conflict before anything is stored. `place_own` repeats the check later, under the
-        // record's lock. If the orphan's own record already exists (`is_there`), normally do not touch its
-        // other records. The reason is that smbd may have purged the open, that is, closed it because another
-        // client wants the file. Its share-mode entry must then stay deleted. Under CTDB, however, the entry
-        // may be missing because a recovery has lost it, so write the entry again. That cannot revive a
-        // purged open, because the cluster closes an open before smbd purges it, and such an open fails the
-        // `is_known` check above.
+        // Fail before anything is stored if the orphan's id is taken. `place_own` repeats this check under
+        // the record's lock.
+        //
+        // If the orphan's own record is already in place, its share-mode entry may still be missing:
+        // - Without CTDB, smbd has then purged the open (closed it because another client wants the file).
+        //   The entry must stay deleted, so write nothing.
+        // - Under CTDB, a recovery may have lost the entry, so write it again. That cannot revive a purged
+        //   open: the cluster closes an open before smbd purges it, so `is_known` above would be false.
         let is_there = self.decide(|is_alive| orphan.own_record(local.as_ref(), is_alive))?? == Edit::Keep;
         if is_there && !self.store.can_revert() {
             return Ok(None);
@@ -275,9 +276,9 @@ impl LocalDatabases {
         })
     }
 
-    /// Checks which orphans of a file can be placed, stores the leases of those orphans, and returns them. An
-    /// orphan is left out if it conflicts with an open or a lock, or if its client's cache may be outdated.
-    /// `before` holds the current records of the file.
+    /// Returns the orphans of a file that can be placed, after storing their leases. An orphan is left out if
+    /// it conflicts with an open or a lock, or if its client's cache may be outdated. `before` holds the
+    /// current records of the file.
     fn without_contradictions<'a, 'b>(
         &mut self,
         unplaced: &[&'a Unplaced<'b>],

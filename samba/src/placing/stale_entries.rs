@@ -4,12 +4,13 @@
 //! older copy on another node. That node has kept the copy since the record last migrated away from it. The
 //! copy may list opens that have since been closed, or that a different process holds now.
 //!
-//! In such a copy, the entries of live processes are still correct, for the following reason. A process adds
-//! and removes only its own entries. Its node keeps the copy that the process stored, and every newer copy
-//! has the same entries for that process. All other entries have to be checked. An entry is *stale* if its
-//! process is dead. It is also stale if its open is disconnected and is not in the cluster's replicated
-//! state. A stale entry must not count as a conflict for other opens. Stale entries are removed, because smbd
-//! refuses reclaims while a file has any.
+//! An entry in such a copy is *stale* if its process is dead, or if its open is disconnected and is not in
+//! the cluster's replicated state. A stale entry must not count as a conflict for other opens. It must also
+//! be removed, because smbd refuses reclaims while a file has stale entries.
+//!
+//! The entries of live processes are still correct. A process adds and removes only its own entries, and its
+//! node still has the copy that it stored last. The recovery chooses that copy or a newer one, and all of
+//! these have the same entries for that process.
 //!
 //! Known limitation: CTDB's vacuuming deletes the copies of an empty record node by node, and may stop
 //! half-way. The newest copy that remains can then be even older than described above. It can contain entries

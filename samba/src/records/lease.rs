@@ -60,10 +60,9 @@ impl LeaseRecord {
         }
     }
 
-    /// Whether the client's cache may be outdated. This is the case if a break is taking away the client's
-    /// read caching, the client has not acknowledged it yet, and the lease has no write caching. For a lease
-    /// without write caching, smbd lets other clients change the file without waiting for the
-    /// acknowledgement.
+    /// Whether the client's cache may be outdated. When smbd breaks a lease that has no write caching, it
+    /// lets other clients change the file without waiting for the acknowledgement. So this is true while such
+    /// a lease has an unacknowledged break that takes away its read caching.
     #[must_use]
     pub fn may_be_outdated(&self) -> bool {
         self.breaking

@@ -46,9 +46,8 @@ fn every_truncation_is_an_error_that_names_record_and_offset() {
                     assert_eq!(error.record, database, "{name}");
                     assert!(error.offset <= length, "{name}, {length}: {error}");
                 }
-                // A truncated record can still be valid. It may be a `brlock.tdb` record with no byte-range
-                // locks, or a `locking.tdb` record that has its lock but no share modes. It may also just
-                // have fewer entries.
+                // A truncated record can still be valid, if the cut only removes whole byte-range locks or
+                // share-mode entries, or the entire share modes of a `locking.tdb` record.
                 Ok(again) => {
                     assert!(matches!(database, Database::Locking | Database::Brlock), "{name}, {length}");
                     assert_eq!(again, &value[..length], "{name}, {length}");

@@ -103,10 +103,10 @@ impl State {
     /// Disconnects an open, and returns the deadline for its reclaim. If the protocol does not preserve the
     /// open, closes it and returns `None`.
     ///
-    /// The client was promised that, after a disconnect, the open would be kept for the length of the open's
-    /// timeout (MS-SMB2 2.2.14.2.12). If the open's SMB server has died, the timeout starts at the `NodeDown`
-    /// entry for that server. Otherwise it starts at the current log entry, even if a node noticed the
-    /// disconnect earlier. An open that is already disconnected keeps its deadline.
+    /// The client was promised the open's full timeout after a disconnect (MS-SMB2 2.2.14.2.12). If the
+    /// open's SMB server has died, the timeout starts at its `NodeDown` entry, or at the end of the wait for
+    /// its storage fence, if there was one. Otherwise it starts at the current log entry, even if a node
+    /// noticed the disconnect earlier. An open that is already disconnected keeps its deadline.
     pub(super) fn disconnect_open(&mut self, id: DurableFileId, keeper: Option<Owner>) -> Option<Timestamp> {
         let open = self.opens.get(id)?;
         if deletes_its_file(open) || !open.description.outlives_its_connection() {

@@ -49,8 +49,8 @@ impl CloseReason {
     pub const UNPROTECTED: [Self; 5] =
         [Self::UserBudget, Self::ClusterBudget, Self::TooLarge, Self::DiskFull, Self::NotReplicated];
 
-    /// Whether this reason means that a reclaim was refused. In that case the open was protected, but its
-    /// client could not get it back even by reconnecting in time.
+    /// Whether a close for this reason counts as a refused reclaim: the open was protected and had not
+    /// expired, but could not be given back, for example because it was dirty or its file had changed.
     #[must_use]
     pub fn is_refusal(self) -> bool {
         !matches!(self, Self::Expired | Self::Purged | Self::Operator) && !Self::UNPROTECTED.contains(&self)

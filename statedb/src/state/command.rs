@@ -250,9 +250,8 @@ pub enum Request {
     FileChanging(FileChanging),
     /// Changes of a file are on stable storage.
     FileSynced(FileSynced),
-    /// Cancels the pending deletion of a file, because a client wants to write to the file. The deletion is
-    /// pending because an SMB server died before it could delete the file. Refused if a client has the file
-    /// open, or if the deletion is in progress.
+    /// Cancels a deletion that a dead SMB server left unfinished, because a client now wants to write to the
+    /// file. Refused if a client has the file open, or if the deletion is in progress.
     KeepFile(FileKey),
     /// Reports that a change to an open cannot be replicated. The cluster drops the open, so that its
     /// outdated state cannot be reclaimed. A connected client can keep using its handle on the SMB server.

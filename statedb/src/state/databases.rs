@@ -129,9 +129,9 @@ pub enum DatabaseChange {
         /// Identifies the joining member's encryption key, which must match the cluster's key.
         key_id: Vec<u8>,
     },
-    /// Expels the member that runs on `node`. If the SMB service of `node` is up, the proposing node `by`
-    /// must have a member that has not been expelled itself. So if two members lose contact and each proposes
-    /// to expel the other, only the first proposal takes effect.
+    /// Expels the member that runs on `node`. If two members lose contact and each proposes to expel the
+    /// other, only the first may succeed. So while the SMB service of `node` is up, this has no effect if the
+    /// member of the proposing node `by` is itself expelled or missing.
     #[display("expel-from-databases {node} by={by} view={view}")]
     Expel {
         /// The member's node.

@@ -77,9 +77,9 @@ impl State {
 
     /// Sets or clears the drain of a node. Returns the node's newest incarnation.
     fn set_drained(&mut self, id: NodeId, drained_at: Option<u64>) -> Result<Owner, Rejection> {
-        // If the node's storage state is `Attached`, set it to `Attached` again. This advances its
-        // `changed_at`, so that any `Release` command still in flight is ignored. Such a command belongs to
-        // an earlier drain, and the node may have served clients since.
+        // Invalidate any `Release` of the storage that is still in flight from an earlier drain, because the
+        // node may have served clients since. Writing `Attached` again advances `changed_at`, so the
+        // compare-and-swap of that `Release` fails.
         self.restate_attached(id, StorageState::Attached);
         self.nodes.get_mut(&id).ok_or(Rejection::NodeNotFound(id))?.drained_at = drained_at;
         self.mark_unhealthy(id, false)

@@ -48,8 +48,8 @@ impl EventKind {
         self.opens().is_some_and(|(open, subject)| id == open || id == subject)
     }
 
-    /// Returns two ids. The first is the open to which the event happened. The second is the open that the
-    /// event's [`Subject`] describes.
+    /// Returns the open that the event is about, and the open from which its [`Subject`] is taken. The two
+    /// differ only for conflicts and contradictions.
     fn opens(&self) -> Option<(DurableFileId, DurableFileId)> {
         match *self {
             Self::Reclaimed { open, .. }

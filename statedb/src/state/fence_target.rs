@@ -109,8 +109,9 @@ impl FenceTarget {
         self.sessions.iter().filter(|session| !(session.is_shared && self.terms.is_stopped))
     }
 
-    /// Whether the node counts as having released the storage as soon as its SMB service ends, so that it
-    /// does not have to be fenced.
+    /// Whether the node will need no fence when its SMB service ends. That is so if its sidecar was stopped
+    /// on purpose, the storage itself makes delayed writes harmless, and a fence would have no session to
+    /// end.
     pub(super) fn is_released_in_advance(&self) -> bool {
         self.terms.is_stopped && self.terms.orders_writes && self.sessions_to_end().next().is_none()
     }

@@ -13,10 +13,9 @@ use crate::state::{
 /// How many nodes may ever register. A cluster has at most eight, but the ids of removed machines stay known.
 const NODES_MAX: usize = 256;
 
-/// How many earlier runs (instances) of a node's SMB service the state remembers. A remembered run is refused
-/// if it tries to register again. An earlier run can try that only if its message was delayed, or if it was
-/// never killed. Neither a delayed message nor a surviving run is expected to last through this many
-/// restarts.
+/// How many earlier runs (instances) of a node's SMB service are remembered, so that they cannot register
+/// again. Such an attempt comes from a delayed message, or from a run that was never killed. Neither is
+/// expected to outlast this many restarts.
 const SUPERSEDED_INSTANCES_MAX: usize = 16;
 
 /// Whether the SMB service of a node may act.

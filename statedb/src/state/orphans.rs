@@ -74,10 +74,9 @@ impl State {
         }
     }
 
-    /// Disconnects the opens that dead incarnations still hold on the files in `touched_files`. These are the
-    /// files on which the current command has closed or disconnected an open. Release 0.1.0 does this at the
-    /// end of each command, so this release must too. Otherwise replicas that run different releases would
-    /// diverge.
+    /// For each file on which the current command has closed or disconnected an open, also disconnects the
+    /// opens of dead incarnations. Release 0.1.0 does this at the end of each command, so this release must
+    /// too, or replicas that run different releases would diverge.
     pub(super) fn orphan_opens_of_touched_files(&mut self) {
         while let Some(file) = self.touched_files.pop_first() {
             self.orphan_opens_of_file(file);

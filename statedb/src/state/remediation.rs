@@ -132,8 +132,8 @@ impl State {
         match remedy.step {
             Step::Report => record.held_back = Arc::clone(&remedy.reason),
             Step::Restore => record.in_force = None,
-            // `in_force` serves to keep clients away from the node. A fence does not need to set it, because
-            // the storage state already keeps clients away until the node has mounted the storage again.
+            // A fence need not set `in_force` to keep clients away from the node. The storage state already
+            // does that, until the node has mounted the storage again.
             Step::Fence => {}
             step @ (Step::Cordon | Step::Yield | Step::Drain | Step::EndSmbd | Step::Remount) => {
                 let escalates = record.in_force.as_ref().is_some_and(|in_force| in_force.step < step);

@@ -32,9 +32,8 @@
 //! ```
 //!
 //! *Safer* means the shorter service lease and the longer wait ([`Timing::safer`]). A leader proposes
-//! `settle-settings` only in its own term, and only after a wait. It must first have applied
-//! `change-settings`. From then on, it must have been the leader for the old or the new `node_down_after`,
-//! whichever is longer.
+//! `settle-settings` only in its own term, after waiting for the longer of the old and the new
+//! `node_down_after`. The wait starts once it is the leader and has applied `change-settings`.
 //!
 //! # Why that is safe
 //!
@@ -101,12 +100,13 @@ impl Timing {
         fenced.is_some_and(|fenced| fenced < self.node_down_after.0)
     }
 
-    /// The longest time for which SMB services get no response after the leader dies. In that time the leader
-    /// lease must expire, a new leader must be elected, and a quorum must sync the new leader's first entry.
-    /// So the result is the sum of `leader_lease`, five heartbeat intervals and two syncs. Of the five
-    /// intervals, one may have passed since the old leader's last response, one is needed to notice that the
-    /// leader is gone, two for the election, and one for the next lease request. Two syncs are counted
-    /// because a sync may have to wait for the previous one.
+    /// The longest time for which SMB services get no response after the leader dies. It is the sum of:
+    ///
+    /// - `leader_lease`, during which the followers refuse to vote.
+    /// - Five heartbeat intervals: one since the old leader's last response, one to notice that it is gone,
+    ///   two for the election, and one until the next request for a service lease.
+    /// - Two syncs: a quorum must sync the new leader's first entry, and may have to finish an earlier sync
+    ///   first.
     #[must_use]
     pub fn leaderless_at_most(&self) -> Millis {
         let heartbeats = self.heartbeat_interval.0.saturating_mul(5);

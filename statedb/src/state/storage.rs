@@ -1,11 +1,10 @@
 //! The storage fence, which cuts a dead node off from the storage. In a failover, this step comes after the
 //! node is declared down and before its opens become orphans.
 //!
-//! When an SMB service ends, its machine may still have writes to the storage in flight. So a dead
-//! incarnation keeps its opens and shares until its own node has released the storage, or until another node
-//! has fenced it. Until then it also keeps its public addresses and its membership of the cluster databases.
-//! It does not keep these two if the storage itself prevents a delayed write from overwriting newer data
-//! (`orders_writes`).
+//! When an SMB service ends, its machine may still have writes to the storage in flight. So other nodes take
+//! over its opens and shares only after its node has released the storage, or has been fenced. Moving its
+//! public addresses and removing it from the cluster databases must wait too, unless the storage itself
+//! prevents a delayed write from overwriting newer data (`orders_writes`).
 //!
 //! ```text
 //!   Released ──► Attached ── NodeDown ──► Due ──► Fencing ──► Fenced or Unfenced
@@ -54,10 +53,9 @@ impl State {
         self.awaiting_fence().filter(|dead| !self.fence_terms(dead.node).orders_writes)
     }
 
-    /// Returns up to `max` opens of each dead incarnation that awaits its fence. An incarnation is included
-    /// only if its storage has `orders_writes`, which means that the storage itself prevents delayed writes
-    /// from overwriting newer data. On such storage, a client has to wait for the fence only if it uses a
-    /// file that the dead incarnation had open.
+    /// Returns the opens whose files are blocked by a pending fence, up to `max` for each dead incarnation.
+    /// This covers only storage that itself prevents delayed writes from overwriting newer data
+    /// (`orders_writes`). On such storage, clients can use all other files without waiting for the fence.
     pub fn opens_awaiting_fence(&self, max: usize) -> impl Iterator<Item = &Open> {
         let ordered = self.awaiting_fence().filter(|dead| self.fence_terms(dead.node).orders_writes);
         ordered.flat_map(move |dead| self.opens.some_held_by(dead).take(max))

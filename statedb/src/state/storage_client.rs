@@ -79,9 +79,9 @@ pub enum StorageChange {
 }
 
 impl StorageClient {
-    /// Whether the node's `FenceTarget` must not be changed at present, except by adding sessions. The
-    /// `FenceTarget` names the machine and the storage sessions that a fence cuts off. The restriction lasts
-    /// from the start of a fence until the node has replaced the sessions that were cut off.
+    /// Whether the node's `FenceTarget` (the machine and the storage sessions to cut off) is read-only,
+    /// except that sessions may be added. This lasts from the start of a fence until the node has replaced
+    /// the sessions that were cut off.
     #[must_use]
     pub fn keeps_target(&self) -> bool {
         matches!(self.state, StorageState::Fencing | StorageState::Fenced | StorageState::Unfenced)

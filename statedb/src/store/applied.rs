@@ -33,8 +33,8 @@ use super::{free_bytes, open_unlocked};
 /// written.
 const DIRECTORIES: [&str; 3] = ["applied", "applied.next", "applied.new"];
 
-/// The sled key under which the generation number is stored. That number is the last part of the name of the
-/// sled tree that holds the records. It is always 0, except in data from release 0.1.0.
+/// The sled key that tells which tree holds the records. Its value is the number at the end of the tree's
+/// name, which is always 0 except in data from release 0.1.0.
 const GENERATION_KEY: &[u8] = b"generation";
 
 /// The name of the sled tree that holds the records consists of this prefix and the number that is stored

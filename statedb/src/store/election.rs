@@ -12,11 +12,11 @@
 //! that it does so. If such a node cannot fully restore its log after a restart, it may have lost
 //! acknowledged entries as well as votes ([`LostState::NewestEntries`]).
 //!
-//! A node also gives a number to each of its starts, and remembers the newest [`Start`] of each peer. If a
-//! peer remembers a start of this node that is missing from this node's own data directory, then that
-//! directory is stale ([`LostState::Everything`]). A restart increments the number only if a peer was told
-//! the previous number. Otherwise a node with a stale directory could restart until its number overtook the
-//! one that its peers remember, and the directory would look current.
+//! The store also helps to detect a *stale* data directory, that is, an old copy. Each node numbers its
+//! starts, and remembers the newest [`Start`] of each peer. A directory is stale if a peer remembers a start
+//! of this node that the directory lacks ([`LostState::Everything`]). A restart increments the number only if
+//! a peer was told the previous number. Otherwise a node with a stale directory could restart until its
+//! number overtook the one that its peers remember, and the directory would look current.
 //!
 //! # What must stay true
 //!
@@ -43,10 +43,9 @@ const ELECTION_FILE: &str = "election";
 /// uses one term, so the next reservation is synced long before the reserved terms run out.
 const TERMS_AHEAD: u64 = 1000;
 
-/// The amount that [`ElectionStore::exclude`] adds to the start count that this node remembers for a peer.
-/// The peer's own count is then lower than the remembered count. That makes the peer's data directory look
-/// stale, so the peer has to be rebuilt. The peer cannot catch up by restarting: that would take half a year
-/// at one restart per second.
+/// To force a peer to be rebuilt, [`ElectionStore::exclude`] adds this much to the start number that this
+/// node remembers for it. The peer's own number is then lower, so its data directory looks stale. Catching up
+/// would take half a year at one restart per second.
 const STARTS_AWAY: u64 = 1 << 24;
 
 /// The maximum number of peers for which the latest `Start` is stored. A cluster has at most 8 nodes.
@@ -319,8 +318,8 @@ impl ElectionStore {
         self.change(|record| record.terms_end = record.terms_end.max(term.saturating_add(TERMS_AHEAD)))
     }
 
-    /// Returns a vote for `node` in the first term that is not reserved. This node may have lost some of its
-    /// votes in a crash, but all of those were in lower terms.
+    /// Returns a vote for `node` that cannot conflict with any vote that this node has lost in a crash. Lost
+    /// votes were all in reserved terms, so this vote is in the first term after those.
     #[must_use]
     pub fn vote_beyond_forgotten(&self, node: u64) -> Vote {
         Vote { term: self.record().terms_end, committed: false, voted_for: node }
@@ -356,10 +355,9 @@ impl ElectionStore {
         self.change(|record| record.peers.retain(|peer, _| !is_removed(*peer)))
     }
 
-    /// Records that this data directory is stale, because a peer remembers something about this node that the
-    /// directory does not contain. `known` is the most recent start of this node that the peer remembers. If
-    /// `known` supersedes the current start (see `Start::is_superseded_by`), the current start is renumbered
-    /// to the number of `known` plus one.
+    /// Records that a peer has shown this data directory to be stale, so that any vote or entry may be lost.
+    /// `known` is the newest start of this node that the peer remembers. If it supersedes the current start
+    /// (see `Start::is_superseded_by`), the current start gets the next number after `known`.
     ///
     /// # Errors
     ///

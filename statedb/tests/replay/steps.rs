@@ -43,8 +43,8 @@ pub(crate) enum Action {
         node: NodeId,
         /// Whether the SMB service was restarted, and not only its sidecar.
         is_new_instance: bool,
-        /// Whether the node registers with the `Arbiter` that follows its own in `ARBITERS`, instead of with
-        /// its own.
+        /// Whether to simulate a changed configuration: the node registers with the next node's entry in
+        /// `ARBITERS`.
         is_reconfigured: bool,
     },
     Down {

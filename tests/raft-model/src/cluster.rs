@@ -23,9 +23,8 @@ pub(crate) struct Cluster {
     pub(crate) entries_max: usize,
     /// Whether to check that the cluster can recover from every state. This check dominates the running time.
     pub(crate) checks_healing: bool,
-    /// Whether the search samples random histories. If so, the property "all faults are survived" is turned
-    /// off. The checker satisfies that property by finding an example, and stateright cannot print the path
-    /// to an example when it samples.
+    /// Whether the search samples random histories. If so, it does not look for an example of "all faults are
+    /// survived", because stateright cannot print the path to an example when it samples.
     pub(crate) is_sampled: bool,
     pub(crate) recovery: Recovery,
     pub(crate) flaw: Option<Flaw>,
@@ -411,9 +410,8 @@ impl Cluster {
 
     fn report(&self, state: &mut State, from: usize, to: usize) -> Option<()> {
         let Role::Recovering { asked, mut reports } = state.nodes[to].role else { return None };
-        // Reports are needed if the faults can make a majority lose data. Otherwise, apart from the cases
-        // below, a node can always recover through a leader. Skip unneeded reports to keep the state space
-        // small.
+        // To keep the state space small, skip reports where a node can always recover through a leader
+        // instead. It cannot if the faults can make a majority lose data.
         let Faults { crashes, lost_disks, changes, .. } = self.faults;
         let majority_can_forget = usize::from(crashes + lost_disks) > self.nodes - self.majority();
         // Reports are also needed while the voters change, because every quorum may then depend on the

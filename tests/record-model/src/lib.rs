@@ -291,8 +291,8 @@ impl Model for Cluster {
         actions.extend(world.progress());
         let Budget { pulls, changes, vacuums, deaths, joins } = world.left;
         let mut allow = |is_possible: bool, action| actions.extend(is_possible.then_some(action));
-        // Allow a join or a death only once the remaining budget of `pulls` is low enough. Otherwise a random
-        // schedule would use up all joins and deaths at its very beginning.
+        // Spread joins and deaths over the run, by allowing each only after enough pulls have been used up.
+        // Otherwise a random schedule would have them all at its very beginning.
         allow(joins > 0 && pulls <= 4 * joins, Action::Join);
         for (&id, member) in &world.living {
             allow(deaths > 0 && pulls <= 4 * deaths && world.living.len() > 1, Action::Die(id));

@@ -35,8 +35,8 @@ impl Visits {
         self.ended.load(Ordering::SeqCst)
     }
 
-    /// Whether no request has been in flight at any time since an earlier call to [`Self::ended`]. The
-    /// argument `ended` is the result of that call.
+    /// Whether the file has been free of conflicting requests since an earlier call to [`Self::ended`]: none
+    /// was in flight then, and none has begun since. `ended` is the result of that call.
     pub(super) fn none_since(&self, ended: u64) -> bool {
         self.begun.load(Ordering::SeqCst) == ended
     }

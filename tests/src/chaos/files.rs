@@ -88,8 +88,10 @@ fn contents_of(path: &Path) -> io::Result<Vec<u8>> {
 }
 
 /// Compares the share directories with the files that the clients expect, and records every difference as a
-/// violation. There is one exception: if `last_look` is false and a file that should have been deleted still
-/// exists, this function records nothing and returns true. The caller should then try again.
+/// violation.
+///
+/// Returns true if the caller should try again, because a file that should have been deleted still exists.
+/// Nothing is recorded in that case. On the final attempt (`last_look`), such a file is a violation too.
 pub(super) fn check(
     folders: &[PathBuf],
     known: &[KnownFile],

@@ -142,8 +142,9 @@ pub(super) struct Handle {
     contents: Vec<u8>,
     /// The write time that the client has set explicitly. Later writes through this open must not change it.
     write_time: Option<u32>,
-    /// Whether the file's contents may have changed since the client set `write_time`. After such a change,
-    /// Samba 4.22 sets the file's write time back to `write_time` only at the CLOSE.
+    /// Whether the file's contents may have changed since the client set `write_time`. If so, we cannot check
+    /// the write time at a reclaim: on Samba 4.22, a change updates the file's write time, and only the CLOSE
+    /// restores `write_time`.
     written_since: bool,
     former_paths: Vec<String>,
     changes: Changes,
@@ -521,9 +522,9 @@ impl Handle {
         let deleted = self.deletes || matches!(self.doubt, Some(Doubt::Delete));
         let presence = match deleted {
             false => Presence::Must,
-            // The request to mark the file for deletion went unanswered, and the open was then lost. In a
-            // relaxed share, that loss does not prove that the request took effect. The server may instead
-            // have refused the reclaim because the open had unsynced changes.
+            // The request to mark the file for deletion went unanswered, and the server then refused the
+            // reclaim. In a strict share, the refusal shows that the request took effect. In a relaxed share,
+            // the reason may instead be that the open had unsynced changes.
             true if !closed && !self.deletes && self.changes.is_relaxed() => Presence::May,
             true if closed || self.open.is_durable() => Presence::MustNot,
             // The cluster does not replicate an open that is not durable, so the pending deletion may have

@@ -1,9 +1,12 @@
-//! A client that stays disconnected until just before or just after its opens time out.
+//! Tests the durable timeout, with a client that reconnects just before or just after its opens expire.
 //!
-//! The timeout never starts before the connection is lost, so a client that returns within the timeout must
-//! get its opens back. A client that returns `MARGIN` after the timeout must find them gone. For that second
-//! check, we start counting when all other clients have reconnected, because by then the cluster knows that
-//! the node has died. If no other client had to reconnect, we start counting [`LEAD`] after the fault.
+//! The client cannot see when the cluster starts the timeout, so it uses two bounds:
+//!
+//! - The timeout starts no earlier than the loss of the connection. Until one timeout after that moment, the
+//!   client must get its opens back.
+//! - The timeout has started once all other clients have reconnected, because the cluster then knows that the
+//!   node has died. One timeout plus `MARGIN` later, the opens must be gone. If no other client had to
+//!   reconnect, this bound is [`LEAD`] after the fault.
 
 use std::{
     sync::Arc,
@@ -43,9 +46,9 @@ const PAUSE: Duration = Duration::from_millis(30);
 /// node is still alive.
 const LEAD: Duration = Duration::from_secs(5);
 
-/// The value that is used instead of [`LEAD`] under CTDB. Until CTDB has recovered, an smbd may be blocked
-/// waiting for a record. It does not read from its connections meanwhile, so it notices a disconnect late.
-/// CTDB's recovery takes longest after a node was paused.
+/// Replaces [`LEAD`] in a Samba cluster, where an `smbd` can notice a disconnect much later. Until CTDB has
+/// recovered, the `smbd` may be blocked waiting for a record, and does not read from its connections. The
+/// recovery takes longest after a node was paused.
 const LEAD_CLUSTERED: Duration = Duration::from_secs(45);
 
 /// How long the client waits for the other clients to reconnect before it starts counting the timeout.
@@ -115,10 +118,10 @@ impl LateClient {
         }
     }
 
-    /// Keeps the client away until just before its opens expire or, with `too_late`, until just after.
+    /// Keeps the client disconnected until just before its opens expire or, with `too_late`, until just
+    /// after. Returns false if a fault has made it uncertain whether the opens have expired.
     ///
     /// `left` is true if the client has disconnected by choice, in which case the timeout starts at once.
-    /// Returns false if a fault has made it uncertain whether the opens have expired.
     async fn stay_away(&self, shared: &SharedState, too_late: bool, left: bool) -> bool {
         let Some((lost, node)) = self.opens.iter().map(|open| (open.confirmed, open.node)).min() else {
             return true;

@@ -810,13 +810,12 @@ fn failed(path: &Path) -> impl FnOnce(io::Error) -> anyhow::Error {
     move |source| anyhow::Error::new(source).context(format!("cannot use {}", path.display()))
 }
 
-/// Tries to reclaim the opens in `held`, although their owner is still connected. Each open is tried twice:
-/// through a new connection to the owner's node, and at the next node. The server must refuse every attempt.
+/// Checks that the opens in `held` cannot be reclaimed while their owner is still connected. Each open is
+/// tried twice: through a new connection to the owner's node, and at the next node.
 ///
-/// If the same client appears at a second node, a Samba cluster assumes that the client has moved, and ends
-/// its old connection. In a Samba cluster, the attempt at the second node therefore uses a different client.
-/// A different client can never reclaim an open that has a lease. The attempt is still useful, because a
-/// faulty server might let it reclaim an open that has a batch oplock.
+/// In a Samba cluster, the attempt at the next node uses a different ClientGuid. Otherwise Samba would assume
+/// that the owner has moved, and would end its connection. That attempt really tests only opens with a batch
+/// oplock, because an open with a lease can never be reclaimed with a different ClientGuid.
 async fn claim_again(shared: &SharedState, connected: &Connected, held: &[(u64, CreateRequest)]) {
     let somebody_else = Client::new(shared.credentials.clone());
     for node in [connected.node, (connected.node + 1) % shared.nodes.len()] {

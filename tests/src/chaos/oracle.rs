@@ -231,8 +231,9 @@ impl Oracle {
         });
     }
 
-    /// Counts a successful reclaim. `node` is the node that last confirmed the open, and `held_until` is the
-    /// time of that confirmation. Together they determine the fault under which the reclaim is counted.
+    /// Counts a successful reclaim under the fault that disconnected the open. To identify that fault, it
+    /// needs the `node` whose response last showed that the open existed, and the time of that response,
+    /// `held_until`.
     pub(super) fn reclaimed(&self, node: usize, held_until: Instant) {
         let now = Instant::now();
         self.count(|account| {

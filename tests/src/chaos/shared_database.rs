@@ -1,6 +1,8 @@
-//! Runs one client on each node of a Samba cluster, with handles that are not durable. All clients increment
-//! a common counter under a byte-range lock. Each client also caches one file under a lease, and the client
-//! on the previous node writes to that file.
+//! Checks that byte-range locks and lease breaks work across the nodes of a Samba cluster.
+//!
+//! Each node has one client, whose handles are not durable. All clients increment a common counter under a
+//! byte-range lock. Each client also caches a file of its own under a lease, and writes to the file that the
+//! next node's client caches.
 
 use std::{
     collections::BTreeSet,

@@ -32,9 +32,9 @@ pub(super) struct Storage {
     /// Whether some node has not been upgraded yet. The old release is assumed to behave like 0.2.0, which
     /// does not sync a file at a CLOSE.
     pub(super) has_old_release: AtomicBool,
-    /// A flag that says whether the current batch of changes may have been undone. The batch consists of all
-    /// changes since the last sync or power cut, and each of them holds a reference to the flag. The flag is
-    /// set if a power cut comes before the next sync, or if a CephFS client may die before then.
+    /// Whether the changes since the last sync or power cut may have been lost. Each such change holds a
+    /// reference to this flag. A power cut sets the flag, and so does `may_lose_its_client`. After a sync or
+    /// a power cut, later changes get a new flag.
     cached: Mutex<Arc<AtomicBool>>,
 }
 
@@ -158,10 +158,11 @@ impl Changes {
         }
     }
 
-    /// Notes that the server has acknowledged a CLOSE. Once all nodes have been upgraded, the open's changes
-    /// then count as safe in two cases. The first case is a strict share, where a CLOSE always syncs. The
-    /// second case is a run without power cuts. In such a run, changes can be lost only if a node is fenced
-    /// or a VFS module is killed. On storage where that is a risk, a CLOSE syncs even in a relaxed share.
+    /// Notes that the server has acknowledged a CLOSE. Provided that all nodes have been upgraded, the open's
+    /// changes must now survive in two cases:
+    /// - The share is strict, so the CLOSE has synced them.
+    /// - The run has no power cuts. Unsynced changes can then be lost only if a node is fenced or a VFS
+    ///   module is killed. On storage with that risk, a CLOSE syncs even in a relaxed share.
     pub(super) fn closed(&mut self) {
         let is_promised = !self.storage.has_old_release.load(Ordering::SeqCst);
         if is_promised && (!self.storage.loses_power || !self.is_relaxed()) {

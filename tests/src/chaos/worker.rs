@@ -346,8 +346,8 @@ impl Application {
     async fn delete(&mut self, shared: &SharedState, connected: &Connected) -> Result<(), Interrupted> {
         let Some(file) = self.closed.front() else { return Ok(()) };
         if self.closed.len() <= CLOSED_MAX || file.presence != Presence::Must || file.paths.len() > 1 {
-            // Skip this file, either because there are not too many closed files, or because its state is
-            // uncertain. An uncertain file is never deleted, but the test still compares it with the disk.
+            // Delete a file only if there are too many, and if its existence and its name are certain. The
+            // test still compares the skipped files with the disk.
             self.closed.rotate_left(1);
             return Ok(());
         }

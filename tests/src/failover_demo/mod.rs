@@ -35,8 +35,8 @@ pub struct FailoverDemo {
     cluster: Cluster,
     /// The node that currently serves the client. It will be killed next.
     serving: usize,
-    /// The node to which the client fails over. It swaps roles with `serving` after each failover. The
-    /// third node replaces it only if the user of `demo --keep` has drained it.
+    /// The node to which the client fails over. `standby` and `serving` are swapped after each failover. The
+    /// third node becomes the standby only if the user of `demo --keep` drains the current standby.
     standby: usize,
 }
 

@@ -82,11 +82,12 @@ pub async fn keep_running(mut demo: FailoverDemo) -> Result<()> {
     }
 }
 
-/// Moves the client to a node that is not drained, and returns whether its old node was killed for that.
+/// Moves the client to a node that is not drained. Returns true if this function killed the client's old
+/// node.
 ///
-/// First restarts any node that has stopped, because on a busy machine the other nodes can self-fence at any
-/// time. The new serving node may also self-fence later. The client then loses its connection, and
-/// `keep_running` starts another failover.
+/// On a busy machine, any node can self-fence at any time, so stopped nodes are restarted first. If the
+/// client's new node self-fences later, the client loses its connection, and `keep_running` starts another
+/// failover.
 async fn move_client(demo: &mut FailoverDemo, cause: Cause, scripts: &Path) -> Result<bool> {
     demo.restart_nodes().await?;
     // Ask the serving node, because the others may learn of its drain only after the client has left.

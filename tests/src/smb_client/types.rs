@@ -269,9 +269,8 @@ pub enum CreateAction {
     Overwritten = 0x3,
 }
 
-/// The create context with which a CREATE requests or reclaims a durable handle. This client sends at most
-/// one of these contexts per request. The protocol allows only one combination of them anyway, which is
-/// `DHnQ` with `DHnC`.
+/// The create context with which a CREATE requests or reclaims a durable handle. The protocol allows at most
+/// one of them per request, except for `DHnQ` together with `DHnC`, which this client never sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Durability {
     /// No context.

@@ -92,9 +92,9 @@ fn pnn(cluster: &Cluster, node: usize) -> u32 {
     Connection::open(&cluster.clusterd(node).socket, wait::LIMIT).unwrap().pnn().0
 }
 
-/// Release 0.2.0 did not record how it numbered the nodes. To imitate that release, the test deletes the file
-/// with this information on one node. It then runs `quorum force` there, so that the whole cluster adopts
-/// that node's databases.
+/// Databases from release 0.2.0 number the nodes from 1 instead of 0, and lack the file that records the
+/// numbering. To imitate them, the test deletes that file on one node. It then runs `quorum force` there, so
+/// that the whole cluster adopts that node's databases.
 #[test(Samba, Long)]
 async fn databases_of_an_earlier_release_keep_their_node_numbers() {
     let mut cluster = Cluster::start(all_active()).await.unwrap();

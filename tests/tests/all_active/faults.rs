@@ -74,9 +74,12 @@ async fn a_drained_node_delays_no_open_like_a_stopped_node_of_ctdb() {
     }
 }
 
-/// Stalls a node while its `smbd` starts, so that Holdfast registers that `smbd` late and then refuses it.
-/// The cluster must not expect heartbeats from the refused `smbd`. If it did, it would later declare the
-/// node's SMB service down. That would also expel the node's `clusterd`, which has restarted in the meantime.
+/// A node that has rejoined the Samba cluster after a stall must not be expelled again.
+///
+/// The node stalls while its `smbd` starts, and its `clusterd` is expelled. When the sidecar resumes, it
+/// registers that `smbd`, but then refuses it because of the expulsion. A new `clusterd` joins. If the
+/// cluster still expected heartbeats from the refused `smbd`, it would now declare the node's SMB service
+/// down, and expel the new `clusterd`.
 #[test(Samba, Ctdb, Long)]
 async fn a_node_that_has_returned_from_a_stall_stays_as_with_ctdbd() {
     const DISCONNECTED: i32 = 0x01;

@@ -197,8 +197,8 @@ async fn the_ctdb_command_reads_as_with_ctdbd() {
 /// The test reads the list of commands from the usage text of `ctdb`, so that it misses none.
 #[test(Samba, Ctdb, Ci)]
 async fn each_ctdb_command_works_or_says_that_it_has_failed() {
-    // The test skips these commands. All except `ipinfo` need no daemon or work only on a file. `ipinfo` is
-    // skipped because it needs a public address, and is a part of the `ip` command.
+    // The test skips these commands. The first five need no daemon or work only on a file. `ipinfo` needs a
+    // public address, and is a part of the `ip` command.
     const LEFT_OUT: [&str; 6] = ["tickle", "checktcpport", "dumpdbbackup", "tfetch", "tstore", "ipinfo"];
     let cluster = Cluster::start(all_active()).await.unwrap();
     // In test mode, the `ctdb` tool looks for the event daemon's socket in the subdirectory `run` of its base

@@ -56,8 +56,8 @@ async fn persistent_handles_and_their_data_survive_the_death_of_one_node_and_of_
     cluster.wait_until("a spare node", 0, |status| status.failure_tolerance == 1).await.unwrap();
 }
 
-/// The client asks for a lease with handle caching. On a continuously available share, Samba does not grant
-/// handle caching.
+/// On a continuously available share, Samba does not grant the handle caching that the client asks for. A
+/// persistent handle does not need it, so the status must still report the cluster as protected.
 #[test(SambaVersion("4.25"), Long)]
 async fn a_new_file_with_a_persistent_handle_is_not_reported_as_not_durable() {
     let mut cluster = Cluster::start(continuously_available()).await.unwrap();
@@ -156,8 +156,8 @@ async fn the_commands_handles_failovers_and_drill_include_persistent_handles() {
 async fn is_free_after_the_timeout(options: ClusterOptions) -> bool {
     const TIMEOUT: Duration = Duration::from_secs(5);
     let mut cluster = Cluster::start(options).await.unwrap();
-    // Do not connect the owner to node 0. That node started first and holds the cleanupd lock, so Samba would
-    // notice its death.
+    // Do not connect the owner to node 0, which started first and so holds the `cleanupd` lock. When that
+    // node dies, even plain Samba cleans up its persistent handles. It does not do so for the other nodes.
     let [owner, other] = two_clients(&cluster, [1, 2]).await;
     let mut request = alone("file").persistent();
     if let harness::smb_client::Durability::RequestV2 { timeout, .. } = &mut request.durability {

@@ -417,9 +417,10 @@ async fn an_smbd_is_ended_when_only_its_ctdbd_hangs() {
     other.share.create(alone("in use")).await.unwrap();
 }
 
-/// Causes two CTDB recoveries. The first restores an outdated share-mode record of a closed file. That record
-/// contains the file's former name and write time. When a client next opens the file, `smbd` reuses the
-/// record, and the client sets a new write time. The second recovery then restores the outdated record again.
+/// 1. A client sets a file's write time, renames the file and closes it.
+/// 2. Its node dies. CTDB recovers an outdated share-mode record, with that time and the former name.
+/// 3. A second client opens the file, so that `smbd` reuses the record, and sets a later write time.
+/// 4. Its node dies too, and CTDB recovers the outdated record again. The later write time must survive.
 #[test(Samba, Ctdb, Long)]
 async fn an_older_copy_of_a_record_does_not_replace_the_write_time_that_a_client_has_set() {
     const EARLIER: u32 = 1_000_000_000;

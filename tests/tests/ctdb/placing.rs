@@ -240,9 +240,9 @@ async fn smbd_of_another_node_finds_the_orphan(cluster: &Cluster, image: &OpenIm
     share.create(CreateRequest::new(image.path())).await.unwrap().close().await.unwrap();
     let given_up = locking(2);
     assert_eq!(image.clone().update_locking(given_up.as_deref()).unwrap(), ImageChange::Gone);
-    // After the purge, only the open's own record is left to remove. A real cluster would not place the
-    // orphan again at this point, because the cluster closes the open before it lets `smbd` complete the
-    // purge.
+    // The purge has left only the record in `smbXsrv_open_global.tdb` to remove. We need not test placing the
+    // purged orphan again: a real cluster never does that, because it closes the open before it lets `smbd`
+    // complete the purge.
     let removed = cluster.databases(2).remove(image.durable_file_id(), image.file());
     assert_eq!(removed.unwrap(), Removed::Removed);
 }

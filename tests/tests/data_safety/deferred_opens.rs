@@ -249,10 +249,9 @@ async fn another_client_may_set_attributes_before_the_commit() {
     scene.again(&client).await.reclaim(&open).await.unwrap();
 }
 
-/// A timer in `smbd` replicates each deferred open within `DELAY`. Between one request and the next, `smbd`
-/// runs all timers that are due. If the client sends two requests after an open's `DELAY` has passed, the
-/// timer therefore runs before the second response. By then the open must be replicated, however slow the
-/// machine is.
+/// A timer in `smbd` replicates each deferred open within `DELAY`, but can run late on a slow machine. The
+/// test therefore relies on the fact that `smbd` runs all due timers between two requests. An open must
+/// survive if its `DELAY` had passed before the client sent its last two requests.
 #[test(Samba, Long)]
 async fn a_death_at_a_random_moment_loses_only_opens_within_their_delay() {
     const DELAY: Duration = Duration::from_millis(6);
@@ -277,9 +276,9 @@ async fn a_death_at_a_random_moment_loses_only_opens_within_their_delay() {
     }
 }
 
-/// An exiting `smbd` process syncs the file of each deferred open before it reports that open to the cluster.
-/// The cluster therefore never learns that the process has dirty opens. If the syncs are slow, the drain must
-/// not conclude that the process hangs, and must not kill it.
+/// A drain must not mistake an `smbd` process for hung, and kill it, while the process syncs its deferred
+/// opens before exiting. The cluster does not know about these dirty opens, because the process reports each
+/// one only after syncing its file.
 #[test(Samba, Long)]
 async fn a_drain_waits_for_the_opens_that_the_cluster_does_not_know_yet() {
     for sync_delay in [Duration::from_millis(100), Duration::ZERO] {

@@ -11,8 +11,8 @@ fn is_dirty(scene: &Scene, open: &Opened) -> bool {
     handle["dirty"].as_bool().unwrap_or_else(|| panic!("neither dirty nor clean: {handle}"))
 }
 
-/// Writes until the open is seen as dirty. On a busy machine the background sync may finish before the test
-/// has checked.
+/// Writes until the open is reported as dirty. One write may not be enough, because on a busy machine the
+/// background sync can make the open clean again before the test checks it.
 async fn make_dirty(scene: &Scene, open: &Opened) {
     wait::until!(open.write(0, OLD).await.is_ok() && is_dirty(scene, open), "a dirty open");
 }
@@ -208,9 +208,9 @@ async fn an_open_whose_file_cannot_be_synced_is_lost_with_its_connection() {
     assert_eq!(scene.again(&client).await.reclaim(&open).await.err(), Some(NtStatus::OBJECT_NAME_NOT_FOUND));
 }
 
-/// A client opens a file for a second time while the file has unsynced changes. Only the second open is then
-/// marked as dirty. When the client writes through the first open again, that open must be marked as dirty
-/// too.
+/// The first open is clean, but Samba's delayed update of the write time has left the file with an unsynced
+/// change. A second open of the file is therefore marked as dirty. A later write through the first open must
+/// still mark the first open as dirty too.
 #[test(Samba, Ext4)]
 async fn a_later_open_of_a_file_does_not_hide_that_an_earlier_one_is_dirty() {
     let scene = Scene::on_volume(Mode::Relaxed, FileSystem::Ext4).await;

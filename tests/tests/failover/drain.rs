@@ -101,10 +101,10 @@ async fn hooks_have_run(cluster: &Cluster, node: usize, events: &[&str]) {
     wait::until!(wait::is(hooks_of(cluster, node), |hooks| hooks == events), "the hooks {events:?}");
 }
 
-/// The control is in [`crate::failover::reclaim`]: without Holdfast, another node knows none of these opens.
-///
 /// Clients open, lock and write files on a node until it is drained, and then reclaim all their opens at
 /// another node. This must also work if the leader dies during the drain, or if the drained node dies.
+///
+/// The control is in [`crate::failover::reclaim`]: without Holdfast, another node knows none of these opens.
 #[test(Samba, Ci)]
 async fn no_handle_is_lost_when_a_node_is_drained() {
     let mut cluster = cluster().await;
@@ -191,9 +191,9 @@ async fn a_drain_waits_for_handles_that_are_not_durable_and_ends_if_a_hook_fails
     assert_eq!(hooks_of(&cluster, 0).last(), Some(&format!("takeover {SHARE}")), "the storage is not back");
 }
 
-/// A hook that was started for an earlier drain fails after a second drain has begun. The second drain must
-/// continue. The hook runs with the event `undrained` at the end of each drain. If that run fails, it is
-/// retried.
+/// A node is drained, undrained and drained again. Only then does the hook of the first drain fail, which
+/// must not cancel the second drain. The test also checks that the hook runs with the event `undrained` at
+/// the end of each drain, and that this run is retried if it fails.
 #[test(Samba, Long)]
 async fn the_late_failure_of_a_hook_does_not_end_the_next_drain() {
     let mut cluster = cluster().await;

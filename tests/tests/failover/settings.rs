@@ -129,10 +129,10 @@ async fn nodes_with_different_files_give_no_open_two_owners() {
     cluster.wait_for_log(2, "smbd was ended by its self-fence: no quorum for").await.unwrap();
 }
 
-/// The test changes the cluster's stored heartbeat interval to a value that is too long for openraft's own
-/// heartbeats. It then restarts a sidecar whose configuration file has no timing settings, so the stored
-/// timing differs from that sidecar's defaults. The same happens in a cluster that was created before the
-/// default timing changed.
+/// A restarted sidecar whose configuration file has no timing settings must use the cluster's stored timing,
+/// even if it differs from the sidecar's defaults. This occurs in a cluster that was created before the
+/// defaults changed. The stored heartbeat interval in this test would be too long for openraft, which must
+/// use its own interval.
 #[test(Long)]
 async fn restarted_sidecars_use_the_stored_timing_and_report_no_difference_from_a_default() {
     let mut cluster = Cluster::start(without_samba()).await.unwrap();

@@ -23,8 +23,9 @@ async fn a_write_that_breaks_a_lease_waits_for_the_disks_and_a_create_or_a_close
         open
     };
 
-    // The file is also open through the writer's handle, so `smbd` begins this CLOSE by updating a record,
-    // and reports the update to the sidecar. That report must not wait for the disks either.
+    // Neither the reader's CREATE nor its CLOSE may wait for the disks. This includes an extra step of the
+    // CLOSE: since the writer still has the file open, `smbd` first updates a record, and reports that update
+    // to the sidecar.
     wait::until!(
         {
             let began = Instant::now();

@@ -23,8 +23,8 @@ fn wrong_options(config: &SambaConfig, share: &str) -> Vec<String> {
     section.problems.iter().map(Problem::to_string).collect()
 }
 
-/// Samba's default value of an option can also be reported as a problem. To avoid that, the test turns off
-/// `kernel share modes` and `posix locking` in `[global]`.
+/// The test turns off `kernel share modes` and `posix locking` in `[global]`. Otherwise Samba's defaults for
+/// these options could be reported as problems too.
 #[test(Samba)]
 fn each_share_has_the_problems_of_the_section_that_makes_it() {
     let tools = samba();

@@ -34,8 +34,9 @@ async fn opens_are_protected_although_calls_within_a_library_cannot_be_interpose
     assert!(!matches!(entered, Ok(Ok(_))), "two nodes serve the share");
 }
 
-/// The control: in an ordinary build of Samba, the preloaded function ends the process. It is marked
-/// `Ci` because only cargo-nextest fails a test that calls [`runner::ignore`].
+/// The control: in an ordinary build of Samba, the preloaded function ends the process. With any other build,
+/// the test skips itself with [`runner::ignore`]. It is marked `Ci` so that such a skip is noticed: only
+/// cargo-nextest, which CI uses, reports it as a failure.
 #[test(Samba, Ci)]
 async fn without_symbolic_linking_the_preloaded_function_is_reached() {
     let exit = Preload::compile(EXIT_AT_TREE_CONNECT).unwrap();

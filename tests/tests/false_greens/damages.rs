@@ -10,8 +10,8 @@ use crate::moved_addresses::{FaithfulClient, LOG_CLIENTS, at_all_addresses, conn
 use crate::prelude::*;
 use crate::real_storage::Logged;
 
-/// The time limit for the status to turn red. Expensive rehearsals can be up to 30 s apart, and a rehearsal
-/// has to fail twice.
+/// The time limit for the status to turn red, that is, to report that a failover would not work. For that, a
+/// rehearsal (a dry run of a takeover) has to fail twice, and expensive rehearsals can be up to 30 s apart.
 const NOTICED_WITHIN: Duration = Duration::from_secs(40);
 
 /// This duration has two uses. After a harmless change, the status must stay green for this long. After a

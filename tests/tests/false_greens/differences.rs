@@ -76,8 +76,9 @@ async fn paths_that_differ_only_in_their_variables_or_in_the_host_name_are_found
     assert!(check.contains("every protected share can give durable handles"), "{check}");
 }
 
-/// While `smbd` opens its ports, the kernel's socket table can show only port 139, where Samba answers a
-/// NEGOTIATE with other capabilities. To provoke this, one `smbd` opens that port first, and then pauses.
+/// A starting `smbd` may briefly listen only on port 139, where its NEGOTIATE response has different
+/// capabilities than on the clients' port. This must not be reported as a difference between the nodes. To
+/// provoke it, one `smbd` opens port 139 first, and then pauses.
 #[test(Samba, Networks, Ci)]
 fn a_port_that_smbd_opens_first_is_not_taken_for_the_port_of_its_clients() {
     let pause_at_139 = Preload::compile(
@@ -103,8 +104,9 @@ fn a_port_that_smbd_opens_first_is_not_taken_for_the_port_of_its_clients() {
         let began = Instant::now();
         cluster.restart_smbd(0).await.unwrap();
         assert!(began.elapsed() >= Duration::from_secs(2), "smbd has not paused");
-        // The restarted node can be green for a moment, until it has looked at its new `smbd`. So we ask
-        // another node, which compares its own NEGOTIATE response with that of the restarted node.
+        // Ask another node, which compares its own NEGOTIATE response with that of the restarted node. The
+        // restarted node itself may briefly report the cluster as protected before it has checked its new
+        // `smbd`.
         cluster.wait_for_protection(1).await.unwrap();
     });
 }

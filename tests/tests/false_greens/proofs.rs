@@ -1,5 +1,5 @@
-//! Checks that the status vouches only for what has been rehearsed, and that a finding affects only the
-//! share, handle or node that caused it.
+//! Checks that the status promises only what a rehearsal (a dry run of a takeover) has tested. Also checks
+//! that a finding (a warning or note in the status) affects only the share, handle or node that caused it.
 
 use proto::pb::ops::v1::Condition;
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};

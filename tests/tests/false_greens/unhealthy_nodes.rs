@@ -64,8 +64,9 @@ fn a_share_on_an_unknown_file_system_is_reported_as_unfenced() {
     });
 }
 
-/// The user's directory is a symbolic link, so `smb.conf` does not show where the share's files are. Only
-/// the user's handle can tell. The same holds for `[homes]` and for `path = %H`.
+/// The share's path contains `%U` and leads to a symbolic link, so `smb.conf` does not show where the user's
+/// files are. Holdfast learns that only from a handle that the user has opened. The same holds for `[homes]`
+/// and for `path = %H`.
 #[test(Samba, Networks, Fuse, Long)]
 fn an_unknown_file_system_below_the_root_of_one_user_is_reported_as_unfenced() {
     in_network(async {

@@ -18,8 +18,9 @@ async fn attach(cluster: &Cluster, node: usize) -> SmbServer {
 }
 
 /// The cluster's only SMB server dies. While one of its handles is still waiting to be reclaimed, the dead
-/// node is rebuilt from a snapshot, and then all nodes restart. The control is a handle that was closed
-/// normally. The history of such a handle is kept only in memory.
+/// node is rebuilt from a snapshot, and then all nodes restart. The report of the failover must survive both
+/// steps. As a control, the history of a normally closed handle must be gone, because it is kept only in
+/// memory.
 #[test(Long)]
 async fn a_failover_outlasts_a_rebuild_and_a_restart_of_all_nodes() {
     let began = Instant::now();

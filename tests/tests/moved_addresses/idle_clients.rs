@@ -84,9 +84,9 @@ const IDLE_CLIENTS: usize = 5;
 /// The busy client has at least this many opens when it loses its server.
 const OPENS_MIN: usize = 50;
 
-/// The size of one WRITE, and the number of WRITEs that fill the file. After that, the client starts again at
-/// offset 0.
+/// The size of one WRITE, in bytes.
 const BLOCK: u32 = 64 * 1024;
+/// The number of WRITEs that fill the file. After that many, the client starts again at offset 0.
 const BLOCKS: u64 = 16;
 
 /// Three machines, one of which has the address of the service.

@@ -55,9 +55,9 @@ fn a_share_follows_an_address_that_leaves_a_living_node() {
 async fn move_away_from_an_idle_client(cluster: &Cluster, machines: &[Arc<Machine>], address: IpAddr) {
     machines[0].add_address(address);
     let (client, channels, open) = with_two_channels(cluster, address).await;
-    // Remove the address briefly, which must not disconnect the client. Holdfast tolerates a brief absence
-    // only until a client of another node asks for a share. Such a client connects below, so test the absence
-    // only in the first round, which uses IPv4.
+    // Removing the address briefly must not disconnect the client. Test this only in the first round (IPv4).
+    // Later in that round, a client of another node asks for a share, after which Holdfast no longer
+    // tolerates a missing address.
     if address.is_ipv4() {
         machines[0].remove_address(address);
         wait::let_pass("one poll of the addresses", Duration::from_millis(1200)).await;

@@ -296,8 +296,9 @@ async fn a_restarted_sidecar_serves_its_smbd_while_all_programs_of_samba_hang() 
             reconfigure(&cluster, 0, name, &programs.join(name));
         }
 
-        // Restart the sidecar twice. Samba's programs hang, so the first new sidecar never gets a result from
-        // them. The second restart checks that the next sidecar still works after that.
+        // While Samba's programs hang, a restarted sidecar relies on the Samba options that an earlier
+        // sidecar saved. Restart twice, to check that this also works if the previous sidecar never got a
+        // result from these programs.
         for path in ["first", "second"] {
             restart_sidecar(&mut cluster, 0);
 

@@ -11,8 +11,8 @@ use crate::data_safety::scene::LONG_AGO;
 fn a_node_that_is_cut_off_is_fenced_and_comes_back_by_itself() {
     on(Cephfs, all_active(), async |cluster| {
         a_node_is_cut_off_and_returns(cluster).await;
-        // Ceph's blocklist entry for the dead node must be so long-lived that it outlasts any outage. The
-        // node that was cut off has returned, so its entry must have been removed.
+        // Node 0 was cut off and has returned, so it must be gone from Ceph's blocklist. Node 1 was then
+        // killed, so it must have an entry that outlasts any outage.
         let dead = cluster.fs().machines[1].address().to_string();
         wait::until!(wait::is(lasting_entries(cluster), |listed| *listed == dead), "one entry");
     });

@@ -134,9 +134,10 @@ fn with_clock_skew_an_eviction_after_the_write_of_an_earlier_open_costs_no_handl
     });
 }
 
-/// The file has unsynced writes from another handle when the durable handle is opened, so the durable handle
-/// counts as dirty from the start. After the background sync, it is reported as clean. The durable handle
-/// itself never changes the file.
+/// A node whose clock is ahead creates a file, which gets timestamps in the future. At a second node, a
+/// client writes to the file, and then opens it again with a durable handle. That handle never changes the
+/// file, but counts as dirty until the background sync, because of the earlier writes. After that sync, it
+/// must survive a failover.
 #[test(Samba, Ceph, Manual)]
 fn a_handle_that_inherits_unsynced_writes_keeps_the_later_time() {
     on(FsKind::Cephfs, separate().with_share_option("holdfast:durability", "relaxed"), async |cluster| {

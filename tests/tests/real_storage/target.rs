@@ -142,8 +142,10 @@ fn one_fence_ends_the_sessions_of_many_clients_even_if_they_have_opened_nothing(
 }
 
 /// Checks that clients of the surviving nodes can work before a dead node is fenced. The test disables
-/// fencing at first, so a client that waited for the fence would hang. The other client has no durable handle
-/// before the death, so that the dead node has not rehearsed a handle in that client's directory.
+/// fencing at first, so a client that waited for the fence would hang.
+///
+/// The client of node 1 opens durable handles only after node 0 has died. Otherwise node 0 would rehearse
+/// their takeover, and would die holding Ceph capabilities for that client's directory.
 async fn others_work_before_the_fence(cluster: &mut Cluster) {
     keep_sessions(cluster);
     ["dead", "alive"].into_iter().for_each(|name| _ = make_dir(&cluster.site().share_dir().join(name)));
@@ -172,8 +174,9 @@ fn the_clients_of_other_nodes_do_not_wait_for_the_fence_beside_ctdb() {
     on(Cephfs, with_ctdb(), others_work_before_the_fence);
 }
 
-/// A rehearsal looks up the handle's file, and the mount keeps the capabilities for its directory. Only the
-/// fence can take them from a dead node before its session times out.
+/// When a node rehearses the takeover of a handle, it looks up the file, and its mount obtains Ceph
+/// capabilities for the file's directory. If that node dies, other nodes have to wait for these capabilities
+/// until the node is fenced or its Ceph session times out.
 #[test(Samba, Ceph, Manual)]
 fn the_fence_frees_a_directory_in_which_the_dead_node_has_rehearsed_a_handle() {
     on(Cephfs, all_active(), async |cluster| {

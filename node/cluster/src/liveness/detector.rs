@@ -3,12 +3,14 @@
 //! This module reads no clock: callers pass the time. It guarantees that *when [`Detector::overdue`] returns
 //! an incarnation, all leases of that incarnation have expired.* The guarantee rests on three rules:
 //!
-//! - an incarnation that is being declared down gets no more leases ([`Detector::heard`]), and the period of
-//!   every lease is counted from a time before the leader's response;
-//! - a new leader assumes that the previous leader answered each node's lease request at the last possible
-//!   moment, and waits for those leases to expire (`Timing::node_down_after_election`);
-//! - a node's deadline is compared with an instant at which the node is known to have had no [interim
-//!   lease](super::interim).
+//! - The leader stops granting leases to an incarnation once it decides to declare it down
+//!   ([`Detector::heard`]). A delayed response cannot lengthen a lease, because each lease is counted from a
+//!   time before the leader responded.
+//! - A new leader assumes that the previous leader granted each node a lease at the last possible moment, and
+//!   waits for those leases to expire (`Timing::node_down_after_election`).
+//! - A majority of the nodes can prolong a lease without the leader (an [interim lease](super::interim)). So
+//!   a node is overdue only if it is known to have had no interim lease at some instant since its heartbeat
+//!   deadline.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -62,9 +64,11 @@ impl Detector {
     }
 
     /// Returns the incarnations in `up` that have been silent for too long, and denies them any further
-    /// lease. A newly registered incarnation gets the deadline `now + node_down_after`. A node is overdue if
-    /// `as_of(node)`, not `now`, has reached its deadline. `as_of(node)` is the latest time at which the node
-    /// is known to have had no interim lease (a lease prolonged without a leader).
+    /// lease. A newly registered incarnation gets the deadline `now + node_down_after`.
+    ///
+    /// A node that has missed its deadline may still hold an interim lease (a lease prolonged without a
+    /// leader). So the deadline is compared with `as_of(node)` instead of `now`. `as_of` must return the
+    /// latest time at which the node is known to have had no interim lease.
     pub(super) fn overdue(
         &mut self,
         up: impl IntoIterator<Item = Owner>,

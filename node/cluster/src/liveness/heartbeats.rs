@@ -249,9 +249,9 @@ impl Shared {
         Sent { at, leads_in: self.leads_in(), service, interim: asks.then_some(timeouts), forwarded: None }
     }
 
-    /// For each node, reports the time since this node's last endorsement of that node expired. Endorsements
-    /// from a majority prolong a node's service lease without a leader (an interim lease). The leader needs
-    /// these reports to rule out such a lease before it declares a node down.
+    /// Builds the report that lets the leader rule out an interim lease before it declares a node down. An
+    /// interim lease is a service lease that a majority has prolonged by endorsing it. For each node, the
+    /// report says how long ago our last endorsement of its lease expired.
     fn unendorsed(&self) -> Vec<pb::Unendorsed> {
         let now = LeaseInstant::now();
         let timeouts = self.identity.timeouts.now();

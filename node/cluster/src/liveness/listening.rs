@@ -40,11 +40,12 @@ impl Listening {
         self.failed_attempts.insert(peer, began_at);
     }
 
-    /// Updates `is_done`. Call this once per heartbeat. `silent` lists the unreachable peers. If this node
-    /// has been without a reachable quorum for longer than `outage`, all leases have expired, so `is_done` is
-    /// reset and every peer must be tried again. A failed connection attempt counts as a try only if it began
-    /// after the quorum became reachable again. An earlier attempt may have failed only because the network
-    /// was down.
+    /// Updates `is_done`. Call this once per heartbeat. `silent` lists the unreachable peers.
+    ///
+    /// `is_done` becomes false when no quorum has been reachable for longer than `outage`, by which time all
+    /// leases have expired. Once a quorum is reachable again, `is_done` becomes true when a new connection
+    /// attempt to each silent peer has failed, or after `LISTEN_MAX` at the latest. Attempts that began
+    /// during the outage do not count, because they may have failed only because the network was down.
     pub(super) fn update(
         &mut self,
         reaches_quorum: bool,

@@ -43,9 +43,10 @@ const ASIDE_FOR_LEASES: u32 = 15;
 /// election to complete before the SMB services self-fence.
 const SUCCESSOR_PREFERRED_LEASES: u32 = 2;
 
-/// If a leader steps down because it cannot commit, it counts as a failed leader for this long, or until it
-/// commits successfully. A later leader does not step down in favour of a failed leader. So if no node can
-/// commit, the leadership changes at most twice in this period.
+/// How long a node counts as a failed leader after it has stepped down because it could not commit. The
+/// period ends early if its commits succeed again. It keeps the leadership from flapping when no node can
+/// commit: no leader steps down in favour of a failed leader, so the leadership changes at most twice per
+/// period.
 const FAILED_FOR: Duration = Duration::from_secs(30);
 
 /// If this node cannot commit for this long although its peers can, it gives up its service lease. The time
@@ -219,9 +220,9 @@ impl Table {
         !self.voters.is_quorum(|node| node != self.id)
     }
 
-    /// After this node has stepped down, it normally may not campaign until `aside_until`. This method ends
-    /// that wait early in two cases: no quorum is possible without this node, or this node has handed over
-    /// the leadership and now follows a new leader. Returns true if it has ended the wait.
+    /// Lets this node campaign again before `aside_until`, the end of its waiting period after stepping down.
+    /// This is allowed in two cases: every quorum needs this node, or this node has handed over the
+    /// leadership and now follows a new leader. Returns true if this call has ended the wait.
     pub(super) fn return_if_needed(&mut self, now: LeaseInstant) -> bool {
         let has_successor = self.has_handed_over && self.leader(now).is_some();
         (self.is_needed() || has_successor) && self.aside_until.take().is_some()
@@ -410,10 +411,9 @@ impl Table {
         };
         let is_unfit = self.stalls.sync || self.has_failed_as_leader();
         let own_rank = rank(last, is_unfit, self.reachable_nodes(now).len(), self.id);
-        // A peer counts as ready if it is reachable and free to vote. There is one exception: the peer's log
-        // is newer than ours, and the membership in that log has a reduced set of voters
-        // (`has_fewer_voters`). Such a peer would never vote for this node, and would not win the election
-        // itself either.
+        // Campaign only if a quorum is ready, meaning reachable and free to vote. Do not count a peer that
+        // has a newer log and reports a reduced set of voters, because this node may have missed that
+        // membership change. Such a peer would refuse to vote for this node's older log.
         let is_ready = |peer: &Peer| {
             peer.state.votes
                 && self.hears(peer, now)
@@ -506,8 +506,9 @@ impl Table {
         Some(reason)
     }
 
-    /// Whether another leader would do better than this one. Returns true if a quorum of peers cannot commit,
-    /// although their disks and the network links between them seem to work.
+    /// Whether another leader would do better than this one. Returns true if a quorum of peers report stalled
+    /// commits, although their disks and the network links between them seem to work. This leader is then the
+    /// likely cause of the stall.
     fn has_replacement(&self, now: LeaseInstant) -> bool {
         let waiting = || {
             self.able_peers(now).filter(|(_, state)| state.commit_is_stalled && !state.has_failed_as_leader)

@@ -18,9 +18,9 @@ use tokio::time::Instant;
 /// How long a connection waits for a DNS lookup before it uses the last known addresses.
 const RESOLVE_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// The maximum age of a DNS lookup, counted from its start. An older lookup is discarded and repeated. A
-/// lookup is kept even after all callers have stopped waiting for it, so without this limit a connection
-/// could pick up its stale result months later.
+/// How long the result of a DNS lookup may be picked up, counted from the start of the lookup. When a
+/// connection gives up waiting for a lookup, the next connection gets the result. That could be months later,
+/// so a lookup older than this limit is discarded and repeated.
 const ANSWER_COUNTS_FOR: Duration = Duration::from_secs(30);
 
 /// The cache of resolved host names, which all connections of this process share.

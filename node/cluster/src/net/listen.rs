@@ -65,11 +65,11 @@ const PONG_TIMEOUT: Duration = Duration::from_secs(10);
 /// few round trips.
 const STREAM_WINDOW: u32 = 128 * 1024;
 
-/// The HTTP/2 flow-control window of a connection, in bytes. It is this large because of a check in the h2
-/// crate. h2 counts `256 - len` bytes of overhead for each small unread frame, and closes the connection if
-/// the total exceeds half of the connection window. If a sender fills `STREAM_WINDOW` with the smallest
-/// messages (5 bytes), the overhead is 51 times `STREAM_WINDOW`. Half of the connection window is more than
-/// that. So a fast sender is blocked by its stream window before h2 would disconnect it.
+/// The HTTP/2 flow-control window of a connection, in bytes. It is large so that the h2 crate does not
+/// disconnect a fast sender of small messages. h2 counts `256 - len` bytes of overhead for each small unread
+/// frame, and closes the connection if the total exceeds half of this window. In the worst case, a sender
+/// fills `STREAM_WINDOW` with 5-byte messages, and is then blocked. The overhead is then 51 times
+/// `STREAM_WINDOW`, and h2's limit is 64 times `STREAM_WINDOW`.
 const CONNECTION_WINDOW: u32 = 128 * STREAM_WINDOW;
 
 /// Capacity of each queue that passes accepted connections to their server. If a queue is full, the task that

@@ -6,7 +6,7 @@
 //!  revoked.pem          the revoked certificates, signed by the CA
 //!  node-2/              the files for one owner (see crate::net::tls), to be copied to its machine
 //!  issued/, revoked/    every certificate that the CA has signed, without its key
-//!  issued/node-2.newest the owner's newest public key. Certificates for older keys are not extended.
+//!  issued/node-2.newest the owner's newest public key. Certificates for older keys are not renewed.
 //!  tokens/              the hashes of the join tokens
 //!  reserved/            an empty file for each id that only a file server may get
 //! ```
@@ -560,8 +560,7 @@ mod tests {
         tls.install(&authority.extend(&name, &number).expect("its own")).expect("it fits the key");
         assert!((729 * DAY..=730 * DAY).contains(&tls.valid_for()), "{:?}", tls.valid_for());
 
-        // Put the old record back, to simulate a CA that was restored from a backup made before the
-        // extension.
+        // Put the old record back, to simulate a CA that was restored from a backup made before the renewal.
         fs::write(authority.record(ISSUED_DIR, &name, &number), old).expect("a file");
         assert_eq!(authority.list().expect("an authority").len(), 2, "one record for each key");
         authority.revoke(std::slice::from_ref(&name)).expect("it has one");

@@ -1,4 +1,5 @@
-//! Cluster time at the leader.
+//! Computes *cluster time*: the clock with which the leader timestamps log entries, and by which opens
+//! expire.
 //!
 //! To compute cluster time, a leader takes the timestamp of the newest applied entry, and adds the time that
 //! has passed on its monotonic clock since it applied that entry. The leader counts from that moment even if
@@ -9,8 +10,8 @@
 //! deadlines are postponed. There are two cases:
 //!
 //! - If no entry commits, for whatever reason, the clock runs for another [`STEP_MAX`] and then pauses.
-//! - The clock pauses while no SMB service can accept clients, or while clients are waiting to be served.
-//!   Such a pause lasts at most [`WITHOUT_SERVICE_MAX`].
+//! - The clock pauses while no SMB service can accept clients, or while clients wait for a storage fence, a
+//!   sidecar or the storage. Such a pause lasts at most [`WITHOUT_SERVICE_MAX`].
 //!
 //! The timestamps are in the log, so all replicas agree on them. A timestamp is valid only in the term in
 //! which it was made: if another node has been the leader since then, the timestamp could be ahead of cluster

@@ -126,9 +126,9 @@ impl Discovery {
         }
         let members = &self.identity.members;
         let sender = theirs.entries().find(|node| node.id == from);
-        // If this node was forced to serve alone, it may not know of nodes that joined while it was down.
-        // Raise our `last_node_id` to the peer's value, so that those nodes count as removed. A node counts
-        // as removed if its id is at most `last_node_id` but is missing from our membership.
+        // If this node was forced to serve alone, treat the nodes that joined while it was down as removed. A
+        // node counts as removed if it is missing from our membership and its id is at most `last_node_id`,
+        // so it is enough to raise `last_node_id` to the peer's value.
         if self.membership.is_forced() && !self.membership.is_learner() && theirs.cluster_id != 0 {
             members.change(|known| {
                 known.inherit_id(&theirs);
@@ -138,9 +138,9 @@ impl Discovery {
         if Generation::from(known.generation) == self.identity.generation {
             members.adopt(theirs);
         } else if theirs.is_removed(self.identity.id) {
-            // The peer belongs to another generation, in which this node has been removed. This node must
-            // have missed its removal before it was forced to serve alone. Adopt the peer's membership, so
-            // that this node stops.
+            // This node must have been removed without learning of it, and was later forced to serve alone.
+            // Adopt the peer's membership, although it is from another generation, so that this node sees its
+            // removal and stops.
             members.change(|known| *known = theirs);
         }
         // Accept the sender's new address. The exception is when a node with the same id is still reachable
@@ -156,8 +156,8 @@ impl Discovery {
         Ok(())
     }
 
-    /// Rewrites the membership file in the data directory whenever the membership changes. Also deletes the
-    /// start counters that this node has stored for peers that are now removed. Never returns.
+    /// Rewrites the membership file in the data directory whenever the membership changes. Also forgets the
+    /// start numbers of removed peers. (A start number identifies one run of a sidecar.) Never returns.
     pub(super) async fn store_members(self: Arc<Self>) {
         let mut newest = self.identity.members.subscribe();
         loop {

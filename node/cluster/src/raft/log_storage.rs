@@ -183,8 +183,9 @@ impl LogStorage {
             && self.acknowledgements.is_at_rest()
     }
 
-    /// Builds the callback that runs once an append to the log has been synced. `append` is the number of
-    /// that append. `kept` is the number that [`Self::keep`] returned for the same entries.
+    /// Builds the callback that runs once an append to the log has been synced. `append` is the sequence
+    /// number from `Acknowledgements::append`. `kept` is the sequence number from [`Self::keep`], if the
+    /// entries were also copied to `memory_dir`.
     fn on_append_synced(&self, append: u64, kept: Option<u64>, waits_for_disk: bool) -> OnSynced {
         let stores = self.applied.status();
         let acknowledgements = Arc::clone(&self.acknowledgements);

@@ -77,10 +77,10 @@ impl MembershipChanges {
         }
     }
 
-    /// Announces that this sidecar is stopping, and then waits while any membership change is due or not yet
-    /// committed. Such a change may be needed for the other nodes to keep their quorum without this node. The
-    /// wait lasts a few seconds at most, and ends early if too many voters are absent to form a quorum. Call
-    /// this before `RaftNode::shutdown`.
+    /// Announces that this sidecar is stopping, and gives the leader time to change the voters so that the
+    /// other nodes keep their quorum. Returns once no membership change is due or in progress. Gives up after
+    /// a few seconds, or as soon as too few voters are present for a quorum. Call this before
+    /// `RaftNode::shutdown`.
     pub async fn leave(&self) {
         self.liveness.leave();
         let left = async {

@@ -38,9 +38,10 @@ impl MessageChecks {
         let own_start = self.voting.store().start();
         let known = self.voting.store().start_of(from);
         let is_outdated = own_start.is_superseded_by(known_start);
-        // The start numbers in the envelope suggest that the sender has restarted, or that our data directory
-        // is stale. We do not store these numbers, because an envelope can be forged if TLS is off. Instead,
-        // schedule a query that asks the peer itself, at its configured address.
+        // A start number identifies one run of a sidecar. If the numbers in the envelope differ from ours,
+        // the sender may have restarted, or our data directory may be stale. An envelope can be forged if TLS
+        // is off, so do not store its numbers. Instead, schedule a query to the peer at its configured
+        // address.
         if is_outdated || (start != Start::default() && start != known) {
             self.voting.unknown_starts.send_if_modified(|unknown| unknown.insert(from));
         }

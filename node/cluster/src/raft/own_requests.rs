@@ -1,8 +1,8 @@
-//! Requests of this node's SMB service that are forwarded to the leader.
+//! Lets a follower complete a request of its SMB service without waiting for the leader's response.
 //!
-//! Like every replica, this node computes the outcome of such a request when it applies the entry. That
-//! usually happens before the leader's response arrives: the leader announces a commit at once, but delays
-//! the response for a moment.
+//! The follower forwards the request to the leader, but computes the outcome itself when it applies the log
+//! entry. That usually happens before the response arrives: the leader announces a commit at once, but delays
+//! its responses in order to batch them.
 
 use std::collections::BTreeMap;
 

@@ -34,9 +34,8 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long openraft may take for a step of a purge before the size is checked again.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A replicated state of up to this many bytes counts as small. A large state can postpone a purge of the
-/// log, because the purge needs a checkpoint. A small state never does, because its checkpoint is cheap to
-/// write.
+/// A purge needs a checkpoint of the state, so it is normally postponed while the state is larger than the
+/// log. A state of up to this many bytes is exempt from that rule, because its checkpoint is cheap to write.
 const SMALL_STATE_LEN: u64 = 4 * 1024 * 1024;
 
 /// Once the log has this many entries, it is purged regardless of the size of the state, because a restart
@@ -179,9 +178,9 @@ impl Purger {
         Ok(())
     }
 
-    /// Returns the lowest match index among the reachable followers. They still need the entries after that
-    /// index. A follower that needs entries that are already purged is ignored, except while it is receiving
-    /// a snapshot. Returns `None` if no follower qualifies.
+    /// Returns the index after which followers still need the log entries. While a snapshot is being sent,
+    /// that is `purged`, so the whole remaining log is needed. Otherwise it is the lowest match index among
+    /// the reachable followers that can still catch up from the log, or `None` if there is no such follower.
     fn needed_after(&self, purged: u64) -> Option<u64> {
         if self.peers.retention().is_sending_snapshot() {
             return Some(purged);

@@ -46,8 +46,9 @@ use crate::settings::CurrentTimeouts;
 /// timeout of a proposal, plus an allowance for the network.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(2500);
 
-/// Replaces [`CONFIRM_TIMEOUT`] at startup after a machine crash. It is shorter, because the node cannot
-/// serve while it waits. If there is no leader, the peers usually respond at once, or are down.
+/// How long startup after a machine crash waits for a leader to commit a barrier. This is shorter than
+/// [`CONFIRM_TIMEOUT`], because the node cannot serve while it waits. If there is no leader, the peers
+/// usually respond at once, or are down.
 const CONFIRM_AT_START_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The pause before a recovering node queries all its peers again.
@@ -105,10 +106,12 @@ fn waiting(round: &Round) -> RecoveryStatus {
     RecoveryStatus::Waiting { silent: peers(Option::is_none), recovering }
 }
 
-/// Handles votes that this node may have forgotten in a machine crash. Called before Raft starts. If a leader
-/// can commit an entry without this node, the forgotten votes are harmless. Otherwise this node advances its
-/// term past every term in which it may have voted, that is, past the terms that it had reserved on disk. We
-/// avoid that step while there is a leader, because the higher term would depose the leader.
+/// Makes it safe to vote again after a machine crash, which may have erased this node's newest votes. Called
+/// before Raft starts.
+///
+/// If a leader can commit an entry without this node, the lost votes are harmless. This node then keeps its
+/// term, because a higher term would depose that leader. Otherwise, to avoid voting twice in one term, it
+/// skips all terms in which it may have voted. These are the terms that it had reserved on disk.
 pub(super) async fn settle_votes(id: u64, voting: &Voting, peers: &Peers) -> Result<(), StoreError> {
     if voting.store().forgotten() != LostState::Votes {
         return Ok(());

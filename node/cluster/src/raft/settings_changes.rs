@@ -39,10 +39,12 @@ impl SettingsChanges {
         }
     }
 
-    /// While this node is the leader, proposes three kinds of settings changes. For a new cluster, it
-    /// proposes the initial settings, `first`. After the timeouts were changed, it proposes the second step
-    /// of that change (`SettingsChange::Settle`) once the old timeouts no longer apply. And it proposes a
-    /// higher cluster version once every node supports that version. Never returns.
+    /// Never returns. While this node is the leader, proposes:
+    ///
+    /// - the initial settings, `first`, in a new cluster;
+    /// - `SettingsChange::Settle`, which completes a change of the timeouts once all service leases granted
+    ///   under the old timeouts have expired;
+    /// - a higher cluster version, once every node supports it.
     pub(super) async fn propose_settings(self: Arc<Self>, first: SettingsChange) {
         let mut unchanged: Option<Unchanged> = None;
         loop {

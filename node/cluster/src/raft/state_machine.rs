@@ -193,10 +193,10 @@ impl AppliedState {
         }
     }
 
-    /// Returns the log index up to which a quorum must sync, or `None` if no sync is needed. After that sync,
-    /// a power failure cannot undo any entry at or before `index` that revoked a client's right to cache. If
-    /// this node has not applied the entry at `index` yet, it assumes that the entry is such a revocation. If
-    /// `file` is given, revocations for other files are ignored.
+    /// Looks for revocations of client caching, in the entries up to `index`, that a power failure could
+    /// still undo. Returns the log index up to which a quorum must sync to prevent that, or `None` if there
+    /// are none. If `file` is given, revocations for other files are ignored. The entry at `index` counts as
+    /// a revocation until this node has applied it.
     pub(super) fn unsynced_revocation(&self, index: u64, file: Option<statedb::FileKey>) -> Option<u64> {
         let machine = self.machine();
         let unsynced = &machine.unsynced_revocations;

@@ -142,18 +142,16 @@ impl StreamServer {
             if let Some(upto) = upto {
                 self.store.acknowledgements.reach(upto.index).await;
             }
-            // End the stream without acknowledging in two cases. The first is that this node has learnt,
-            // since the stream was opened, that its data directory is stale. The second is that the leader
-            // has been removed from the cluster. If this node lost entries from a removed leader in a crash,
-            // it might not notice, because recovery does not query removed nodes.
+            // Stop acknowledging if our data directory has turned out to be stale since the stream was
+            // opened. Also stop if the leader has been removed from the cluster. Recovery does not query
+            // removed nodes, so we might not notice if a crash lost entries from that leader.
             if !self.voting.state_is_intact() || self.identity.members.now().is_removed(from) {
                 return None;
             }
-            // Decide whether the response must be sent at once. After sending new entries, the leader sends
-            // one empty request that only announces their commit. Our response to that request has the same
-            // `upto` as the previous response (`before`), and may be delayed. Any further empty requests are
-            // heartbeats, which can time out and so must be answered at once. To achieve that, `before` is
-            // reset to `None` after a delayed response.
+            // To save a socket write, delay the response to a commit notification, which is the first empty
+            // request after new entries. We recognise it because `upto` has not advanced since the previous
+            // response (`before`). Later empty requests are heartbeats, which can time out. Clear `before`
+            // after a delayed response, so that they are answered at once.
             let is_awaited = upto.is_none() || upto != before;
             before = upto.filter(|_| is_awaited);
             Some((

@@ -617,9 +617,10 @@ async fn an_old_copy_of_a_data_directory_is_recognised_and_rebuilt() {
     }
 }
 
-/// Restarts a follower so that it has lost some entries that it had acknowledged. The leader is the only
-/// other running node at that time. Before the restart, calls `recover` with the follower's election store,
-/// the leader's id and the leader's newest entry. Returns the ids of the leader and the follower.
+/// Makes a follower lose entries that it has acknowledged, by restarting it with an old copy of its log. The
+/// third node is down, so only the leader still has those entries. Before the restart, calls `recover` with
+/// the follower's election store, the leader's id and the leader's newest entry. Returns the ids of the
+/// leader and the follower.
 async fn lose_newest_entries(
     cluster: &mut Cluster,
     recover: impl FnOnce(&ElectionStore, u64, Option<LogId>),

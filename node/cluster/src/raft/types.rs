@@ -37,10 +37,11 @@ pub(crate) struct Node {
     pub(super) last_node_id: u64,
 }
 
-/// Compares only the member's `slot`, a number that never changes. This allows a node to get a new name or
-/// address. openraft rejects a new membership if an existing node in it is not equal to its old value,
-/// because a new address might lead to a different node. Holdfast does not need that safeguard, because every
-/// message names its sender and receiver.
+/// Lets a node change its name or address, by comparing only its `slot`, a number that never changes.
+///
+/// openraft requires each existing node to compare equal in the old and the new membership, because a new
+/// address might lead to a different node. Holdfast does not need that safeguard, because every message names
+/// its sender and receiver.
 impl PartialEq for Node {
     fn eq(&self, other: &Self) -> bool {
         self.member.slot == other.member.slot

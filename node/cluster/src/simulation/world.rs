@@ -534,10 +534,9 @@ impl World {
         if nodes().any(|node| node.forgot_at_ms.is_some()) && nodes().any(|node| node.machine.boot > 1) {
             self.settled_within_ms = SETTLE_TIMEOUT_MS + LOST_ENTRIES_AWAITED_MS;
         }
-        // Decide whether a node that has lost power counts as having lost log entries. It does if the nodes
-        // have a `memory_dir`, because they then acknowledge entries before syncing them. It also does if any
-        // node's log is damaged. Only a running leader remembers which entries the damaged log should have,
-        // and a power failure can erase that knowledge.
+        // A power failure can lose acknowledged entries in two cases. With a `memory_dir`, nodes acknowledge
+        // entries before syncing them. And if some node's log is damaged, only the leader knows which entries
+        // that log should have, and it keeps that knowledge only in memory.
         let memory_counts = self.setup.has_memory_dirs || nodes().any(|node| node.is_damaged);
         let forgetting =
             nodes().filter(|node| (node.has_lost_power && memory_counts) || node.forgot_at_ms.is_some());

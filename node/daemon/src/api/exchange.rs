@@ -67,8 +67,9 @@ pub(crate) async fn run(parts: Arc<Parts>) {
 impl Parts {
     /// Asks all nodes for their reports, unless the last exchange ended less than [`INTERVAL_MIN`] ago.
     ///
-    /// If this node's own facts have changed, the exchange takes place anyway. The verdict always uses this
-    /// node's newest results, so it would otherwise count a new result without having compared its facts.
+    /// That limit does not apply if this node's facts (the values that must be equal on all nodes) have
+    /// changed. The verdict uses this node's probe results at once, but facts are compared only during an
+    /// exchange. It could otherwise count a probe as passed although its facts differ from the peers'.
     pub(super) async fn exchange_reports(&self) {
         let mut exchanged_at = self.reports.exchanged_at.lock().await;
         let here = NodeId(self.config.node.id);

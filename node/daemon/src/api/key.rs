@@ -133,8 +133,8 @@ impl KeyProbe {
             }
             None => format!("{:#}", self.require().err()?),
         };
-        // The risk comes from voters, but warn even if the cluster appears to have none. A malicious voter
-        // could pretend to be a file server.
+        // The risk is that a node that only votes forges records. Warn even if the cluster appears to have no
+        // such node, because a malicious one could pretend to be a file server.
         Some(finding(
             Cost::Attention,
             format!("it still accepts records that a voter could have forged: {obstacle}"),

@@ -56,9 +56,9 @@ impl Parts {
             let key_proof = Route { from: here, to: peer }.proof(authenticator);
             return NodeReport { key_proof, ..self.report(request.facts_version) };
         }
-        // The peer lacks the file servers' key, so it gets a report whose `facts` omit the user accounts.
-        // Invert the bits of `facts_version`, so that these reduced facts have a different version from the
-        // full facts. Once the peer has the key, its cached copy then counts as outdated.
+        // The peer lacks the file servers' key, so omit the user accounts from `facts`. The peer caches facts
+        // by version, and must fetch the full facts once it has the key. So give the reduced facts their own
+        // version, by inverting the bits of `facts_version`.
         let mut report = self.report(request.facts_version.map(|known| !known));
         report.facts_version = !report.facts_version;
         drop_accounts(&mut report.facts);

@@ -97,8 +97,8 @@ impl Parts {
         reports
     }
 
-    /// Whether a node has been unreachable for the whole cluster timeout. A quick restart of its sidecar does
-    /// not count.
+    /// Whether a node has been unreachable for at least `node_down_after`. A quick restart of its sidecar
+    /// does not count.
     fn is_silent(&self, id: NodeId, verdict: &Verdict) -> bool {
         let silent_for_ms =
             verdict.nodes.iter().find(|node| node.node_id == id.0).and_then(|node| node.silent_for_ms);

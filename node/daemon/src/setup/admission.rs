@@ -254,9 +254,9 @@ impl Admission {
     }
 }
 
-/// Whether all initial settings, including the cluster version, have reached the replicated state. `record`
-/// waits for this before it adds the `expected_nodes` as members. Those machines have not joined yet, and the
-/// cluster version cannot be raised while any member is absent.
+/// Whether all initial settings, including the cluster version, have reached the replicated state. The
+/// version can be raised only while all members are reachable. So `record` waits for this before it makes
+/// members of the `expected_nodes`, whose machines have not joined yet.
 fn has_initial_settings(state: &State, config: &Config) -> bool {
     let proposes_addresses = config.samba.is_some() && !config.cluster.public_addresses.is_empty();
     state.has_remediation() && (!proposes_addresses || state.address_list().is_some())

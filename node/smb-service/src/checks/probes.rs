@@ -66,8 +66,9 @@ const SHARE: Kind = Kind {
     cost: Cost::Protection,
     is_complete: true,
 };
-/// A rehearsal cannot expand the variables in a path, because it has no client. It compares only the
-/// directory before the first variable, so the rest of the path is compared as text.
+/// Lets the nodes compare, as text, the part of a share's path from the first variable (such as `%U`)
+/// onwards. A rehearsal covers only the directory before that variable, because expanding variables needs a
+/// client.
 const PATH_VARIABLES: Kind = Kind {
     what: "the path of share",
     advice: "a client could get another directory after a failover: use the same variables on all file servers",
@@ -126,9 +127,8 @@ pub(crate) fn start(samba: &SambaConfig, shares: &Arc<Shares>, context: &Context
     let replica = context.replica.clone();
     survey.start(Topic::SmbConf, INTERVAL, stop, move || {
         let mut found = options(&of_options, has_dfs, daemon, &at_start, replica.authenticator());
-        // As long as `smb.conf` has not been read in full, check here that the file exists. A restarted
-        // sidecar begins with a saved copy of the options, so without this check it would not notice that the
-        // file is missing.
+        // Report a missing `smb.conf`. A restarted sidecar uses a saved copy of the options until it has read
+        // the file in full, so it would not otherwise notice.
         if !of_options.is_complete() {
             found.findings.extend(startup::why_missing(&smb_conf, &run_dir));
         }

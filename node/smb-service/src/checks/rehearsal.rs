@@ -174,8 +174,8 @@ struct Rehearser<'a> {
     was_cut_short: bool,
     /// When each node was first found to be unreachable.
     silent: BTreeMap<statedb::NodeId, Instant>,
-    /// Whether this sidecar has been able to open Samba's databases, which it needs in order to place
-    /// orphans.
+    /// Whether this sidecar has been able to open Samba's databases. In a takeover, it must write the records
+    /// of the dead node's opens into them.
     has_databases: bool,
 }
 
@@ -459,10 +459,9 @@ impl Rehearser<'_> {
     /// Checks the prerequisites for a reclaim that `smbd` does not test itself, such as a network route to
     /// the client. Returns a description of the first problem.
     fn other_failure(&mut self) -> Option<String> {
-        // Check the routes to the clients of the rehearsed handles. Also check the route to one more client,
-        // taken from an arbitrary open. This matters if this node holds all handles itself, because it then
-        // rehearses none. Without a route lookup, the node would not learn which network link leads to its
-        // clients.
+        // Check the routes to the clients of the rehearsed handles. These lookups also tell this node which
+        // network link leads to its clients. A node that holds all handles itself rehearses none, so always
+        // include the client of one arbitrary open.
         let first = |state: &State| state.opens().next().map(|open| open.description.client_address.clone());
         let any = self.context.replica.read(first);
         let sampled =

@@ -36,8 +36,8 @@ const LATE_AFTER: Duration = Duration::from_millis(300);
 /// state.
 #[derive(Default)]
 struct Sent {
-    /// The first status that `clusterd` reported on this connection. Its sequence numbers and key ids are
-    /// kept up to date.
+    /// The first status that `clusterd` reported on this connection, with two exceptions: `sequences`
+    /// advances with each update that we send, and the key ids come from the latest status.
     status: pb::Status,
     revision: Option<u64>,
     overview: Option<pb::Overview>,

@@ -97,8 +97,8 @@ enum Step {
     Begin,
     /// The transaction is partly staged, and this many rows are still missing.
     Continue { missing: usize },
-    /// The replicated state still holds parts of another transaction, which must be discarded first. Each log
-    /// entry that we propose discards some of its rows.
+    /// Another transaction is partly staged, and its rows must be discarded first. This can take several log
+    /// entries, because each entry discards only some of the rows.
     ClearOther,
     /// The transaction is committed, or can no longer be committed.
     Stop,

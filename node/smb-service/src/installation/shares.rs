@@ -226,8 +226,11 @@ impl Shares {
     }
 
     /// Whether all shares at `service_path` are protected. If so, the cluster should know every durable open
-    /// at that path. If `[homes]` is unprotected and has no fixed path, we assume that no home directory has
-    /// the same path as a protected share.
+    /// at that path.
+    ///
+    /// A `[homes]` section without a fixed path could be anywhere. If it is unprotected, every path therefore
+    /// counts as unprotected, except the paths of protected shares: we assume that those are not home
+    /// directories.
     pub(crate) fn protect_path(&self, service_path: &str) -> bool {
         let config = self.config();
         let mut unprotected = self.unprotected.iter().filter(|name| name.as_str() != IPC);
@@ -304,8 +307,8 @@ impl Shares {
         match result {
             Ok(quick) => {
                 Arc::make_mut(&mut known.config).clustering = quick.clustering;
-                // Clear the earlier error, unless it came from `testparm`. This quick read skipped the shares
-                // in Samba's registry, so they may still be unreadable.
+                // Keep an earlier `testparm` error, because its cause may be the shares in Samba's registry,
+                // which this quick read skipped. Clear any other error.
                 known.error.take_if(|error| !matches!(**error, ConfigError::Testparm(_)));
             }
             // Ignore a `testparm` failure here, because the next complete reading reports it.

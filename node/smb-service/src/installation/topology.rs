@@ -70,8 +70,8 @@ pub(crate) trait Topology: Debug + Send + Sync {
     /// update is accepted only if the condition holds.
     fn update_condition(&self) -> UpdateCondition;
 
-    /// Explains why an open's entry can be missing from its file's share-mode record. This applies if the
-    /// record was written by a process that does not own the open.
+    /// Says what it means if a process stores a file's share modes without the entry of an open that belongs
+    /// to another process or is disconnected.
     fn explain_missing_entry(&self) -> MissingEntry;
 
     /// Returns the reply for a reclaim that has timed out while waiting for the open's previous holder to
@@ -181,9 +181,9 @@ pub(crate) struct DrainRules {
     pub batch_max: usize,
     /// How long a process may take to finish its requests and exit before it is killed.
     pub exit_timeout: Duration,
-    /// If true, a process that is still disconnecting its opens is killed at once, instead of after
-    /// `exit_timeout`. This shortens the client's wait. The process would disconnect its opens one at a time,
-    /// whereas the sidecar disconnects the opens of a dead process concurrently.
+    /// Whether to kill a process as soon as it is found disconnecting its opens, instead of after
+    /// `exit_timeout`. Killing it shortens the client's wait: the process disconnects its opens one at a
+    /// time, whereas the sidecar disconnects those of a dead process concurrently.
     pub kills_disconnecting: bool,
 }
 

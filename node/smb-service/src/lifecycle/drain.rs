@@ -153,9 +153,8 @@ impl Drainer {
             let incarnation = self.registrar.running();
             self.step(drain, incarnation.as_deref()).await;
             let is_idle = drain.is_none() && self.known_to_hooks.is_none();
-            // Also wake up if clients have left a share during a drain. That share still has to be released.
-            // A separate wake-up is needed because a short drain may begin and end without this task noticing
-            // it.
+            // A short drain may begin and end without this task noticing. The shares that clients left during
+            // that drain still have to be released, so wake up for them too.
             let shares_left = async {
                 let Some(incarnation) = &incarnation else { return std::future::pending().await };
                 incarnation.gate.until_shares_left().await;

@@ -186,13 +186,13 @@ impl Incarnation {
         }
     }
 
-    /// Kills the remaining `smbd` processes. Then extends their announcements, which tell the cluster until
-    /// when a process may be changing a file. The changes may have taken longer than announced. Does nothing
-    /// unless the storage needs a fence (`fences_storage`).
+    /// Keeps a later reclaim from mistaking this incarnation's last writes for changes by another program.
+    /// Does nothing unless the storage needs a fence (`fences_storage`).
     ///
-    /// On a cluster file system, a write can stay blocked long after the announced period has ended, and a
-    /// killed process exits only when its write is done. If the period were not extended, a reclaim would
-    /// mistake that write for a change by another program.
+    /// Before a process changes a file, it announces to the cluster until when it may do so. On a cluster
+    /// file system, a write can stay blocked long past that time, and even a killed process exits only when
+    /// its write is done. So this kills the remaining processes, waits up to `LAST_CHANGE_TIMEOUT` for them
+    /// to exit, and then extends their announcements.
     pub(crate) async fn cover_last_changes(&self) {
         if self.context.fences_storage {
             self.processes.kill_all();

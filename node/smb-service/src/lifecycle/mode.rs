@@ -5,11 +5,13 @@
 //! all depend on an incarnation, so none of them exists without one. The shim reads the mode from the shared
 //! page.
 //!
-//! ```text
-//!   to Observe   page ─► the incarnation ends, and its processes live on ─► link in the data directory
-//!   to Arming    smbd registers and is bound ─► no link ─► page ─► all timers are set ─► Armed is committed
-//!   to Protect   page; each process then enters the shares of its clients
-//! ```
+//! The steps of each switch, in order:
+//!
+//! - To `Observe`: write the mode to the shared page. End the incarnation, but leave its processes running.
+//!   Create `OBSERVE_LINK`, the symbolic link that tells `smbd` the mode after a reboot.
+//! - To `Arming`: wait until a running `smbd` has registered and has a service lease. Remove the link. Write
+//!   the mode to the page. Give every process time to set its self-fence timer. Commit `Armed`.
+//! - To `Protect`: write the mode to the page. Each process then enters the shares of its clients.
 //!
 //! Once a node has reported `Armed`, it serves clients only while it has a service lease. This holds until
 //! the cluster returns to observe mode. Failovers can happen only after all nodes have reported `Armed`.
@@ -224,8 +226,8 @@ impl Switch {
                 .filter(|node| node.state == NodeState::Up && node.registered_at < armed_at);
             node.map(|node| Owner { node: replica.id(), incarnation: node.incarnation })
         });
-        // Without a registrar, the SMB service is not set up, so do nothing. The trial lease must be kept
-        // until then, because the lease in the shared page is the only way to find the pid of `smbd`.
+        // Keep the trial lease until the SMB service is set up and has a registrar. Until then, the lease in
+        // the shared page is the only way to find the pid of `smbd`.
         if self.registrar.borrow().is_none() {
             return;
         }

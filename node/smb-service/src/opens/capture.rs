@@ -101,9 +101,9 @@ pub(crate) struct Capture {
     has_all_hooks: bool,
     /// Index of the newest log entry that disconnected an open of a crashed process.
     dead_process_index: AtomicU64,
-    /// The processes that have begun to disconnect their opens, keyed by pid. An entry is removed after its
-    /// process has exited. The value is the last open that the process disconnected. It becomes `None` once
-    /// the process is known to have stored that open's record.
+    /// For each process that has begun to disconnect its opens, the open whose record it may still be
+    /// storing. That is the last open that it disconnected, or `None` once its next request proves that the
+    /// store is done. The key is the pid, and an entry is removed after its process has exited.
     last_disconnected: Mutex<BTreeMap<u32, Option<DurableFileId>>>,
 }
 
@@ -272,9 +272,9 @@ impl Capture {
             return Ok(if intent == Intent::Claim { Reply::Claimed { known: None } } else { Reply::Proceed });
         }
         let Some(cookie) = record.backend_cookie.as_ref().filter(|_| record.durable) else {
-            // The open is not durable, so the cluster can forget it. There is one exception: if smbd is about
-            // to delete the open's file, the cluster keeps the open until smbd deletes the open's record. If
-            // smbd dies before that, another node can then delete the file.
+            // The open is not durable, so close it in the cluster. But if smbd is about to delete the file,
+            // leave the open in the cluster until smbd deletes the open's record. Another node can then
+            // delete the file if smbd dies first.
             let is_tracked = self.opens.index().get(id).is_some();
             if is_tracked && !handle_state::deletes_its_file(&self.opens, id).await? {
                 self.opens.close(id).await?;
@@ -283,9 +283,9 @@ impl Capture {
         };
         let is_connected = process_of(record.holder()).is_some();
         if intent == Intent::Claim && is_connected && create.tree_id == NO_TREE_CONNECT {
-            // The shim's VFS module has not seen this request, so do not treat the request as a claim.
-            // Without the module, a new open looks the same as a claim. And even if the request is a real
-            // reclaim, it would skip the check that the file is unchanged.
+            // Refuse a claim that has bypassed the shim's VFS module. It may really be a new open, which
+            // looks like a claim without the module. If it is a real reclaim, it would skip the check that
+            // the file is unchanged.
             return Err(if cookie.allow_reconnect { Refused::not_found(id) } else { Refused::NoTreeConnect });
         }
         let share = self.gate.share_of(&TreeConnect { process, tree_id: create.tree_id });
@@ -336,9 +336,9 @@ impl Capture {
     ) -> Result<(Standing, Option<LocalOpen>), Refused> {
         let id = record.open_persistent_id;
         let process = connection.pid();
-        // If another node has closed the open during this reclaim, drop the open from the local index. The
-        // local replica is recent enough for this check. Earlier in the reclaim, the process stored the
-        // file's share modes, and the replica would have learnt of the close at that step.
+        // If another node has closed the open during this reclaim, drop the open from the local index. There
+        // is no need to catch up with the log here: the replica would have learnt of the close when the
+        // process stored the file's share modes, earlier in the reclaim.
         if intent == Intent::Grant && self.opens.replica.read(|state| state.open(id).is_none()) {
             self.opens.index().remove(id);
         }
@@ -605,10 +605,10 @@ impl Capture {
             return Ok(self.opens.close(id).await?);
         }
         let opens = Arc::clone(&self.opens);
-        // Marking the open as closing lets the process make further changes before the close is committed.
-        // That is unsafe for a delete-on-close open. The client could create a new file with the same name,
-        // and this node could then die before the commit. Another node would then carry out the pending
-        // deletion, and delete the new file.
+        // Mark the open as closing, so that the process can make further changes before the close is
+        // committed. Never do so for a delete-on-close open. If the client created a new file with the same
+        // name, and this node died before the commit, another node would carry out the pending deletion on
+        // the new file.
         let keeps_file = opens.index().get(id).is_some_and(|local| !local.description.deletes_its_file());
         if keeps_file {
             opens.index().set_closing(id);

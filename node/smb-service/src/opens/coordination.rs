@@ -70,7 +70,8 @@ pub(crate) trait Coordination: Debug + Send + Sync {
     /// Holds `smbd` until the other nodes have a copy of a record's new value.
     fn mirror(&self, record: RecordKey, stored: Vec<u8>) -> BoxFuture<'_, Reply>;
 
-    /// Delays a tree connect until each node that holds a delete-on-close open has either responded or been
+    /// Delays a tree connect so that the client does not see files that a dead node should have deleted.
+    /// Waits, with a timeout, until each node that holds a delete-on-close open has either responded or been
     /// declared down.
     fn wait_for_declaration(&self) -> BoxFuture<'_, ()>;
 

@@ -35,8 +35,8 @@ const RUNNABLE_MAX: usize = 2;
 pub(crate) struct GroupCommit {
     is_overloaded: fn() -> bool,
     requests: Mutex<Requests>,
-    /// The first request of a group has the write lock while it waits. The others wait for read locks, which
-    /// tokio grants together and in order.
+    /// Makes the requests of a group start together. The first request holds the write lock during the delay.
+    /// The others wait for read locks, which tokio then grants together and in order.
     group: RwLock<()>,
 }
 

@@ -43,9 +43,9 @@ use crate::process::connection::SmbdConnection;
 use crate::process::refused::Refused;
 use crate::reporting::degraded::{Degraded, Unprotected};
 
-/// The maximum size of an update. An update that contains only one open may be larger. Updates can be large
-/// for two reasons: renaming a file or changing its write time affects all opens of the file, and each open's
-/// description includes all its locks.
+/// The size in bytes above which an update of several opens is split. A single open is never split, and may
+/// exceed it. Updates can be large because renaming a file or changing its write time affects all opens of
+/// the file, and because each open's description includes all its locks.
 const UPDATE_BYTES_MAX: u64 = COMMAND_LEN_MAX as u64 / 4;
 
 /// When an update of several opens is refused, each open is retried in its own request. This is the maximum

@@ -30,9 +30,9 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// CLOSE of a persistent handle.
 const POLLED_MAX: usize = 256;
 
-/// How long this node keeps trying to list a persistent handle that a client has reclaimed here. The handle
-/// cannot be listed for this node until its previous node has given it up. The limit allows enough time to
-/// fence the previous node.
+/// How long this node keeps trying to record itself as the owner of a persistent handle that a client has
+/// reclaimed here. That succeeds only after the previous owner has given the handle up, so the limit allows
+/// enough time to fence the previous owner.
 const GIVEN_UP_WITHIN: Duration = Duration::from_secs(60);
 
 /// The persistent handles of one incarnation.
@@ -64,7 +64,7 @@ enum Found {
 }
 
 /// Starts a task that keeps the replicated list of persistent handles up to date until the incarnation ends.
-/// `listed` contains the handles that are already listed for this node.
+/// `listed` contains the handles that the list already shows as connected to this node.
 pub(crate) fn start(
     opens: Arc<LocalOpens>,
     main_process: u32,

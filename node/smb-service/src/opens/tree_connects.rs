@@ -26,9 +26,9 @@ pub(crate) struct TreeConnects {
     shares: BTreeMap<TreeConnect, ShareName>,
     /// The number of tree connects to each share. Shares without tree connects have no entry.
     numbers: BTreeMap<ShareName, usize>,
-    /// For each process and share, the first tree connect that used `relaxed` durability. The entry stays
-    /// until the process has left the share. Later tree connects of that process to the share get no file in
-    /// the journal, so that a client cannot fill the run directory with such files.
+    /// The processes that use a share with `relaxed` durability. An entry stays until the process has left
+    /// the share. The value is the process's first `relaxed` tree connect to the share. Only that one gets a
+    /// file in the `Journal`, so that a client cannot fill the run directory by repeating tree connects.
     relaxed: BTreeMap<(u32, ShareName), TreeConnect>,
 }
 

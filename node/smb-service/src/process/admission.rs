@@ -1,8 +1,7 @@
 //! Decides, from what the kernel reports, whether a process belongs to `smbd`.
 //!
-//! Only root and this sidecar's user can enter the directory of the socket, so a process that connects runs
-//! as one of these users. That alone is not enough: this module also checks that the process belongs to
-//! `smbd`. The reason is that every accepted process is killed when the service lease expires.
+//! The check matters because every accepted process is killed when the service lease expires. The permissions
+//! of the socket's directory are not enough: they admit any process of root or of the sidecar's user.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;

@@ -1,9 +1,8 @@
-//! Defines typed answers for some requests of `smbd`. In the reply to these requests, [`Reply::Skip`] has a
-//! meaning other than "skip this store".
+//! Gives a name to each special meaning of [`Reply::Skip`].
 //!
-//! On the wire, the meaning of `Skip` depends on the request. The encoding cannot change, because a running
-//! `smbd` keeps the shim that it was started with. The sidecar therefore works with the types in this module,
-//! and converts them only to send the reply.
+//! `Skip` normally tells `smbd` not to store a record, but as the reply to some requests it means something
+//! else. The encoding cannot change, because a running `smbd` keeps the shim that it was started with. The
+//! sidecar therefore works with the types in this module, and converts them only to send the reply.
 
 use shim_protocol::Reply;
 
@@ -41,8 +40,8 @@ impl From<AllowedDurability> for Reply {
 pub(crate) enum Announcement {
     /// The cluster has recorded the announcement, or the file has no protected opens.
     Accepted,
-    /// The cluster has not recorded the announcement, so the process has to sync each change before it
-    /// acknowledges the change.
+    /// The cluster has not recorded that the file is about to change, so the process has to sync each change
+    /// before acknowledging it.
     NotRecorded,
 }
 

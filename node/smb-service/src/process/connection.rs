@@ -26,8 +26,8 @@ use tokio::net::UnixStream;
 /// cluster. After the timeout, the process reconnects and retries its request.
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a process may take to send its hello after it connects. The timeout is short, because a silent
-/// connection delays other connections.
+/// How long a process may take to send its hello after it connects. The timeout is short, because the number
+/// of concurrent handshakes is limited, so silent connections delay new ones.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How many bytes are read from the socket at a time. A typical request has about 1 KiB.
@@ -84,10 +84,10 @@ pub(crate) struct Hello {
 }
 
 impl Hello {
-    /// Changes the `instance` id of this hello by XORing `armed_at` into it. `armed_at` is the log index at
-    /// which observe mode last ended. A new id is needed because an `smbd` that kept running through observe
-    /// mode has to register again, and the cluster would refuse its old id. The first 8 bytes stay unchanged,
-    /// because the shared page identifies the instance by them.
+    /// Derives a new `instance` id for each period of protection. An `smbd` that kept running through observe
+    /// mode has to register again, and the cluster would refuse its old id. `armed_at` is the log index at
+    /// which observe mode last ended. The first 8 bytes of the id stay unchanged, because the shared page
+    /// identifies the instance by them.
     pub(crate) fn since(mut self, armed_at: u64) -> Self {
         self.instance[8..].iter_mut().zip(armed_at.to_le_bytes()).for_each(|(byte, other)| *byte ^= other);
         self

@@ -113,8 +113,8 @@ impl Processes {
         self.living.borrow().keys().copied().collect()
     }
 
-    /// Waits until the main process has exited. After that, resolves as soon as a period of `timeout` passes
-    /// in which no child exits.
+    /// Detects children that hang after the main process has exited. Waits for that exit, and then until no
+    /// child has exited for `timeout`.
     pub(crate) async fn children_hang(&self, timeout: Duration) {
         self.without(self.main_process).await;
         let mut living = self.living.subscribe();

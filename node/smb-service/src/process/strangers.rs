@@ -102,10 +102,9 @@ impl Watch {
         strangers.retain(|stranger| {
             Some(stranger.pid) != own || matches!(running::RunningSmbd::of(stranger.pid), Ok(None))
         });
-        // Skip a stranger whose processes have all been killed. It may be a process of this node's own smbd:
-        // if such a process is killed while it is blocked on the storage, its shim thread exits, and it then
-        // looks like an smbd without Holdfast. Examining the working directory of such a process would also
-        // hang.
+        // Skip a stranger whose processes have all been killed, because it may belong to this node's own
+        // smbd. A killed process that is blocked on the storage loses its shim thread, and so looks like an
+        // smbd without Holdfast. Besides, examining its working directory would hang.
         strangers.retain(|stranger| {
             !stranger.processes.iter().copied().all(super::processes::is_ending_or_killed)
         });

@@ -1,12 +1,13 @@
 //! Tracks the `smbd` processes that may be about to exit.
 //!
-//! A client whose process dies often reconnects to the same node within a millisecond. The client must not
-//! look for its opens before they are disconnected. So at each tree connect, the sidecar checks whether any
-//! process is exiting. Asking the kernel about every process would get slower as the number of clients grows.
-//! It is enough to ask about the processes whose connection to this sidecar has closed, because a dying
-//! process closes that connection before the one to its client. The reason for this order is that the kernel
-//! closes descriptors from the highest number to the lowest, and the shim gives its own descriptor the
-//! highest number (`samba/shim/src/connection.rs`).
+//! A client whose process dies often reconnects to the same node within a millisecond. It must not try to
+//! reclaim its opens before the sidecar has marked them as disconnected. So at each tree connect, the sidecar
+//! checks whether any process is exiting.
+//!
+//! Asking the kernel about every process would get slower as the number of clients grows, so the sidecar asks
+//! only about the processes that have no connection to it. This is enough, because a dying process loses that
+//! connection before the one to its client: the kernel closes the highest descriptor first, and the shim
+//! gives its own descriptor the highest number (`samba/shim/src/connection.rs`).
 //!
 //! The kernel does not guarantee the order in which it closes descriptors. So before an open is claimed, the
 //! sidecar always checks the open's previous process, without relying on this module

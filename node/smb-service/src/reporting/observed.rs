@@ -24,9 +24,9 @@ use tracing::warn;
 /// How often the counts are updated.
 const COUNT_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The longest pause between lease renewals that is taken into account when recommending timeouts. A longer
-/// pause counts as an outage. To tolerate such a pause, the failover timeout would have to be too long for
-/// clients, which are kept waiting for 15 s at most.
+/// The longest pause between lease renewals that a recommended timeout will tolerate. A longer pause counts
+/// as an outage, because tolerating it would make failovers too slow: clients are kept waiting for 15 s at
+/// most.
 const COVERED_MAX_MS: u64 = 6000;
 
 /// The recommended duration of the service lease, as a multiple of the longest pause between its renewals.

@@ -26,9 +26,9 @@ pub(super) const PORT: u16 = 7480;
 /// Where the sidecar serves its own health and metrics.
 pub(super) const SIDECAR: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7481);
 
-/// `SIDECAR_TIMEOUT` is how long a request waits for the sidecar. `RETRY_INTERVAL` is the pause between two
-/// attempts to reach the sidecar.
+/// How long a request waits for the sidecar.
 const SIDECAR_TIMEOUT: Duration = Duration::from_secs(5);
+/// The pause between two attempts to reach the sidecar.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// If no node has been able to take over clients for this long, the container reports itself as ready anyway.

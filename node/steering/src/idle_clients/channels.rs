@@ -49,9 +49,9 @@ impl Channel {
     }
 }
 
-/// Finds the clients that have a connection in `lost`, and returns those of their channels that are not in
-/// `lost`. All `channels` must come from the same node, because a client is identified by the id of the
-/// process that serves it.
+/// Returns the remaining channels of each client that has lost one of the connections in `lost`. All
+/// `channels` must come from the same node, because a client is identified by the id of the process that
+/// serves it.
 pub(super) fn remaining(channels: &[Channel], lost: &BTreeSet<Connection>) -> Vec<Channel> {
     let (lost, others): (Vec<&Channel>, _) =
         channels.iter().partition(|channel| lost.contains(&channel.connection));
@@ -62,10 +62,9 @@ pub(super) fn remaining(channels: &[Channel], lost: &BTreeSet<Connection>) -> Ve
 /// Tracks the channels of those clients that are connected to more than one address of this node.
 #[derive(Debug, Default)]
 pub(super) struct OwnChannels {
-    /// The socket inodes that existed at each of the last two scans of `smbd`'s file descriptors. A socket
-    /// that is missing from either set triggers another scan, so each new socket is scanned twice. The first
-    /// scan may come too early, because Samba passes a new channel to the process that serves the client only
-    /// after NEGOTIATE.
+    /// The socket inodes at each of the last two searches of `smbd`'s file descriptors. A new socket triggers
+    /// searches until it is in both sets. One search is not enough, because Samba passes a new channel to the
+    /// client's process only after NEGOTIATE.
     searched: [BTreeSet<u64>; 2],
     search_at: Option<Instant>,
     /// The process and the descriptor of each channel.
@@ -147,8 +146,9 @@ fn search(main_process: u32, connections: &BTreeMap<u64, Connection>) -> io::Res
     Ok(found)
 }
 
-/// Reads the next TCP sequence number that the server will send on `connection`. This is possible because the
-/// shim has prepared the socket for it. Returns `None` if `descriptor` no longer belongs to `connection`.
+/// Reads the next TCP sequence number that the server will send on `connection`. The kernel exposes it only
+/// because the shim has selected the socket's send queue (`TCP_REPAIR_QUEUE`). Returns `None` if `descriptor`
+/// no longer belongs to `connection`.
 fn next_sequence(process: u32, descriptor: RawFd, connection: Connection) -> io::Result<Option<u32>> {
     let Some(process) = i32::try_from(process).ok().and_then(Pid::from_raw) else { return Ok(None) };
     let copy = pidfd_getfd(pidfd_open(process, PidfdFlags::empty())?, descriptor, PidfdGetfdFlags::empty())?;

@@ -35,8 +35,8 @@ pub const FILE: &str = "addresses.json";
 /// How long to wait after a list could not be accepted or saved.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The string that is included in the address list's authentication tag to say what the tag is for. If the
-/// list had no tag, any Raft voter could forge a list, and so make a file server take any IP address.
+/// The domain-separation string for the address list's authentication tag. Without the tag, any Raft voter
+/// could forge a list, and so make a file server take any IP address.
 const PURPOSE: &str = "a list of public addresses";
 
 /// A checked list of public addresses.
@@ -278,9 +278,9 @@ impl ClusterAddresses {
 
     async fn propose_first(&self) {
         let known = self.known.borrow().clone();
-        // Do not propose an empty list that comes from the configuration file. Do propose an empty list that
-        // this node has saved from the cluster. Otherwise a node with an old configuration file could propose
-        // its own list, and bring back addresses that were removed.
+        // Propose an empty list only if it was saved from the cluster, rather than read from the
+        // configuration file. Proposing it keeps a node with an old configuration file from bringing back
+        // addresses that were removed.
         if !self.has_samba || (known.entries.is_empty() && !known.is_of_cluster) {
             return;
         }

@@ -1,17 +1,17 @@
 //! Decides when the storage is checked.
 //!
-//! A check has two steps. Looking up the shares in the mount table is cheap. Checking the volumes is
-//! expensive, and may call a fence agent. In a share such as `[homes]`, the roots in use change whenever a
-//! user comes or goes. Such a change therefore repeats the lookup, but repeats the check only if the lookup
-//! has a new result.
+//! A check has two steps: a cheap lookup of the shares in the mount table, and an expensive check of their
+//! volumes, which may call a fence agent. A share such as `[homes]` has a root directory for each user, so
+//! the roots in use change whenever a user comes or goes. After such a change, the lookup is repeated, but
+//! the volumes are checked again only if its result differs.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use crate::config::{RootsInUse, SharesOnStorage};
 
-/// After a check, new roots are not looked up for this long. If each user has a separate mount, every logon
-/// would otherwise cause a check.
+/// The minimum time between a check and the next lookup of new share roots. If each user has a separate
+/// mount, every logon would otherwise cause a check.
 const PAUSE_MIN: Duration = Duration::from_secs(5);
 
 /// The facts about the cluster that a check depends on. When any of them changes, the check is repeated at

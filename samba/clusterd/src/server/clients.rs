@@ -78,15 +78,12 @@ impl Client {
         if key == locks {
             self.locks = Some(locks);
         } else if key.0 == locking && records.is_attached(brlock) && needs_locks {
-            // The process wants a file's share modes, probably because it is opening the file for the first
-            // time or is handling a LOCK request. So prefetch the file's `brlock.tdb` record too. Keep the
-            // share-mode record on this node until the process releases it, and not only until its first
-            // change. A LOCK request changes that record twice, and no other node could use it between the
-            // two changes.
+            // The process is probably opening the file for the first time, or handling a LOCK request. Hold
+            // the share-mode record until the process releases it, instead of until its first change. A LOCK
+            // changes that record twice, and no other node could use it in between.
             waiter.hold = waiter.hold.and(Some(Hold::UntilReleased));
-            // Fetch the `brlock.tdb` record, but do not reserve it for the process (`hold: None`). Otherwise
-            // one node could reserve a file's share modes while another node reserves the file's byte-range
-            // locks, and each node would wait for the other.
+            // Prefetch the file's `brlock.tdb` record, but without a hold. Otherwise one node could hold a
+            // file's share modes while another holds its byte-range locks, and each would wait for the other.
             records.input(locks, Input::Want, Some(Waiter { request: None, hold: None, ..waiter }))?;
         }
         Ok(records.input(key, Input::Want, Some(waiter))?)

@@ -95,9 +95,9 @@ impl Server {
         self.databases.run(move || Ok(Event::Sealed(caller, seal())));
     }
 
-    /// Proposes the encrypted transactions in `sealed` to the cluster. Before it proposes a transaction, it
-    /// locks the record in `g_lock.tdb` that represents the database's transaction lock. If another process
-    /// has locked that record, the transaction stays in `sealed` until this method is called again.
+    /// Proposes the encrypted transactions in `sealed` to the cluster. To block the next local writer during
+    /// the commit, it first takes the chain lock of the database's record in `g_lock.tdb`. If that chain lock
+    /// is busy, the transaction stays in `sealed` until the next call.
     pub(super) fn propose_sealed(&mut self) -> anyhow::Result<()> {
         for SealedTransaction { mut caller, transaction } in std::mem::take(&mut self.sealed) {
             let database = database_id(&transaction.database);

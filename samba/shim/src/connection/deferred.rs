@@ -1,6 +1,9 @@
 //! Deferred reports, which tell the sidecar about an open only after Samba has stored the change.
 //!
-//! | what | waits until | if the node dies before |
+//! An open is *dirty* while its file has acknowledged changes that are not synced, and *clean* otherwise. A
+//! dirty open that is not persistent cannot be reclaimed after a failover, so its reports are not urgent.
+//!
+//! | the report of | waits until | if the node dies before |
 //! |---|---|---|
 //! | a new open of a `relaxed` share | [`DELAY`] has passed | no node knows the open |
 //! | a new open that is dirty | it is clean, or [`DIRTY_DELAY`] has passed | no node knows the open |
@@ -150,10 +153,9 @@ pub(crate) fn postpone(open: u32, file: [u8; 24], changed: Record, is_set_info: 
     let may_wait = is_set_info
         || changed.database == Database::Brlock
         || queue(|all| all.iter().any(|report| report.open == open && report.records.iter().any(is_minor)));
-    // Even if the change must be sent at once, we can add it to a queued report that holds an earlier value
-    // of the same record. That report would have to be sent first anyway, so combining the two saves a
-    // request. We do not add the change to the report of a new open, because such a report cannot express
-    // which open has marked the file for deletion.
+    // Save a request for an urgent change: if a queued report has an earlier value of the same record, that
+    // report would have to be sent first anyway, so put the change into it and send it now. The report of a
+    // new open is unsuitable, because it cannot say which open has marked the file for deletion.
     let takes_along =
         |report: &Deferred| report.open == open && !report.is_new() && report.records.iter().any(is_earlier);
     if !may_wait && !queue(|all| all.iter().any(takes_along)) {
@@ -232,9 +234,8 @@ fn merge(request: &Request, deferred: &mut Deferred) -> bool {
             state.is_dirty |= *is_dirty;
             state.changing_until_ns = state.changing_until_ns.max(*until_ns);
         }
-        // A `Synced` request marks the open as clean. We merge the request into the queued report only if
-        // `deferred.handle` is empty. The cluster must have the handle state before it sees the open as
-        // clean, but that state is sent only after the report.
+        // The cluster must have the handle state before it sees the open as clean. Queued handle state is
+        // sent after the report, so the report may mark the open as clean only if no such state is queued.
         Request::Synced { opens, until_ns, synced, .. } if *opens == own && deferred.handle.is_none() => {
             state.is_dirty = false;
             state.synced = *synced;

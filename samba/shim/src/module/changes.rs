@@ -178,10 +178,9 @@ unsafe extern "C" fn renameat(
         return -1;
     }
     super::deletion::before_open(from_in.conn());
-    // Remember the file in `RENAMED`, so that the record changes caused by the rename can be reported to the
-    // sidecar together. `RENAMED` is cleared only at the end of a SET_INFO, so it must not be set during any
-    // other request. We therefore set it only if the file has an exclusive open, because Samba renames such a
-    // file only in a SET_INFO.
+    // Remember the file, so that the record changes of this rename can be reported to the sidecar together.
+    // Only the end of a SET_INFO clears `RENAMED`, so we must be sure that this request is a SET_INFO.
+    // `is_exclusive` ensures that: Samba renames a file with such an open in no other request.
     let file = (from.stat().nlink != 0).then(|| from_in.conn().file_id(&from.stat()));
     files::RENAMED.set(file.filter(|file| files::is_exclusive(*file)));
     // SAFETY: the caller's arguments are passed through.

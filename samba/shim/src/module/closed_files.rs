@@ -138,9 +138,8 @@ fn has_changes_to_keep(fsp: Fsp, is_written_through: bool) -> bool {
     // SAFETY: the kept handle is only compared, and never dereferenced.
     let has_written = WRITERS.with(|writers| writers.borrow().contains(&unsafe { fsp.kept() }));
     let may_have_renamed = fsp.has(Flag::Closing) && fsp.access_mask() & DELETE != 0;
-    // A handle that has written normally needs a sync. If its writes were already synced one by one
-    // (write-through), it needs a sync only if the inode has changed since, for example because Samba updated
-    // the write time.
+    // A handle needs a sync if it has written to the file. With write-through, each write is already synced,
+    // so only a later change to the inode counts, such as Samba's update of the write time.
     (has_written && (!is_written_through || is_unsynced(Part::Inode)))
         || (may_have_renamed && is_unsynced(Part::Entry))
 }

@@ -270,9 +270,9 @@ fn report_not_granted(fsp: Fsp) {
     }
 }
 
-/// The VFS `openat` operation. If a client opens a file for writing or truncation, this cancels any pending
-/// deletion of that file that a dead process has left behind. To admit the client, Samba goes on to close the
-/// file's orphaned opens. The deletion must be cancelled first, because closing those opens would trigger it.
+/// The VFS `openat` operation. When a client opens a file for writing or truncation, this cancels any
+/// deletion of the file that a dead process has left pending. That must happen now: Samba next purges the
+/// file's orphaned opens, and closing them would trigger the deletion.
 pub(super) unsafe extern "C" fn openat(
     handle: Handle,
     directory: Fsp,

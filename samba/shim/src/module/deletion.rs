@@ -181,8 +181,8 @@ fn delete(conn: Conn, path: &RelativePath, deletion: &Deletion) -> Result<Delete
     let frame = Frame::new();
     let path = path.as_c_str();
     let known = &deletion.state;
-    // We must not delete a file that has changed since the cluster recorded its state. Only a newer file
-    // counts as changed: a file that is older than the recorded state is still deleted.
+    // Do not delete a file that has been modified since the cluster recorded its state. A file that has been
+    // rolled back to an older state (`FileRolledBack`) is still deleted.
     let is_changed = |fsp| {
         let found = Found::on_storage(fsp).ok_or(status::UNEXPECTED_IO_ERROR);
         found.map(|found| found.compare(known) == Err(Refusal::FileChanged))

@@ -1,5 +1,9 @@
 //! Decides when the changes of a file are announced, synced and reported.
 //!
+//! To *announce* is to tell the cluster that a file is about to change. To *report* is to tell it the file's
+//! size and times after a sync. An open is *dirty* while its file has acknowledged changes that are not
+//! synced, and *clean* otherwise. After a failover, a dirty open can be reclaimed only if it is persistent.
+//!
 //! ```text
 //!             before a change       before its response           a second after the last change
 //!   strict    announce              sync                          report the state of the file
@@ -153,11 +157,9 @@ pub(super) fn protect(
     let until_ns = until_ns.max(unchanged_until_ns);
     let mut state =
         FileState { synced, changing_until_ns: until_ns, is_dirty, root_device: share.root_device };
-    // On CephFS, a node whose clock is ahead may have given the file a change time in the future. CephFS may
-    // later show either that future time or the change time that we see now, and a reclaim must accept both.
-    // So we record the future time as the synced change time. We also raise `changing_until_ns` to at least
-    // the change time that we see now, so that a reclaim treats that time as the result of an announced
-    // change.
+    // A reclaim on CephFS may have to accept two change times: the current one, and a future time that a node
+    // with a fast clock set earlier and that an eviction can bring back. So record the future time as the
+    // synced change time, and extend the announcement (`changing_until_ns`) to cover the current one.
     if let Some(time_ns) = storage_clock::future_time(file)
         && time_ns > until_ns.max(synced.change_time_ns)
         && created_after_ns.is_none()
@@ -501,11 +503,11 @@ fn announce_for(file: FileId, change: Change, within_ns: i64, valid_for_ns: i64)
     let is_covered = before.until_ns >= time_ns.saturating_add(within_ns)
         && (before.changes_data || !changes_data)
         && (before.is_dirty || !is_dirty);
-    // Skip the announcement if the file's only open has write caching and is already marked as dirty. No
-    // other client caches the file then, and a dirty open cannot be reclaimed. This does not apply if our
-    // clock is behind the file's change time (`is_behind`), because a reclaim then relies on the announcement
-    // even after the file has been synced (see `report`). Also skip the announcement if the change leaves the
-    // file's data alone and a client is closing the file's only durable open (`closes_only_open`).
+    // Besides a change that is already covered, two kinds of change need no announcement:
+    // - The file's only open has write caching and is already dirty. No other client caches the file, and a
+    //   dirty open cannot be reclaimed. Announce anyway if our clock is behind the file's change time,
+    //   because a reclaim then relies on the announcement even after the sync (see `report`).
+    // - The change affects only metadata, and the client is closing the file's only durable open.
     let concerns_nobody = before.is_dirty
         && files::with(file, |known| known.is_behind) == Some(false)
         && files::is_exclusive(file);
@@ -577,9 +579,8 @@ fn for_client(file: FileId, synced: Synced) -> Synced {
     Ok(())
 }
 
-/// Terminates this process if the file's opens could still be reclaimed after a failover. Call this when a
-/// change could not be synced. After a reclaim, the client might not notice that the change was lost, so the
-/// process must end before it acknowledges the change.
+/// Keeps a change that could not be synced from being lost unnoticed. If the file's opens could still be
+/// reclaimed after a failover, this terminates the process before it acknowledges the change.
 fn end_unless_dirty(file: FileId) {
     let counts_as_clean = files::with(file, |known| {
         (known.is_persistent || !known.announced.is_dirty) && !known.opens.is_empty()
@@ -660,10 +661,9 @@ fn any_open(file: FileId) -> Option<Fsp<'static>> {
 
 /// Starts one sync for all waiting writes, in parallel with the syncs of earlier writes if possible.
 fn sync_waiting(file: FileId) {
-    /// A guard whose `drop` runs only if Samba cancels this sync. Other syncs of the file may have run
-    /// concurrently and already finished. `drop` puts their writes back into `waiting`, so that they are
-    /// synced again. This is necessary because Linux may have reported an error in those writes only to the
-    /// cancelled sync.
+    /// Keeps a write error from being missed if Samba cancels this sync. Linux reports an error to only one
+    /// of a file's concurrent syncs, possibly the cancelled one. So `drop`, which runs only on cancellation,
+    /// queues the writes of the group's finished syncs to be synced again.
     struct Cancels(FileId);
     impl Drop for Cancels {
         fn drop(&mut self) {

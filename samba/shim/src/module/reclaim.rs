@@ -209,11 +209,10 @@ impl Reclaim {
         };
         let found = Found::of(fsp);
         let mut stamp = found.map_or(known.synced, |found| found.stamp);
-        // Decide whether the storage itself has raised the file's write time, in which case we restore the
-        // old time. CephFS may raise the time when it evicts a client. Normally `has_lost_write_time` detects
-        // this, because the file still has the change time that was reported to the cluster. But that test
-        // fails if the file was changed after the last report. So if the SMB client has set the write time
-        // explicitly, we attribute any increase in the write time to CephFS.
+        // CephFS may raise a file's write time when it evicts a node, and we must then restore the old time.
+        // `has_lost_write_time` detects this only if the file is unchanged since its last report to the
+        // cluster. To cover changed files too, blame CephFS for any increase of a write time that the SMB
+        // client has set explicitly.
         let is_raised = stamp.write_time_ns > known.synced.write_time_ns;
         let by_storage = found.is_some_and(|found| found.has_lost_write_time(known.synced))
             || (is_raised && fsp.has(Flag::WriteTimeForced) && fsp.may_be_on_cephfs());

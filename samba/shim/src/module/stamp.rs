@@ -1,5 +1,6 @@
 //! Checks that a file has not been changed in a way that the client of a durable open does not know about.
-//! This check is the second defence against stale client caches. The first is the revocation of cached reads.
+//! This is the second defence against stale client caches. The first is that the cluster durably records when
+//! a client loses its right to cache a file.
 //!
 //! The check relies on the change time (`st_ctim`). The file system sets that time at every change, and no
 //! program can set it. Every `smbd` process announces its changes to the cluster before it makes them, and
@@ -37,8 +38,8 @@ pub(super) fn nanoseconds(seconds: i64, nanoseconds: i64) -> i64 {
     seconds.saturating_mul(1_000_000_000).saturating_add(nanoseconds)
 }
 
-/// Whether the announcement in `known` expires before the file's last synced change time. If so, the node
-/// that announced the change has a clock that is behind the clock of the node that changed the file before.
+/// Whether the node that announced the latest change has a slower clock than the file's previous writer. This
+/// shows as an announcement that expires before the file's last synced change time.
 pub(super) fn is_announced_behind(known: &FileState) -> bool {
     (1..known.synced.change_time_ns).contains(&known.changing_until_ns)
 }

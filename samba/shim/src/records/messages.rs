@@ -50,8 +50,8 @@ unsafe extern "C" fn messaging_send(
     if is_break && is_clustered && !self_fence::is_passive() {
         // Wait until the break message has reached the receiver's node. We do that by asking whether the
         // receiving process exists. That query is sent after the message on the same ordered channel, so it
-        // cannot arrive before the message. The query has no timeout. SAFETY: `serverid_exists` only reads
-        // `server`.
+        // cannot arrive before the message. The query has no timeout.
+        // SAFETY: `serverid_exists` only reads `server`.
         keeping_errno(|| unsafe { smbd::serverid_exists(&server) });
     }
     status

@@ -6,8 +6,8 @@
 //! record. So in that case the shim gives Samba a fake sequence number. The next number that Samba reads
 //! differs from the fake one, which makes Samba discard its cache.
 //!
-//! **Holds.** When a record migrates back to this node, `clusterd` keeps it here until the process that
-//! requested it has used it. This is called a *hold*. The process tells `clusterd` to release the record
+//! **Holds.** After a process has had a record migrated back to this node, it must get a chance to use the
+//! record. So `clusterd` *holds* the record: it does not let it migrate away again. The process ends the hold
 //! before it waits for its next event.
 
 use std::cell::Cell;
@@ -19,9 +19,10 @@ use shim_protocol::Database;
 use crate::abi::libtdb::{self, Context};
 use crate::abi::{Opaque, databases, real};
 
-/// When a record has migrated to another node, `clusterd` writes this value into the dmaster (owner) field of
-/// the local copy's header. `DMASTER` is the position of that field.
+/// The dmaster (owner) that `clusterd` writes into the local copy of a record when the record has migrated to
+/// another node.
 const NO_NODE: u32 = u32::MAX;
+/// The position of the dmaster field in a record's header.
 const DMASTER: std::ops::Range<usize> = 8..12;
 
 thread_local! {
@@ -33,9 +34,8 @@ thread_local! {
     /// fake number about 2^31 changes away from the real number, and grows with each use so that the fake
     /// numbers differ.
     static OFFSET: Cell<c_int> = const { Cell::new(c_int::MIN) };
-    /// Holds this process's pid if `clusterd` may be keeping records on this node until this process has used
-    /// them. A boolean would not be enough: a forked child would inherit the value `true`, although
-    /// `clusterd` keeps no records for the child.
+    /// The pid of this process while `clusterd` may be holding records for it (see the module's
+    /// documentation). It is not a boolean, because a forked child inherits the variable but not the holds.
     static HOLDER: Cell<Option<u32>> = const { Cell::new(None) };
 }
 
@@ -69,17 +69,17 @@ unsafe extern "C" fn tdb_get_seqnum(tdb: *mut Context) -> c_int {
     }
 }
 
-/// Notes whether the record that Samba has just fetched is owned by another node. If so, Samba will next ask
-/// for the record to be migrated, and `clusterd` will keep it on this node until this process releases it.
+/// Notes that this process will have to end a hold, if the record that Samba has just fetched is owned by
+/// another node. Samba will next have that record migrated here, and `clusterd` will then hold it.
 pub(super) fn after_fetch(tdb: *mut Context, stored: &[u8]) {
     if clustered(tdb).is_some() && stored.get(DMASTER) == Some(&NO_NODE.to_ne_bytes()) {
         HOLDER.set(Some(std::process::id()));
     }
 }
 
-/// Interposes `epoll_wait`. Before the process sleeps, tells `clusterd` that any records kept on this node
-/// for the process may migrate again. Every event loop calls `epoll_wait`, including the temporary loop in
-/// which Samba waits for a g_lock.
+/// Interposes `epoll_wait` to end this process's holds before it sleeps, so that the records can migrate
+/// again. Every event loop calls `epoll_wait`, including the temporary loop in which Samba waits for a
+/// g_lock.
 ///
 /// # Safety
 ///

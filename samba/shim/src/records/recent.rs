@@ -41,8 +41,9 @@ pub(crate) fn keys() -> Vec<RecordKey> {
     file.into_iter().chain(lease).collect()
 }
 
-/// Returns the `brlock.tdb` key of the file whose share modes were stored most recently. Returns `None`
-/// unless this process has changed that file's byte-range locks since the previous call of this function.
+/// Returns the key of the `brlock.tdb` record that this process changed last, and forgets it. Returns `None`
+/// if there was no change since the previous call, or if the most recently stored share modes belong to a
+/// different file.
 pub(crate) fn take_locks() -> Option<RecordKey> {
     let key = LOCKED_FILE.take().filter(|key| FILE.get() == Some(*key))?;
     Some(RecordKey { database: Database::Brlock, key: key.to_vec() })

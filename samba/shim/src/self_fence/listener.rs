@@ -4,12 +4,12 @@
 //!
 //! - **A long backlog.** Samba's own backlog is 50, and the kernel drops the packets of further clients.
 //!   Those clients retransmit with exponential backoff, so their handles can expire while `smbd` is idle.
-//! - **A late timer.** The listener's kill timer fires some time after the service lease has ended. A fork
-//!   has to wait for kernel locks that a thousand other processes use too. Meanwhile the listener's
-//!   self-fence thread is blocked as well, and cannot postpone the timer. If the timer killed the listener
-//!   then, all clients of a healthy node would lose their connections. The delay is safe because the listener
-//!   has no file open, and each child checks the lease before it serves its client. The self-fence thread
-//!   itself still ends the listener when the lease expires.
+//! - **A late timer.** A fork has to wait for kernel locks that a thousand other processes use too. Meanwhile
+//!   the listener's self-fence thread is blocked as well, and cannot postpone the kill timer. If the timer
+//!   fired then, all clients of a healthy node would lose their connections. So the listener's timer is set
+//!   to some time after the end of the service lease. That is safe because the listener has no file open, and
+//!   each child checks the lease before it serves its client. The self-fence thread still ends the listener
+//!   as soon as it sees that the lease has expired.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

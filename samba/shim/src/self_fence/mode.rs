@@ -18,9 +18,8 @@ use shim_protocol::{Mode, PageReader};
 /// Whether the sidecar has replied that this `smbd` does not belong to its node.
 static IS_STRANGER: AtomicBool = AtomicBool::new(false);
 
-/// Whether to assume observe mode while the shared page specifies no mode. If the page has a mode, `refresh`
-/// remembers here whether that is observe mode. Otherwise `refresh` records whether the link
-/// [`shim_protocol::OBSERVE_LINK`] exists and points to the run directory.
+/// The fallback for when the shared page is missing or has no mode yet: true for observe mode, false for
+/// protect mode.
 static IS_LINKED: AtomicBool = AtomicBool::new(false);
 
 pub(super) fn current(page: Option<&PageReader>) -> Mode {
@@ -32,9 +31,9 @@ pub(super) fn current(page: Option<&PageReader>) -> Mode {
     }
 }
 
-/// Updates `IS_LINKED`, which decides the mode while the shared page specifies none. The value comes from the
-/// page if possible, and otherwise from the symbolic link that enables observe mode. Does not allocate
-/// memory.
+/// Updates the fallback mode in `IS_LINKED`. If the shared page has a mode, that decides. Otherwise the
+/// fallback is observe mode if the symbolic link [`shim_protocol::OBSERVE_LINK`] points to the run directory.
+/// Does not allocate memory.
 pub(super) fn refresh(page: Option<&PageReader>) {
     if let Some(process) = super::instance::current() {
         let is_linked = match page.and_then(PageReader::mode) {

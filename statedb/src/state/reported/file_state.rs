@@ -1,10 +1,10 @@
 //! Updates the [`FileState`] of opens when an SMB server announces that it will change a file
 //! (`FileChanging`), or reports that it has synced the file (`FileSynced`).
 //!
-//! - An announcement is recorded in three groups of the file's opens: the opens of the announcing process,
-//!   the opens that share a lease with them, and all opens for which the same SMB server has the records. The
-//!   file's other opens do not expect the change. A reclaim of one of those fails when the server compares
-//!   the file with the open's `FileState`.
+//! - An announcement is recorded in the file's opens, so that the change does not make their reclaim fail.
+//!   This covers the opens of the announcing process, the opens that share a lease with them, and all opens
+//!   whose records the same SMB server has. For any other open, the file no longer matches its `FileState`,
+//!   and a reclaim fails.
 //! - A change to the file's data affects the opens of other clients, if those opens have read caching. If
 //!   such an open is disconnected, it is closed. If it is connected, it is marked as stale until it gives up
 //!   read caching.
@@ -43,9 +43,9 @@ impl FileState {
 enum Relation {
     /// The process serves the open.
     Own,
-    /// The change comes from the open's own client. There are two cases. In the first, the process serves
-    /// another open with the same lease. In the second, the process used to serve this open: it was killed,
-    /// and its last request was committed only after its opens had been disconnected.
+    /// The process does not serve this open, but acts for the same client. Either it serves another open with
+    /// the same lease, or it served this open until it was killed, and its last request was committed only
+    /// after the open had been disconnected.
     SameClient,
     /// The open belongs to another client, but is visible to the SMB server that makes the change. That
     /// server has already decided whether to break the open's oplock or lease.

@@ -144,10 +144,10 @@ impl Encode for Payload {
     /// Writes the length and a crc32 of the length, followed by the payload in a [`format`](mod@format)
     /// frame.
     ///
-    /// The length and its crc32 take eight bytes, exactly as many as the checksum that `raft-log` appends to
-    /// every record. This matters if damage makes a record that has no payload look like a record that has
-    /// one. The decoder then takes the record's checksum for the length and its crc32, and reports a bad
-    /// crc32. It does not reach the end of the file, which would be mistaken for an incomplete write.
+    /// Damage can make the decoder expect a payload in a record that has none. Even then it must not reach
+    /// the end of the file, which would be mistaken for an incomplete write. So the length and its crc32 take
+    /// eight bytes, exactly as many as the checksum that `raft-log` appends to every record. The decoder
+    /// reads that checksum in their place, and reports a bad crc32.
     fn encode<W: io::Write>(&self, mut writer: W) -> io::Result<usize> {
         let framed = format::seal(Kind::LogEntry, &[], &self.0);
         let len = u32::try_from(framed.len()).map_err(|_| invalid(format!("{} bytes", framed.len())))?;

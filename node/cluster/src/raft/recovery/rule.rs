@@ -175,11 +175,13 @@ fn form_quorum(voters: usize, peers: usize) -> bool {
     voters >= peers.div_ceil(2)
 }
 
-/// Whether recovery may exclude the unreachable `peer`, that is, continue without it. If other nodes can
-/// still reach `peer`, only the link between this node and `peer` is broken. In that case only the node with
-/// the lower id may exclude the other, so that the two cannot exclude each other. No peer is excluded while
-/// the set of voters is reduced. The peer may then have been the sole voter, and may have the only copy of
+/// Whether recovery may exclude the unreachable `peer`, that is, continue without it.
+///
+/// All nodes must be voters. Otherwise `peer` may have been the sole voter, and may have the only copy of
 /// entries that are committed and synced.
+///
+/// If other nodes can still reach `peer`, only our link to it is broken. Then only the node with the lower id
+/// may exclude the other, so that the two cannot exclude each other.
 fn may_exclude(own: &Own, peer: u64, is_unreachable_by_all: bool) -> bool {
     !own.knows_fewer_voters && (is_unreachable_by_all || own.id < peer)
 }
@@ -231,15 +233,19 @@ pub(crate) enum Peer {
     },
 }
 
-/// Checks whether elections may be stalled because this node requires candidates to have a newer log than its
-/// own (`own.oldest_log`). The node that had the newer log may have died or been excluded. If there is such a
-/// stall, returns the ids of the unreachable peers. Once it has lasted for `EXCLUDE_AFTER`, the caller
-/// excludes those peers and then drops the requirement. Returns `None` if there is no such stall, or if
-/// `may_exclude` forbids excluding one of those peers. This node then keeps the requirement.
+/// Detects an election deadlock after a recovery, and returns the unreachable peers to exclude.
+///
+/// A recovered node votes only for candidates whose log reaches `own.oldest_log`. If the only node with such
+/// a log has died or been excluded, elections can stall. After `EXCLUDE_AFTER`, the caller excludes the
+/// returned peers and then lifts the restriction on candidates.
+///
+/// Returns `None` if the restriction must stay: either there is no such deadlock, or `may_exclude` forbids
+/// excluding one of the unreachable peers.
 pub(crate) fn stalled_election(own: &Own, peers: &BTreeMap<u64, Peer>) -> Option<Vec<u64>> {
     let voters = peers.values().filter(|peer| **peer == Peer::Voting).count();
-    // Report no stall if this node's own log is new enough. Also report none if the reachable voters form no
-    // quorum, because the unreachable peers may then have a leader, or be needed to elect one.
+    // The restriction is not the cause if this node's own log satisfies it. It must also stay while the
+    // reachable voters are too few for a quorum, because the unreachable peers may have a leader, or be
+    // needed to elect one.
     if !form_quorum(voters, peers.len()) || may_elect(own, own.last) {
         return None;
     }
@@ -258,9 +264,8 @@ pub(crate) struct Recalled {
     pub(crate) knows_later_start: bool,
     /// The index of the newest committed entry that this node has acknowledged to the peer.
     pub(crate) acknowledged: Option<u64>,
-    /// Whether the peer's own data is stale. That is so if this node has excluded the peer during a recovery.
-    /// It is also so if this node has seen a later start of the peer than the start that the peer now
-    /// reports.
+    /// Whether the peer's own data is stale: either this node has excluded the peer during a recovery, or the
+    /// peer now reports an older start number than it did before.
     pub(crate) is_excluded: bool,
 }
 

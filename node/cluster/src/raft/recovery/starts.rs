@@ -108,9 +108,9 @@ impl Starts {
     ) -> Result<pb::RecallResponse, Status> {
         let store = self.voting.store();
         let start = store.start();
-        // Our response contains our start number, and the peer will store that number unless it knows a later
-        // one. So before responding, record on disk that the number has been given out. A later start of this
-        // node then never reuses it.
+        // A start number that a peer has stored must never be reused after a restart. So before we send ours,
+        // record on disk that it has been given out. This is unnecessary if the peer knows a later number for
+        // us, because it then ignores the one that we send.
         if store.is_start_untold() && !start.is_superseded_by(known_start) {
             let told = self.voting.write(ElectionStore::tell_start).await;
             told.map_err(|error| Status::internal(error.to_string()))?;

@@ -45,7 +45,7 @@ const WATCH_INTERVAL_MS: u64 = 10;
 /// How long clients keep making new requests after a node has died.
 const BUSY_FOR_MS: u64 = 1000;
 
-/// The clients must get their responses within this time plus three times the cluster's timeout. The limit is
+/// The clients must get their responses within this time plus three times `node_down_after`. The limit is
 /// generous because a node that cannot commit must first notice the stall, step down if it is the leader, and
 /// be declared down.
 const SERVED_WITHIN_MS: u64 = 6200;
@@ -120,11 +120,12 @@ impl World {
         self.end(kinds.len() as u64)
     }
 
-    /// Kills the leader while the other nodes' disks are slow, and checks that a new leader commits an entry
-    /// in time. The time limit is long enough to sync that entry, but too short if the election also waits
-    /// for the Raft votes to be synced. Even without that wait, the election takes longer than a service
-    /// lease lasts. The surviving nodes must therefore extend each other's leases during the election
-    /// (interim leases).
+    /// Kills the leader while the other nodes' disks are slow, and checks that:
+    ///
+    /// - the election does not wait for Raft votes to be synced. The time limit allows the new leader to
+    ///   commit an entry, but leaves no room for syncing the votes as well;
+    /// - the surviving nodes keep their service leases. The election takes longer than a lease lasts, so they
+    ///   must extend each other's leases (interim leases).
     pub(super) fn run_slow_election(&mut self) -> Result<Summary, Violation> {
         self.begin()?;
         self.run_for(ACKNOWLEDGED_EARLY_AFTER_MS)?;

@@ -145,8 +145,9 @@ impl OpsService {
 
     /// Advice for an operator who has tried to close an open that the cluster counts as connected.
     fn how_to_close_connected(&self, open: DurableFileId) -> &'static str {
-        // An open counts as connected as soon as a node has claimed it, even if no `smbd` process has it yet.
-        // In that case, the history still lists the open in its failover.
+        // During a reclaim, an open counts as connected as soon as a node has reserved it, before any `smbd`
+        // process has it. We recognise this case because the failover history still lists the open as waiting
+        // for its client.
         if self.raft.applied.history().failover_of(open).is_some() {
             "that node has reserved the handle for a client that is reclaiming its handles. Try again in a few \
              seconds, when the client has finished"
@@ -416,8 +417,8 @@ impl Ops for OpsService {
         };
         let first = unfenced()
             .ok_or_else(|| Status::failed_precondition(format!("node {node} needs no storage fence")))?;
-        // Retry in a loop. If an attempt to fence the node runs at the same time, it changes the node's
-        // storage state. Our command is then invalid, because its `after` field refers to the previous state.
+        // `ChangeStorage` is a compare-and-swap: it takes effect only if the node's storage state is
+        // unchanged since `after`. A concurrent attempt to fence the node can change that state, so retry.
         while let Some(client) = unfenced().filter(|client| client.incarnation == first.incarnation) {
             let change = StorageChange::ConfirmFence { receipt: client.receipt };
             self.commit(Command::ChangeStorage { node, after: client.changed_at, change }).await?;

@@ -28,8 +28,8 @@ const NON_DURABLE_OPENS_MAX: usize = 100;
 /// Maximum number of findings of one kind in a report. Thousands of shares could each cause a finding.
 const FINDINGS_MAX: usize = 16;
 
-/// A new share or user is reported if no failover rehearsal has tested it within this time. Without this
-/// delay, every logon would cause a brief warning.
+/// How long a new share or user may wait for its first failover rehearsal before we warn that it is untested.
+/// Without this delay, every logon would cause a brief warning.
 const TRIED_WITHIN: Duration = Duration::from_secs(1);
 
 /// How often the free space of the data directory is measured.

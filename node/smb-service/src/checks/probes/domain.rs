@@ -14,9 +14,9 @@ use support::error_chain::chain;
 use support::health_warning::{Kind, Topic, finding};
 use support::survey::Found;
 
-/// Describes how the nodes compare their machine passwords. The nodes exchange only the time and the place at
-/// which each password was set, and no hash of it. A hash would help an attacker to guess the password. The
-/// time also shows which node has the newer password.
+/// Lets the nodes check that they have the same machine password. They compare when it was set, and a
+/// checksum of the machine SID in `secrets.tdb`. The time also shows which node has the newer password. No
+/// hash of the password is sent, because it would help an attacker to guess the password.
 const MACHINE_PASSWORD: Kind = Kind {
     topic: Topic::Winbindd,
     what: "the machine password of",
@@ -167,8 +167,9 @@ fn nss_problem(uid: Option<u32>, gid: Option<u32>) -> Option<(u32, String)> {
     let (database, id) = uid.map(|uid| ("passwd", uid)).or(gid.map(|gid| ("group", gid)))?;
     let nsswitch = || fs::read_to_string("/etc/nsswitch.conf").unwrap_or_default();
     let cause = match identity::look_up(database, id) {
-        // With the idmap backend `ad`, the administrator usually has no uid. There is then no user to look
-        // up, so inspect nsswitch.conf instead.
+        // `uid` belongs to the domain user Administrator, who usually has none with the idmap backend `ad`.
+        // We have then looked up only a group, so check in nsswitch.conf that NSS asks winbindd for users
+        // too.
         Ok(()) if uid.is_none() && has_only_groups_of_winbind(&nsswitch()) => {
             "NSS asks winbindd for groups only".to_owned()
         }

@@ -53,9 +53,9 @@ pub(super) fn start(samba: &SambaConfig, shares: &Arc<Shares>, context: &Context
         let sections = config.shares.iter().filter(|share| shares.is_offered(share));
         let protected: Vec<_> = sections.chain(config.template_of_existing_usershares()).collect();
         let mut findings = Vec::new();
-        // `refresh` runs `pdbedit`, which creates any missing databases. That would make a later `holdfast
-        // databases import` fail. In a Samba cluster, we therefore wait until `smbd` is up, because by then
-        // `smbd` has created the databases anyway.
+        // In a Samba cluster, read the users only once `smbd` is up and has created its databases. Before
+        // that, `pdbedit` (run by `refresh`) would create them, and a later `holdfast databases import` would
+        // fail.
         if !needs_local_users(&config, &protected) {
             users = Users::Unknown;
         } else if (config.clustering.is_none() || replica.read(|state| state.is_service_up(replica.id())))

@@ -88,9 +88,9 @@ struct HandleJob {
 }
 
 impl HandleJob {
-    /// Updates the job's path and expected file state from `open`, which is `None` if the handle has been
-    /// closed. In that case, the job tests only whether the user can access the share. This way, users whose
-    /// handles are short-lived are still rehearsed.
+    /// Updates the job's path and expected file state from `open`. If the handle has been closed, `open` is
+    /// `None`, and the job tests only whether the user can access the share. That keeps users with
+    /// short-lived handles covered.
     fn follow(&mut self, open: Option<&OpenDescription>) {
         let Job { rehearsal, urgency, last, .. } = &mut self.job;
         let path = open.map_or("", |open| &open.path).as_bytes();

@@ -89,9 +89,8 @@ impl Reach {
         }
         let mut to =
             *self.listeners.first().ok_or(Unreached::Other("smbd does not listen: see its log".into()))?;
-        // Read this machine's addresses before `links_to_clients` looks up the interfaces. If the sidecar has
-        // run out of file descriptors, `own_addresses` then fails first. Otherwise the interface lookup would
-        // fail, and we would wrongly report a missing interface.
+        // Call `own_addresses` before `links_to_clients`, so that running out of file descriptors is reported
+        // as such. `links_to_clients` would misreport it as a missing interface.
         let own = own_addresses()?;
         let links = self.links_to_clients(to, &own)?;
         links.iter().try_for_each(Link::check).map_err(|error| Unreached::LinkDown(error.to_string()))?;
@@ -114,8 +113,9 @@ impl Reach {
         Ok((socket, to))
     }
 
-    /// Records that `smbd` has answered a NEGOTIATE. Returns false if the NEGOTIATE may have gone to the
-    /// wrong listener, because [`Self::prepare`] saw only some of them while `smbd` was starting.
+    /// Records that `smbd` has answered a NEGOTIATE, and so has opened all its listeners. Returns false if
+    /// [`Self::prepare`] listed the listeners too early, while `smbd` was starting. The NEGOTIATE may then
+    /// have gone to the wrong listener.
     pub(super) async fn confirm_listeners(&mut self, smbd: u32) -> io::Result<bool> {
         if self.has_answered {
             return Ok(true);

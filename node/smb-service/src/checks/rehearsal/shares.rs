@@ -32,8 +32,8 @@ const ROOT: Kind = Kind {
 
 pub(super) const HOME: &str = "/home";
 
-/// The delay before the sidecar accepts a different directory at a share's path as the share's new root. The
-/// directory is accepted only if the nodes agree on the share's root.
+/// How long a share counts as failed after another directory has replaced its root (`Standing::Displaced`).
+/// After that, the sidecar accepts the new root, provided that the nodes agree on it.
 const ADOPTED_AFTER: Duration = Duration::from_secs(15);
 
 /// The maximum number of shares that a finding lists by name.
@@ -174,8 +174,7 @@ impl ShareJobs {
     ) {
         let mut known = std::mem::take(&mut self.all);
         for section in offered {
-            // If the share's path contains variables, rehearse the last directory in the path that comes
-            // before the first variable.
+            // If the share's path contains variables, rehearse its fixed prefix: `/srv` for `/srv/%U/docs`.
             let homes =
                 (self.has_local_homes && section.name.as_str() == HOMES).then(|| Directory::new(HOME));
             let Some(directory) = section.fixed_directory().or(homes) else { continue };

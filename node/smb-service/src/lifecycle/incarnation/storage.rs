@@ -54,8 +54,8 @@ impl Incarnation {
         let replica = &self.context.replica;
         let node = replica.id();
         let authenticator = replica.authenticator();
-        // Skip the commit if the session is already recorded with the right authentication tag. The tag
-        // differs if the session was recorded before this node had the key. In that case, the session is
+        // Skip the commit if the session is already recorded with the right authentication tag. A session
+        // that was recorded before this node received the authentication key has the wrong tag, and is
         // recorded again.
         let is_same = |known: &StorageSession| {
             known.id == id && *known.cluster == cluster && known.tag == known.new_tag(node, authenticator)
@@ -145,9 +145,9 @@ impl Incarnation {
         }
     }
 
-    /// Returns false if any of `writers` is a dying process on this node that may still have a write in
-    /// flight. The gate keeps the tree connects of such a process until its writes have ended. Also returns
-    /// false if this node is not attached to the storage, or if the main `smbd` process is dying.
+    /// Whether this node can confirm that no dying process among `writers` has a write in flight. A dying
+    /// process may have one for as long as the gate still lists its tree connects. Always returns false if
+    /// this node is not attached to the storage, or if the main `smbd` process is dying.
     pub(crate) fn are_writers_settled(&self, writers: &[u32]) -> bool {
         let is_ending = |process| self.opens.smbd.host.is_ending_or_killed(process);
         self.context.replica.read(|state| is_attached(state, self.owner().node))

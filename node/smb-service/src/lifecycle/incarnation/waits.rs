@@ -1,11 +1,16 @@
 //! The points at which the sidecar makes a reconnecting client wait. Each of these steps comes after Samba's
 //! access checks, and none runs while a record is locked.
 //!
-//! | step | before | waits for | after [`crate::HELD_MAX`] |
-//! |---|---|---|---|
-//! | `tree_connect` | `smbd` uses the storage | a drain, the storage, its fence | a retryable status |
-//! | `enter_share` | the response | the serving node, the share's orphans | the same |
-//! | `look_up` | a reclaim reads its open | its previous process or node | in a Samba cluster, a reset |
+//! - `tree_connect` runs before `smbd` uses the storage. It waits while this node is drained, and until the
+//!   storage is available here and dead nodes are fenced.
+//! - `enter_share` runs before `smbd` responds to the tree connect. It waits until this node serves the share
+//!   and has placed the share's orphans.
+//! - `look_up` runs before a reclaim reads the open's record. It waits until the previous process or node has
+//!   given up the open.
+//!
+//! The timeout is [`crate::HELD_MAX`]. After it, a tree connect is refused in a way that lets the client
+//! retry: with a connection reset, or with a status if the client also uses other shares. `look_up` resets
+//! the connection in a Samba cluster, and otherwise lets `smbd` proceed.
 //!
 //! If the client is waiting for a dead node, the timeout is extended by the grace period of that node's
 //! fence.

@@ -109,10 +109,10 @@ impl Capture {
         Ok(deadline.map_or(open.durable_open_timeout, |deadline| deadline.since(now)))
     }
 
-    /// Returns whether the process on `connection` is reclaiming an open, and a node that may have stored the
-    /// open's records has died since the claim. If the records were lost, Samba would refuse the reclaim, or
-    /// grant it without the open's locks. The process must therefore exit, so that the records can be
-    /// restored.
+    /// Returns whether the records of the open that this process is reclaiming may have been lost, because a
+    /// node that may have held them has died since the claim. If so, the process must exit, so that the
+    /// records can be restored. Without them, Samba would refuse the reclaim, or grant it without the open's
+    /// locks.
     pub(crate) fn may_have_lost_records(&self, connection: &SmbdConnection) -> bool {
         // Ignore the claim if the open has been closed during its reclaim.
         let claim = connection.claim.as_ref().filter(|claim| self.opens.index().get(claim.open).is_some());
@@ -238,9 +238,10 @@ impl Capture {
         Ok(())
     }
 
-    /// Makes a failed reclaim appear in the failover history. This applies if `open` had already been closed,
-    /// or if it had been claimed in advance. The history learns of such a failure only from a rejected claim
-    /// in the log. This method therefore proposes a claim that the cluster is certain to reject.
+    /// Tells the failover history that a client has tried and failed to reclaim `open`. The history is
+    /// derived from the log, so this proposes a claim that the cluster is certain to reject. That is needed
+    /// only if the log does not show the attempt yet, as happens if `open` was already closed or was claimed
+    /// in advance.
     pub(crate) fn report_late_reclaim(&self, open: DurableFileId) {
         /// A GUID that matches no open, so that the claim fails even if a new open has reused the id.
         const NO_CREATE_GUID: CreateGuid = CreateGuid([0xFF; 16]);

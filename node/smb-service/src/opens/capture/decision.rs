@@ -71,9 +71,9 @@ pub(super) fn decide(intent: Intent, standing: Standing, is_protected: bool, is_
         (Intent::Grant, Own) => Action::Grant,
         (Intent::Disconnect, Own | Kept) => Action::Disconnect,
 
-        // The process that served this client before is about to release the open, so make the client retry.
-        // Normally, a reclaim has already waited for that process at an earlier step. It gets here only if
-        // the last request of that process had not been committed by then.
+        // The client's previous process is about to give up the open, so make the client retry. Normally, the
+        // reclaim has already waited in `wait_for_previous_process`. It gets here only if the previous
+        // process's last request was still uncommitted during that wait.
         (Intent::Claim, Leaving) => Action::Reset,
         (Intent::New, _) => Action::NotDurable,
         (Intent::Claim | Intent::Grant, _) => Action::Refuse,

@@ -10,9 +10,10 @@
 //!
 //! # What must stay true
 //!
-//! - A client never waits for a process that is still connected to a client. Such a process keeps the open,
-//!   so `smbd` is right to refuse the claim. If the old process has handled a LOGOFF, the wait ends when that
-//!   process sends its next request.
+//! - A reclaim never waits for the old process to give up an open while that process still has its client.
+//!   The open is then in use, so `smbd` is right to refuse the claim.
+//! - If the old process has disconnected the open because of a LOGOFF, the wait ends at that process's next
+//!   request, which proves that it has stored the open's record.
 //! - The waiting process holds no lock that the old process needs: the shim never asks while holding a lock.
 
 use statedb::DurableFileId;

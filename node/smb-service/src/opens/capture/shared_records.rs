@@ -64,10 +64,9 @@ pub(crate) async fn shared_record_changed(
                 opens.learn_processes(records);
             }
             if let Some(value) = value {
-                // `reply_to_store` lists the leases of purged opens, but it looks only at disconnected opens.
-                // An open that was claimed in advance counts as connected, so it would be missed. Lock the
-                // file first: taking the lock gives back an unused advance claim, which makes the open
-                // disconnected again.
+                // Lock the file first, because that gives back an unused advance claim, and so makes the
+                // claimed open disconnected again. Otherwise `reply_to_store` would miss that open's lease:
+                // it looks only at disconnected opens when it lists the leases of purged opens.
                 let _in_order = opens.lock_sharing(record, process).await;
                 reply = super::stale_leases::reply_to_store(opens, file, value)?;
             }
@@ -220,10 +219,9 @@ fn effects_of_share_modes(
             ImageChange::Changed => {
                 effects.changed.push((local.committed, described(&image, &local.description)));
             }
-            // smbd is purging an open that is disconnected or whose process is dead. smbd removes only the
-            // share-mode entry, and leaves the open's own record in place. So close the open in the cluster
-            // now, or its client could reclaim it with a stale cache. If a live process serves an open, only
-            // that process ever removes the open's entry.
+            // Another process has removed the open's share-mode entry. That is a purge, which smbd does only
+            // if the open is disconnected or its process is dead. The open's own record stays in place, so
+            // close the open in the cluster now, or its client could reclaim it with a stale cache.
             ImageChange::Gone
                 if topology.explain_missing_entry() == MissingEntry::Purged
                     && is_purged_by(opens, process, &local, &before) =>

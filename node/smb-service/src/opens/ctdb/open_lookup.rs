@@ -113,8 +113,9 @@ impl OpenLookup {
         *self.smbd.lock() = Some(Smbd { main_process, opens });
     }
 
-    /// Does two jobs until Raft has stopped. It tells the shim whenever this node may lag behind the log. It
-    /// also forgets the local opens that have moved to other nodes.
+    /// Runs until Raft has stopped. While this node may lag behind the log, it makes the shim ask the sidecar
+    /// before reading any open's record. It also drops opens from the local index when they move to other
+    /// nodes.
     pub(super) async fn run(self: Arc<Self>, has_ctdbd: bool) {
         let mut interval = tokio::time::interval(self.replica.timeouts().now().heartbeat_interval() / 2);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);

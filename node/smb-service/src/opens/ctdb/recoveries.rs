@@ -27,9 +27,9 @@ use tracing::debug;
 use super::{POLL_INTERVAL, RESPONSE_TIMEOUT, call};
 use crate::opens::orphans::crashed_processes::CrashedProcesses;
 
-/// CTDB's keepalive timeout is divided by this number to give the time for which ctdbd may hang. After that
-/// time, `smbd` is terminated. Its processes then have the rest of the keepalive timeout to exit, before the
-/// other nodes recover without this node.
+/// `smbd` is terminated once ctdbd has hung for CTDB's keepalive timeout divided by this number. That leaves
+/// the `smbd` processes the rest of the keepalive timeout to exit, before the other nodes recover without
+/// this node.
 const TIMEOUT_DIVISOR: u32 = 2;
 
 /// Calls [`CrashedProcesses::report_stale_locks`] after each recovery. Calls `on_loss` whenever this node
@@ -106,8 +106,8 @@ struct Ctdbd {
 
 async fn read_status(socket: &Path) -> Result<Ctdbd, CtdbError> {
     let read_status = |ctdbd: &mut Connection| {
-        // Read the generation before the recovery mode, because a recovery sets the new generation before it
-        // has finished.
+        // A recovery sets the new generation before it has finished. Read the generation first: if no
+        // recovery is under way afterwards, the recovery that set this generation is complete.
         let recovery = ctdbd.generation(ctdbd.pnn())?;
         let is_under_way = ctdbd.is_recovering()?;
         let keepalive_timeout = ctdbd.keepalive_timeout()?;

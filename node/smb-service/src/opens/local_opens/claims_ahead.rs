@@ -5,8 +5,8 @@
 //! records. An ordinary reclaim passes through the same state for a moment after its claim. In this state the
 //! open has one owner, and its timeout does not run.
 //!
-//! If the client does not ask for such an open, the sidecar *returns* the claim: it disconnects the open, as
-//! if the client had reclaimed it and had lost its connection again. That happens
+//! If the client does not ask for such an open, the sidecar *gives back* this *advance claim*: it disconnects
+//! the open, as if the client had reclaimed it and had lost its connection again. That happens
 //!
 //! - before any other request about the open's file ([`LocalOpens::lock_file`]), so the rules for
 //!   disconnected opens apply to that request;
@@ -37,9 +37,9 @@ use tokio::time::sleep;
 
 use super::{LocalOpen, LocalOpens, UNKNOWN_PROCESS, opens_sharing, propose_and_apply};
 
-/// A client's orphans in a share are claimed ahead only if there are at least this many. Claiming fewer
-/// orphans one by one takes only a few milliseconds. That saving would not be worth the cost: claiming ahead
-/// restarts the timeouts of opens that the client may not want.
+/// A client's orphans in a share are claimed ahead only if there are at least this many. With fewer, claiming
+/// ahead would save only a few milliseconds, which is not worth restarting the timeouts of opens that the
+/// client may not want.
 const ORPHANS_MIN: usize = 16;
 
 /// How many opens one log entry claims. All other requests wait while the entry is applied.

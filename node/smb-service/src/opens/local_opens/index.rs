@@ -40,9 +40,9 @@ impl LocalOpen {
 #[derive(Debug, Default)]
 pub(crate) struct OpenIndex {
     by_id: BTreeMap<DurableFileId, LocalOpen>,
-    /// The opens for which `smbd` has announced file changes, and has not yet reported them as synced. Each
-    /// value holds the time at which the announcement expires, and the time at which it arrived. When the
-    /// process has exited, `extend` extends the announcement and sets the arrival time to `None`.
+    /// The opens for which `smbd` has announced file changes that it has not yet reported as synced. Each
+    /// value is the announcement's expiry time in nanoseconds, and its arrival time. `extend` clears the
+    /// arrival time, so that an announcement is extended only once after its process has exited.
     announced: BTreeMap<DurableFileId, (i64, Option<Instant>)>,
     by_file: HashMap<FileKey, BTreeSet<DurableFileId>>,
     by_lease: HashMap<LeaseId, BTreeSet<DurableFileId>>,
@@ -56,9 +56,9 @@ pub(crate) struct OpenIndex {
     share_modes: HashMap<DurableFileId, (ShareModeEntry, ShareModeData)>,
 }
 
-/// When a process has died, its announcements are extended so that its last writes can reach the storage.
-/// This is the maximum extension. A limit is needed because a reclaim cannot detect changes that other
-/// programs make to the file during the extension.
+/// The maximum time by which a dead process's announcements of file changes are extended. The extension keeps
+/// a reclaim from mistaking the process's delayed writes for changes by another program. It needs a limit,
+/// because real changes by other programs also go undetected during that time.
 const CHANGE_DELAY_MAX: Duration = Duration::from_secs(5);
 
 fn extend((until_ns, since): &mut (i64, Option<Instant>)) {

@@ -167,9 +167,9 @@ impl Records {
                 _ => {}
             }
         }
-        // Place newer orphans first, so that the newer orphan wins if two conflict. In such a conflict, the
-        // older orphan is obsolete. Its process was killed before the grant of that open was committed, and
-        // smbd had already purged the open.
+        // Place newer orphans first, so that the newer one wins if two conflict. The older one is then
+        // obsolete: its process was killed while the open's grant was still uncommitted, and smbd has already
+        // purged that open.
         let opened_at = |id| state.open(id).map(|open| open.opened_at);
         plan.place.sort_by_cached_key(|open| Reverse(opened_at(open.durable_file_id)));
         plan
@@ -219,8 +219,8 @@ impl Records {
     }
 
     /// Marks the records of the open `id` as outdated if `transition` implies that they have changed since
-    /// they were placed. `compare` could not detect this later, because by then the open may be an orphan
-    /// again, and would look unchanged.
+    /// they were placed. `compare` alone could miss this: an orphan that is claimed and orphaned again
+    /// between two comparisons looks unchanged.
     pub(super) fn note_transition(&mut self, id: DurableFileId, transition: TransitionKind) {
         let is_outdated = match transition {
             TransitionKind::Claimed | TransitionKind::Reclaimed { .. } => true,

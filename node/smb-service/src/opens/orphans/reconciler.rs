@@ -526,10 +526,10 @@ impl Reconciler {
         self.found.send_replace(Some(FoundOpens { incarnation, opens, missing }));
     }
 
-    /// Takes the next batch of files from `to_clean`, and removes the share-mode entries that a dead node
-    /// left in them. These entries still exist because `clusterd` mirrored them, and they make `smbd` refuse
-    /// a reclaim. Skips every file that has a disconnected open, whether or not that open is an orphan. If it
-    /// is one, placing it removes such entries from the file anyway.
+    /// Removes a dead node's share-mode entries from the next batch of files in `to_clean`, because they make
+    /// `smbd` refuse a reclaim. The entries outlived their node because `clusterd` had mirrored them. Files
+    /// with a disconnected open are skipped. If that open is an orphan, placing it removes the entries
+    /// anyway.
     async fn clean_some(&mut self) {
         const FILES_MAX: usize = 100;
         if self.current.to_clean.is_empty() {
@@ -590,8 +590,8 @@ impl Reconciler {
             self.with_databases(edit).await
         } else {
             // Orphans cannot be placed if the Samba version is unknown, so report them all as failed. They
-            // must be closed before a client enters, because such an `smbd` does not announce changes to
-            // files.
+            // must be closed before a client enters the share: an `smbd` of unknown version would change
+            // their files without announcing that to the cluster.
             let failed = || Placed::Failed { why: UnknownLayout.to_string(), closed_after: Duration::ZERO };
             let placed = place.iter().map(|open| Placement {
                 id: open.durable_file_id,

@@ -106,8 +106,8 @@ pub(crate) struct Gate {
     /// Identifies the most recent drain that has begun to disconnect this node's clients. The value is the
     /// drain's [`drained_at`](statedb::Node::drained_at), or 0 if there has been no such drain.
     empties_for: AtomicU64,
-    /// Whether a client has left a share while this node was drained. During a drain, the gate does not
-    /// release a share as soon as its clients have left.
+    /// Whether `release_left` has to look for unused shares after a drain. The gate normally releases a share
+    /// when its last client leaves. While the node is drained, it only sets this flag.
     has_left_shares: watch::Sender<bool>,
 }
 
@@ -204,8 +204,8 @@ impl Gate {
         self.policy.lose_storage().await;
     }
 
-    /// Records that a process's tree connect is waiting for the storage. `clients` includes the process until
-    /// the returned guard is dropped.
+    /// Makes `Self::clients` count a process whose tree connect is still waiting for the storage. The process
+    /// counts until the returned guard is dropped.
     pub(crate) fn hold(&self, process: u32) -> HeldProcess<'_> {
         self.held.lock().insert(process);
         HeldProcess { gate: self, process }

@@ -33,9 +33,8 @@ use crate::HELD_MAX;
 use crate::context::Context;
 use crate::hooks::HookEvent;
 
-/// While a client is waiting here for a share, the share may move from its serving node to a third node. The
-/// client then waits this long for the third node to release the share. This is enough for a short-lived
-/// client of that node, such as a monitoring probe, to leave.
+/// How much longer a client waits here for a share if a third node gets the share first. This is enough for a
+/// short-lived client of the third node, such as a monitoring probe, to leave the share again.
 const PASSING_CLIENT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The minimum time for which a drained node holds a tree connect.
@@ -169,8 +168,8 @@ impl GatePolicy for ServingNode {
         })
     }
 
-    /// Waits until this node serves the share. Even a share without durable handles needs a serving node.
-    /// Another share may contain the same files, and the configuration does not show whether it does.
+    /// Waits until this node serves the share. Even a share without durable handles needs a serving node,
+    /// because its files may also belong to another share. The configuration alone cannot rule that out.
     fn enter<'a>(
         &'a self,
         gate: &'a Gate,
@@ -354,10 +353,10 @@ struct Held {
     owner: Option<Owner>,
     /// The time at which the client began to wait for `owner`.
     waits_for_owner_since: Instant,
-    /// Whether the share's serving node has changed while the client was waiting. If so, the client waits
-    /// only for `PASSING_CLIENT_TIMEOUT`. The normal, longer wait assumes that the client came here because
-    /// the serving node died and is about to be declared down. But the client has not come from the new
-    /// serving node, so nothing suggests that the new serving node has died.
+    /// Whether the share got a new serving node while the client was waiting. Normally a client waits long
+    /// enough for the serving node to be declared down, because the client's arrival suggests that the
+    /// serving node has died. The arrival says nothing about a later serving node, so the client then waits
+    /// only for `PASSING_CLIENT_TIMEOUT`.
     has_moved: bool,
 }
 
