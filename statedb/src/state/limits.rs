@@ -80,13 +80,13 @@ fn smallest_budget_for(used: u64) -> u64 {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{name} = {budget}: open handles already use {used} bytes of this budget, and need room to grow; \
-     set at least {}, or close some handles first",
-    smallest_budget_for(*.used)
+     set at least {smallest}, or close some handles first"
 )]
 pub struct BudgetTooSmall {
     name: &'static str,
     budget: u64,
     used: u64,
+    smallest: u64,
 }
 
 impl State {
@@ -112,8 +112,10 @@ impl State {
     /// Fails if a budget is lowered so far that more than three quarters of it would be in use.
     pub fn check_new_limits(&self, limits: &Limits) -> Result<(), BudgetTooSmall> {
         let check = |name, before, budget, used| {
-            if budget < before && used > usable_by_new_opens(budget) {
-                return Err(BudgetTooSmall { name, budget, used });
+            // The current value is always allowed, so that a full budget does not block other settings.
+            let smallest = smallest_budget_for(used).min(before);
+            if budget < smallest {
+                return Err(BudgetTooSmall { name, budget, used, smallest });
             }
             Ok(())
         };

@@ -115,6 +115,8 @@ async fn a_budget_can_be_lowered_only_as_far_as_the_open_handles_stay_protected(
     reclaimed.lock(&[LockElement::exclusive(0, 1)]).await.unwrap();
     cluster.catch_up(1).await.unwrap();
     assert_eq!(cluster.opens(1).await.unwrap().len(), 1, "the handle is still protected");
+    // The lock has used some of the reserve, which must not prevent a change of another setting.
+    cluster.run(1, &["settings", "set", "locks_max=77"]).await.unwrap();
 }
 
 #[test(Samba, Mounts, Long)]
