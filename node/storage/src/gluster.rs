@@ -19,7 +19,7 @@ use statedb::NodeId;
 use support::health_warning::finding;
 use support::program::stdout_of;
 use tokio::net::TcpStream;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::PROGRAM_TIMEOUT;
 use crate::config::Recognised;
@@ -108,9 +108,13 @@ impl Driver for Gluster {
         // the node's self-fence kills `smbd` even if it is frozen.
         let may_be_frozen =
             async || !self.has_no_mounts.load(Ordering::Relaxed) && is_frozen(replica, node).await;
-        let wait = sleep(self.known_delay()?);
+        let ends_at = Instant::now() + self.known_delay()?;
         ensure!(!may_be_frozen().await, FROZEN);
-        wait.await;
+        // Check again at the end: a network failure may have hidden the freeze, and been repaired before the
+        // bricks timed out. Begin early, so that the check of a dead machine does not prolong the fence.
+        sleep_until(ends_at - CONNECT_TIMEOUT).await;
+        ensure!(!may_be_frozen().await, FROZEN);
+        sleep_until(ends_at).await;
         Ok(String::new())
     }
 

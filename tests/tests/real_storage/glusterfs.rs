@@ -228,3 +228,22 @@ fn no_handle_moves_while_the_kernel_of_a_frozen_machine_keeps_its_connections() 
         assert_eq!(cluster.fs().clients(0), mount);
     });
 }
+
+/// The machine is also cut off when the fence begins, so it looks dead. Its network returns before its
+/// connections to the bricks have timed out.
+#[test(Samba, Gluster, Manual)]
+fn no_handle_moves_if_the_network_of_a_frozen_machine_returns_during_the_fence() {
+    on(distributed(), separate(), async |cluster| {
+        let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
+        cluster.pause(0);
+        let is_fencing = |node| cluster.sidecar_log(node).contains("fencing a dead node");
+        wait::until!(is_fencing(1) || is_fencing(2), "the start of the fence");
+        wait::let_pass("the first check for a frozen machine", Duration::from_secs(3)).await;
+        cluster.fs().cut_off(0, false);
+        timeout(Duration::from_secs(30), files.move_to(cluster, 1))
+            .await
+            .expect_err("its client could write");
+        cluster.resume(0);
+        fail_over(cluster, &mut files, 1, Step::StorageFenced).await;
+    });
+}
