@@ -265,8 +265,8 @@ impl WrittenTiming {
         }
     }
 
-    /// Returns the values that the administrator wrote, and derives the missing values from the timeout. The
-    /// result may be invalid.
+    /// Returns the values that the administrator wrote, and derives the missing values from
+    /// `node_down_after_ms`. Use `TimingConfig::problems` to check that the values fit together.
     fn completed(self) -> TimingConfig {
         let mut following = TimingConfig::following(self.or(TimingConfig::default()).node_down_after_ms);
         // The length of the service lease plus the clock skew must not exceed `node_down_after_ms`. If the

@@ -81,8 +81,8 @@ async fn move_away_from_an_idle_client(cluster: &Cluster, machines: &[Arc<Machin
     machines[1].remove_address(address);
 }
 
-/// The address is removed from its node, and no other machine takes it over. Only that node can therefore
-/// reset the connections of the clients. A client that has a second channel to another address keeps working,
+/// A node loses an address, and no other machine takes the address over. The node must itself reset a client
+/// whose only channel used that address. A client that has a second channel to another address keeps working,
 /// as in plain Samba, until the share has to move to another node.
 #[test(Samba, Networks)]
 fn a_client_ends_with_its_last_address_or_when_its_share_is_wanted() {

@@ -1,11 +1,10 @@
 //! Lets concurrent requests of `smbd` share a commit while the machine is overloaded.
 //!
-//! A commit takes about the same processor time for one request as for several. The sidecar has a higher
-//! scheduling priority than `smbd`. Without a delay, it would therefore commit each request alone, even while
-//! the processes of other clients are waiting for a processor. On such a busy machine a short delay costs
-//! little, because the processors have other work. Nothing is delayed while the run queue of the machine is
-//! short, or while few clients are busy. PostgreSQL has similar rules in `commit_delay` and
-//! `commit_siblings`.
+//! A commit takes about the same processor time for one request as for several. This module therefore delays
+//! a request briefly, so that others can join it. They would not arrive in time otherwise, because the
+//! sidecar preempts the `smbd` processes that send them. On a busy machine the delay costs little, because
+//! the processors have other work. Nothing is delayed while the run queue of the machine is short, or while
+//! few clients are busy. PostgreSQL has similar rules in `commit_delay` and `commit_siblings`.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;

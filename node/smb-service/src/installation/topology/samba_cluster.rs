@@ -36,9 +36,8 @@ impl Topology for SambaCluster {
         Arbiter::SmbCluster
     }
 
-    /// Always rereads the options, so that even an edit of `smb.conf` in the last few seconds is noticed.
-    /// After such an edit, the new `smbd` might no longer share its databases with the other nodes, and could
-    /// then grant conflicting opens.
+    /// Always rereads the options, in case clustering has just been switched off in `smb.conf`. An `smbd`
+    /// that starts without clustering cannot see the opens of other nodes, and could grant conflicting opens.
     fn refresh_options<'a>(&'a self, shares: &'a Arc<Shares>) -> BoxFuture<'a, ()> {
         Box::pin(shares.refresh_clustering())
     }

@@ -301,7 +301,7 @@ impl ServingNode {
     ) -> Option<GateDecision> {
         let (used, owner) = match outcome {
             Outcome::Rejected(Rejection::NodeDrained(_)) => return Some(GateDecision::Drained),
-            // Another node serves this share, or another share with the same files.
+            // Another node serves this share, or serves the same files under a different share name.
             Outcome::Rejected(Rejection::ShareServedElsewhere { share: used, owner }) => (used, owner),
             other => {
                 warn!(%share, outcome = %other, "refusing a tree connect");
