@@ -113,8 +113,10 @@ async fn a_budget_can_be_lowered_only_as_far_as_the_open_handles_stay_protected(
     let (_session, share) = cluster.connect(&client, 1).await.unwrap();
     let reclaimed = reclaim(&share, &open).await.unwrap();
     reclaimed.lock(&[LockElement::exclusive(0, 1)]).await.unwrap();
-    cluster.catch_up(1).await.unwrap();
-    assert_eq!(cluster.opens(1).await.unwrap().len(), 1, "the handle is still protected");
+    wait::until!(
+        cluster.opens(2).await.unwrap().iter().any(|open| open.description.byte_range_locks.len() == 1),
+        "a replica of the handle with its new lock"
+    );
     // The lock has used some of the reserve, which must not prevent a change of another setting.
     cluster.run(1, &["settings", "set", "locks_max=77"]).await.unwrap();
 }
