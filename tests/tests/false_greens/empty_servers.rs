@@ -1,4 +1,4 @@
-//! Tests the status of file servers that agree with each other, but have no users or no protected shares.
+//! Tests the status of file servers that agree with each other, but all lack a user or a share.
 
 use crate::{all_active::tool, prelude::*};
 
@@ -34,4 +34,29 @@ async fn a_cluster_without_a_protected_share_is_not_protected() {
     }
 
     until_unprotected(&mut cluster, &["it has no protected share"]).await;
+}
+
+#[test(Samba, Ci)]
+async fn a_share_that_all_nodes_withdraw_is_reported_until_its_handles_are_closed() {
+    let mut cluster = Cluster::start(separate()).await.unwrap();
+    let directory = cluster.site().dir().join("project");
+    make_dir(&directory);
+    let included = cluster.site().dir().join("project.conf");
+    let section = format!("[project]\npath = {}\nread only = no\nposix locking = no\n", directory.display());
+    fs::write(&included, &section).unwrap();
+    for node in 0..cluster.len() {
+        cluster.smbd(node).configure(&format!("[global]\ninclude = {}\n", included.display())).unwrap();
+    }
+    let (_, session, _share) = new_client(&cluster, 0).await;
+    let project = session.tree_connect("project").await.unwrap();
+    let open = open_durable(&project, "file").await;
+
+    fs::write(&included, format!("{section}available = no\n")).unwrap();
+    until_unprotected(&mut cluster, &[r#"handles of share project, which has "available = no""#]).await;
+
+    fs::write(&included, "").unwrap();
+    until_unprotected(&mut cluster, &["handles of share project, which is no longer in smb.conf"]).await;
+
+    open.close().await.unwrap();
+    cluster.wait_for_protection(0).await.unwrap();
 }

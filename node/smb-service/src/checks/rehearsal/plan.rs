@@ -10,11 +10,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use proto::pb::ops::v1::Finding;
+use proto::pb::ops::v1::{Cost, Finding};
 use samba::config::SambaConfig;
 use statedb::{DurableFileId, ShareName, State};
 use support::checks::{Demand, Probe};
-use support::health_warning::Topic;
+use support::health_warning::{Topic, finding};
 use support::mounts::Mounts;
 use support::os;
 use support::survey::Found;
@@ -64,6 +64,9 @@ pub(super) struct Plan<'a> {
     scanned_len: usize,
     /// Whether every share has been rehearsed at least once since `smbd` started.
     pub(super) has_tried_all_shares: bool,
+    /// The shares with handles that this node has found in `smb.conf`, now or earlier. This tells a removed
+    /// share from one that the sidecar never sees, because a per-client `include` defines it.
+    once_configured: BTreeSet<ShareName>,
 }
 
 /// The machine's mounts, local accounts and boot id, as `smbd` sees them.
@@ -107,6 +110,7 @@ impl<'a> Plan<'a> {
             scanned_at: None,
             scanned_len: 0,
             has_tried_all_shares: false,
+            once_configured: BTreeSet::new(),
         }
     }
 
@@ -300,9 +304,36 @@ impl<'a> Plan<'a> {
         all
     }
 
+    /// Reports the shares that still have handles, but have been removed from `smb.conf` or made unavailable.
+    /// Their clients stay connected, but could not connect again after a failover. Such a share has no
+    /// rehearsal that could fail.
+    fn about_withdrawn_shares(&mut self) -> Vec<Finding> {
+        self.once_configured.retain(|share| self.handles.shares.contains(share));
+        let unavailable = self.config.shares.iter().filter(|section| !section.is_available);
+        let unavailable = BTreeSet::from_iter(unavailable.map(|section| section.name.clone()));
+        let mut findings = Vec::new();
+        for share in self.handles.shares.clone() {
+            let section = self.section(share.clone());
+            if section.is_some() {
+                self.once_configured.insert(share.clone());
+            }
+            let why = match section {
+                Some(section) if unavailable.contains(&section) => "has \"available = no\"",
+                None if self.once_configured.contains(&share) => "is no longer in smb.conf",
+                _ => continue,
+            };
+            let text = format!(
+                "it could not give back the handles of share {share}, which {why}: restore the share, or have its users close their files"
+            );
+            findings.push(finding(Cost::Protection, text));
+        }
+        findings
+    }
+
     /// Publishes the results of a rehearsal round. `about_shares` and `about_handles` are extra findings to
     /// publish along with the results for shares and for handles, respectively.
     pub(super) async fn publish(&mut self, about_shares: Option<Finding>, about_handles: Option<Finding>) {
+        let about_withdrawn_shares = self.about_withdrawn_shares();
         let Context { survey, checks, hooks, rehearsals, .. } = self.context;
         let shares = &self.smbd.opens.smbd.shares;
         let of_cluster = rehearsals.of_cluster.borrow().clone();
@@ -332,6 +363,7 @@ impl<'a> Plan<'a> {
         };
         let mut findings = self.handles.findings(&of_cluster.own_handles, may_get_storage);
         findings.extend(about_handles);
+        findings.extend(about_withdrawn_shares);
         survey.set(Topic::Reclaim, Found { findings, ..Found::default() });
         rehearsals.own.send_modify(|own| {
             own.storage_moves = here.storage_moves;
