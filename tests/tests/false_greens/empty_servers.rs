@@ -54,7 +54,8 @@ async fn a_share_that_all_nodes_withdraw_is_reported_until_its_handles_are_close
     fs::write(&included, format!("{section}available = no\n")).unwrap();
     until_unprotected(&mut cluster, &[r#"handles of share project, which has "available = no""#]).await;
 
-    fs::write(&included, "").unwrap();
+    // `[homes]` matches the name of the removed share, and must not be taken for its definition.
+    fs::write(&included, "[homes]\navailable = no\n").unwrap();
     until_unprotected(&mut cluster, &["handles of share project, which is no longer in smb.conf"]).await;
 
     open.close().await.unwrap();

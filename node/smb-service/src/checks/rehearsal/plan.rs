@@ -64,9 +64,9 @@ pub(super) struct Plan<'a> {
     scanned_len: usize,
     /// Whether every share has been rehearsed at least once since `smbd` started.
     pub(super) has_tried_all_shares: bool,
-    /// The shares with handles that this node has found in `smb.conf`, now or earlier. This tells a removed
-    /// share from one that the sidecar never sees, because a per-client `include` defines it.
-    once_configured: BTreeSet<ShareName>,
+    /// For each share with handles, the section of `smb.conf` that defines or once defined it. This tells a
+    /// removed share from one that the sidecar never sees, because a per-client `include` defines it.
+    defined_by: BTreeMap<ShareName, ShareName>,
 }
 
 /// The machine's mounts, local accounts and boot id, as `smbd` sees them.
@@ -110,7 +110,7 @@ impl<'a> Plan<'a> {
             scanned_at: None,
             scanned_len: 0,
             has_tried_all_shares: false,
-            once_configured: BTreeSet::new(),
+            defined_by: BTreeMap::new(),
         }
     }
 
@@ -308,18 +308,21 @@ impl<'a> Plan<'a> {
     /// Their clients stay connected, but could not connect again after a failover. Such a share has no
     /// rehearsal that could fail.
     fn about_withdrawn_shares(&mut self) -> Vec<Finding> {
-        self.once_configured.retain(|share| self.handles.shares.contains(share));
+        self.defined_by.retain(|share, _| self.handles.shares.contains(share));
         let unavailable = self.config.shares.iter().filter(|section| !section.is_available);
         let unavailable = BTreeSet::from_iter(unavailable.map(|section| section.name.clone()));
         let mut findings = Vec::new();
         for share in self.handles.shares.clone() {
             let section = self.section(share.clone());
-            if section.is_some() {
-                self.once_configured.insert(share.clone());
+            if section.as_ref() == Some(&share) {
+                self.defined_by.insert(share.clone(), share.clone());
+            } else if let Some(fallback) = section.as_ref().filter(|name| !unavailable.contains(*name)) {
+                // `[homes]` matches any name, also that of a share whose own section has been removed.
+                self.defined_by.entry(share.clone()).or_insert_with(|| fallback.clone());
             }
-            let why = match section {
-                Some(section) if unavailable.contains(&section) => "has \"available = no\"",
-                None if self.once_configured.contains(&share) => "is no longer in smb.conf",
+            let why = match self.defined_by.get(&share) {
+                Some(defining) if unavailable.contains(defining) => "has \"available = no\"",
+                Some(defining) if section.as_ref() != Some(defining) => "is no longer in smb.conf",
                 _ => continue,
             };
             let text = format!(
