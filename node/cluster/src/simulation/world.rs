@@ -194,7 +194,9 @@ impl World {
         let dir = tempfile::tempdir_in(dir).expect("a directory");
         let network = Network::new(random.random());
         let clock_rates = random.random::<bool>().then_some(CLOCK_RATES);
-        let nodes = if random.random_ratio(1, 4) && seed < RESIZE_SEEDS.start { 5 } else { 3 };
+        // Five nodes survive one gray fault and a death, even if nobody notices the fault.
+        let needs_three = GRAY_SEEDS.contains(&seed) || seed >= RESIZE_SEEDS.start;
+        let nodes = if random.random_ratio(1, 4) && !needs_three { 5 } else { 3 };
         let sync_max_ms = SYNC_MAX_MS[random.random_range(0..SYNC_MAX_MS.len())];
         let node = |id| {
             let machine = Machine {
