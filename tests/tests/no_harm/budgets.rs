@@ -150,11 +150,15 @@ async fn open_the_longest_paths(opens: u64) {
 
 async fn open_and_disconnect(cluster: &Cluster, opens: u64) {
     const OF_CONNECTION: u64 = 128;
-    let [greedy, _] = two_users(cluster);
+    // One `smbd` process serves all connections of a machine, and may be limited to 16,384 open files.
+    let machines = [(); 4].map(|()| {
+        let [greedy, _] = two_users(cluster);
+        greedy
+    });
     let deep = deep_directory(&cluster.site());
     let mut sessions = Vec::new();
-    for first in (0..opens).step_by(OF_CONNECTION as usize) {
-        let (session, share) = cluster.connect(&greedy, 0).await.unwrap();
+    for (first, greedy) in (0..opens).step_by(OF_CONNECTION as usize).zip(machines.iter().cycle()) {
+        let (session, share) = cluster.connect(greedy, 0).await.unwrap();
         let open = |number| share.create(CreateRequest::durable_v2_with_lease(format!("{deep}{number}")));
         let opened = stream::iter(first..first + OF_CONNECTION).map(open).buffered(16);
         opened.for_each(async |opened| drop(opened.unwrap())).await;
