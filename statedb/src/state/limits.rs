@@ -119,7 +119,7 @@ impl State {
             }
             Ok(())
         };
-        let largest_use = self.opens.users().map(|user| self.held_bytes_of(user)).max().unwrap_or(0);
+        let largest_use = self.opens.users().iter().map(|user| self.held_bytes_of(user)).max().unwrap_or(0);
         check("user_bytes_max", self.limits.user_bytes_max, limits.user_bytes_max, largest_use)?;
         check("state_bytes_max", self.limits.state_bytes_max, limits.state_bytes_max, self.held_bytes())
     }

@@ -46,16 +46,12 @@ pub(super) struct OpenTable {
 pub(super) struct Usage {
     pub(super) total: u64,
     /// The bytes of each user. Users without opens have no entry.
-    by_user: BTreeMap<Sid, u64>,
+    by_user: UnorderedMap<Sid, u64>,
 }
 
 impl Usage {
     pub(super) fn of(&self, user: &Sid) -> u64 {
         self.by_user.get(user).copied().unwrap_or(0)
-    }
-
-    pub(super) fn users(&self) -> impl Iterator<Item = &Sid> {
-        self.by_user.keys()
     }
 
     /// Updates the sums after an open of `user` has changed in size from `before` to `after` bytes.
@@ -193,8 +189,8 @@ impl OpenTable {
     }
 
     /// The users who have opens.
-    pub(super) fn users(&self) -> impl Iterator<Item = &Sid> {
-        self.usage.users()
+    pub(super) fn users(&self) -> BTreeSet<&Sid> {
+        self.usage.by_user.sorted_keys()
     }
 
     /// The bytes that the opens of a user count against the budgets.

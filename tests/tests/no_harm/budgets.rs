@@ -95,14 +95,19 @@ async fn an_open_beyond_the_budget_works_and_is_not_durable() {
 #[test(Samba, Root, Ci)]
 async fn a_budget_can_be_lowered_only_as_far_as_the_open_handles_stay_protected() {
     let mut cluster = Cluster::start(options(&[])).await.unwrap();
-    let [client, _] = two_users(&cluster);
+    let [client, other] = two_users(&cluster);
     let (_session, share) = cluster.connect(&client, 0).await.unwrap();
     let open = open_durable(&share, "file").await;
+    let _second_open = open_durable(&share, "second").await;
     cluster.catch_up(0).await.unwrap();
-    let used = cluster.metric(0, "holdfast_state_bytes").await as u64;
-    let smallest = used.div_ceil(3) * 4;
+    let largest_use = cluster.metric(0, "holdfast_state_bytes").await as u64;
+    let (_session, others_share) = cluster.connect(&other, 0).await.unwrap();
+    let _others_open = open_durable(&others_share, "other").await;
+    cluster.catch_up(0).await.unwrap();
+    let total_use = cluster.metric(0, "holdfast_state_bytes").await as u64;
 
-    for name in ["user_bytes_max", "state_bytes_max"] {
+    for (name, used) in [("user_bytes_max", largest_use), ("state_bytes_max", total_use)] {
+        let smallest = used.div_ceil(3) * 4;
         let set = async |bytes: u64| cluster.run(0, &["settings", "set", &format!("{name}={bytes}")]).await;
         let refusal = set(smallest - 1).await.unwrap_err().to_string();
         assert!(refusal.contains(name) && refusal.contains(&format!("at least {smallest}")), "{refusal}");

@@ -7,7 +7,7 @@
 
 #![expect(clippy::disallowed_types, reason = "wrapped, so that it cannot be iterated")]
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::hash::Hash;
 
 /// A hash map without iteration. Two maps are equal if they have the same entries.
@@ -39,5 +39,13 @@ impl<K: Eq + Hash, V> UnorderedMap<K, V> {
 
     pub(super) fn remove(&mut self, key: &K) -> Option<V> {
         self.0.remove(key)
+    }
+
+    /// Returns the keys in an order that is the same on all replicas. Each call sorts them anew.
+    pub(super) fn sorted_keys(&self) -> BTreeSet<&K>
+    where
+        K: Ord,
+    {
+        self.0.keys().collect()
     }
 }
