@@ -128,7 +128,10 @@ fn rehearse(
     let configured = || unsafe {
         CStr::from_ptr(smbd::lp_path(frame.as_parent(), smbd::loadparm_s3_global_substitution(), share))
     };
-    let root = if job.has_fixed_path { configured() } else { &directory };
+    // The sidecar assumes a fixed path if it does not know the share. That path may still contain a variable
+    // such as `%S`, which only a real tree connect expands.
+    let is_expanded = |path: &&CStr| !path.to_bytes().contains(&b'%');
+    let root = job.has_fixed_path.then(configured).filter(is_expanded).unwrap_or(&directory);
     details.has_other_path =
         Path::new(OsStr::from_bytes(root.to_bytes())) != Path::new(OsStr::from_bytes(&job.directory));
     let enter = || connect_unchecked(frame, share, root, session);

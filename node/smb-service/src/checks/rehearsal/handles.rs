@@ -15,9 +15,9 @@ use std::time::{Duration, Instant};
 use cluster::replica::Replica;
 use proto::pb::ops::v1::{Cost, Finding};
 use samba::OpenImage;
-use samba::config::SambaConfig;
+use samba::config::{SambaConfig, ShareSection};
 use samba::records::file_key;
-use shim_protocol::{Appended, FileState, Rehearsal};
+use shim_protocol::{Appended, FileState, NOT_OFFERED, Rehearsal};
 use statedb::{CopiedOpens, Directory, DurableFileId, NodeId, Open, OpenDescription, ShareName, Sid};
 use support::health_warning::{Topic, finding};
 
@@ -340,8 +340,12 @@ impl HandleJobs {
         };
         describe(Cause::Node, &|what| finding(Cost::Protection, format!("it could not give back {what}")));
         // If the rehearsals fail for several users and succeed for none, reclaims are probably broken in
-        // general. Report that with a higher severity than the failure of individual handles.
-        let failed_users = BTreeSet::from_iter(failed.iter().map(|(_, handle)| &handle.user.sid));
+        // general. Report that with a higher severity than the failure of individual handles. A share that
+        // `smbd` does not offer is no sign of this, because its rehearsal ends before the reclaim.
+        let offered = failed.iter().filter(|(_, handle)| {
+            handle.job.answer().is_none_or(|result| result.failure != NOT_OFFERED.as_bytes())
+        });
+        let failed_users = BTreeSet::from_iter(offered.map(|(_, handle)| &handle.user.sid));
         let do_all_fail = failed_users.len() > 1 && self.proved_at.is_empty();
         let (topic, cost) =
             if do_all_fail { (Topic::Reclaim, Cost::Protection) } else { (Topic::Handle, Cost::Attention) };
@@ -366,13 +370,13 @@ fn node_of(open: &Open) -> Option<NodeId> {
     open.connected_through().filter(|_| !open.description.delete_on_close).map(|owner| owner.node)
 }
 
-/// Builds the rehearsal that simulates a reclaim of this open. Returns `None` if this node does not know the
-/// share.
+/// Builds the rehearsal that simulates a reclaim of this open. Returns `None` if the open has no valid copy
+/// of Samba's records.
 fn reclaim_of(open: &OpenDescription, config: &SambaConfig) -> Option<Rehearsal> {
     let image = OpenImage::decode(&open.image).ok()?;
     Some(Rehearsal {
         share: open.share.as_str().into(),
-        has_fixed_path: config.section_of(&open.share)?.has_fixed_path(),
+        has_fixed_path: config.section_of(&open.share).is_none_or(ShareSection::has_fixed_path),
         owner: image.open_global().open_owner.to_string().into(),
         client: open.client_address.parse::<IpAddr>().map(|ip| ip.to_string()).unwrap_or_default().into(),
         directory: image.cookie().service_path.clone().into(),

@@ -10,11 +10,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use proto::pb::ops::v1::{Cost, Finding};
+use proto::pb::ops::v1::Finding;
 use samba::config::SambaConfig;
 use statedb::{DurableFileId, ShareName, State};
 use support::checks::{Demand, Probe};
-use support::health_warning::{Topic, finding};
+use support::health_warning::Topic;
 use support::mounts::Mounts;
 use support::os;
 use support::survey::Found;
@@ -64,9 +64,6 @@ pub(super) struct Plan<'a> {
     scanned_len: usize,
     /// Whether every share has been rehearsed at least once since `smbd` started.
     pub(super) has_tried_all_shares: bool,
-    /// For each share with handles, the section of `smb.conf` that defines or once defined it. This tells a
-    /// removed share from one that the sidecar never sees, because a per-client `include` defines it.
-    defined_by: BTreeMap<ShareName, ShareName>,
 }
 
 /// The machine's mounts, local accounts and boot id, as `smbd` sees them.
@@ -110,7 +107,6 @@ impl<'a> Plan<'a> {
             scanned_at: None,
             scanned_len: 0,
             has_tried_all_shares: false,
-            defined_by: BTreeMap::new(),
         }
     }
 
@@ -197,11 +193,15 @@ impl<'a> Plan<'a> {
         }));
         self.shares.want(&wanted);
         let mut handles = std::mem::take(&mut self.handles);
-        let is_usable = |share: &ShareName| {
-            let section = self.section_names.get(share).and_then(Option::as_ref);
-            let job = section.and_then(|section| self.shares.all.get(section));
-            job.is_none_or(|job| job.has_files())
-                && section.is_some_and(|name| !of_cluster.local_shares.contains(name))
+        let may_be_standby = self.shares.may_lack_storage();
+        let is_usable = |share: &ShareName| match self.section_names.get(share).and_then(Option::as_ref) {
+            Some(section) => {
+                self.shares.all.get(section).is_none_or(|job| job.has_files())
+                    && !of_cluster.local_shares.contains(section)
+            }
+            // The share has either been removed, or is defined by a per-client `include`. Only `smbd` can
+            // tell which, so let it try.
+            None => !may_be_standby,
         };
         handles.plan(replica, &self.config, &of_cluster.failed_handles, is_usable);
         let untried = match (self.shares.untried(), handles.untried(&of_cluster.own_handles)) {
@@ -304,39 +304,9 @@ impl<'a> Plan<'a> {
         all
     }
 
-    /// Reports the shares that still have handles, but have been removed from `smb.conf` or made unavailable.
-    /// Their clients stay connected, but could not connect again after a failover. Such a share has no
-    /// rehearsal that could fail.
-    fn about_withdrawn_shares(&mut self) -> Vec<Finding> {
-        self.defined_by.retain(|share, _| self.handles.shares.contains(share));
-        let unavailable = self.config.shares.iter().filter(|section| !section.is_available);
-        let unavailable = BTreeSet::from_iter(unavailable.map(|section| section.name.clone()));
-        let mut findings = Vec::new();
-        for share in self.handles.shares.clone() {
-            let section = self.section(share.clone());
-            if section.as_ref() == Some(&share) {
-                self.defined_by.insert(share.clone(), share.clone());
-            } else if let Some(fallback) = section.as_ref().filter(|name| !unavailable.contains(*name)) {
-                // `[homes]` matches any name, also that of a share whose own section has been removed.
-                self.defined_by.entry(share.clone()).or_insert_with(|| fallback.clone());
-            }
-            let why = match self.defined_by.get(&share) {
-                Some(defining) if unavailable.contains(defining) => "has \"available = no\"",
-                Some(defining) if section.as_ref() != Some(defining) => "is no longer in smb.conf",
-                _ => continue,
-            };
-            let text = format!(
-                "it could not give back the handles of share {share}, which {why}: restore the share, or have its users close their files"
-            );
-            findings.push(finding(Cost::Protection, text));
-        }
-        findings
-    }
-
     /// Publishes the results of a rehearsal round. `about_shares` and `about_handles` are extra findings to
     /// publish along with the results for shares and for handles, respectively.
     pub(super) async fn publish(&mut self, about_shares: Option<Finding>, about_handles: Option<Finding>) {
-        let about_withdrawn_shares = self.about_withdrawn_shares();
         let Context { survey, checks, hooks, rehearsals, .. } = self.context;
         let shares = &self.smbd.opens.smbd.shares;
         let of_cluster = rehearsals.of_cluster.borrow().clone();
@@ -361,12 +331,12 @@ impl<'a> Plan<'a> {
             survey.set(Topic::Share, of_shares);
         }
         self.handles.settle();
-        let may_get_storage = |share: &ShareName| {
-            self.config.section_of(share).is_some_and(|section| here.may_bring_storage(section))
+        let may_get_storage = |share: &ShareName| match self.config.section_of(share) {
+            Some(section) => here.may_bring_storage(section),
+            None => here.storage_moves || here.is_released,
         };
         let mut findings = self.handles.findings(&of_cluster.own_handles, may_get_storage);
         findings.extend(about_handles);
-        findings.extend(about_withdrawn_shares);
         survey.set(Topic::Reclaim, Found { findings, ..Found::default() });
         rehearsals.own.send_modify(|own| {
             own.storage_moves = here.storage_moves;

@@ -213,6 +213,11 @@ impl ShareJobs {
         }
     }
 
+    /// Whether the storage of some share may be unmounted until a takeover.
+    pub(super) fn may_lack_storage(&self) -> bool {
+        self.all.values().any(|share| share.standing == Standing::Absent || share.may_be_mount_point)
+    }
+
     /// Returns a share that has no conclusive result yet.
     pub(super) fn untried(&self) -> Option<&ShareName> {
         let is_untried = |share: &&ShareJob| share.job.is_urgent() || share.standing == Standing::MayBeEdited;
