@@ -66,7 +66,7 @@ async fn paths_that_differ_only_in_their_variables_or_in_the_host_name_are_found
     let check = String::from_utf8_lossy(&check);
     assert!(check.contains("[users] has %h in its path"), "{check}");
 
-    // A share that no client can enter has no handles to lose.
+    // The options of an unavailable share do not matter, because no client can connect to it.
     for node in 0..cluster.len() {
         cluster.smbd(node).configure("[users]\navailable = no\n").unwrap();
     }
@@ -104,9 +104,7 @@ fn a_port_that_smbd_opens_first_is_not_taken_for_the_port_of_its_clients() {
         let began = Instant::now();
         cluster.restart_smbd(0).await.unwrap();
         assert!(began.elapsed() >= Duration::from_secs(2), "smbd has not paused");
-        // Ask another node, which compares its own NEGOTIATE response with that of the restarted node. The
-        // restarted node itself may briefly report the cluster as protected before it has checked its new
-        // `smbd`.
+        // Ask another node, which compares its own NEGOTIATE response with that of the restarted node.
         cluster.wait_for_protection(1).await.unwrap();
     });
 }

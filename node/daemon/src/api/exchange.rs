@@ -73,9 +73,7 @@ impl Parts {
     pub(super) async fn exchange_reports(&self) {
         let mut exchanged_at = self.reports.exchanged_at.lock().await;
         let here = NodeId(self.config.node.id);
-        let (facts_version, _) = self.smbd.survey.facts(|_| false);
-        let has_new_facts = facts_version != self.reports.facts_version(here);
-        if !has_new_facts && exchanged_at.is_some_and(|at| at.elapsed() < INTERVAL_MIN) {
+        if !self.has_new_facts() && exchanged_at.is_some_and(|at| at.elapsed() < INTERVAL_MIN) {
             return;
         }
         let asked_at = Instant::now();
@@ -89,6 +87,12 @@ impl Parts {
         reports.insert(here, self.report(Some(self.reports.facts_version(here))));
         self.reports.replace(reports, asked_at).await;
         *exchanged_at = Some(Instant::now());
+    }
+
+    /// Whether this node's facts have changed since they were last compared with those of its peers.
+    pub(super) fn has_new_facts(&self) -> bool {
+        let (version, _) = self.smbd.survey.facts(|_| false);
+        version != self.reports.facts_version(NodeId(self.config.node.id))
     }
 
     /// Periodically connects to the other file servers over the client network, because no node can test its

@@ -78,6 +78,11 @@ impl Parts {
         let help = "Heap memory in use, excluding freed memory that the allocator retains";
         registry.register("heap_bytes", help, gauge(crate::ALLOCATOR.allocated()));
         LOG.register_metrics(registry);
+        // Without this exchange, a restarted `smbd` would count as protected before it is compared with its
+        // peers.
+        if self.has_new_facts() {
+            self.exchange_reports().await;
+        }
         self.register_verdict(registry);
         self.raft.register_metrics(registry);
         self.smbd.lease.register_metrics(registry);
