@@ -229,6 +229,12 @@ impl ShareSection {
         self.modules.iter().any(|module| module == name)
     }
 
+    /// Whether the share is available to clients, and is not among the `unprotected` shares.
+    #[must_use]
+    pub fn needs_protection(&self, unprotected: &BTreeSet<ShareName>) -> bool {
+        self.is_available && !unprotected.contains(&self.name)
+    }
+
     /// Whether the path is the same for all clients.
     #[must_use]
     pub fn has_fixed_path(&self) -> bool {

@@ -242,8 +242,7 @@ smbd.display(), functions.join(", ")
     /// Checks that the options of each protected share allow durable handles.
     fn protected_shares(&mut self, samba: &SambaConfig, conf: &samba::config::SambaConfig) {
         let unprotected = samba.unprotected();
-        let protected =
-            conf.shares.iter().filter(|share| share.is_available && !unprotected.contains(&share.name));
+        let protected = conf.shares.iter().filter(|share| share.needs_protection(&unprotected));
         for share in protected.clone().filter(|share| share.is_relaxed) {
             self.warning(
                 "smb.conf",

@@ -56,7 +56,7 @@ pub fn missing(
 ) -> Vec<Line> {
     let mut lines = Vec::new();
     let unprotected = samba.unprotected();
-    let protected = Vec::from_iter(conf.shares.iter().filter(|share| !unprotected.contains(&share.name)));
+    let protected = Vec::from_iter(conf.shares.iter().filter(|share| share.needs_protection(&unprotected)));
     // The global lines are not needed if the administrator has already set these options in each protected
     // share.
     let mut problems = protected.iter().flat_map(|share| &share.problems);

@@ -222,7 +222,7 @@ impl Shares {
 
     /// Whether a share is both available to clients and protected.
     pub(crate) fn is_offered(&self, share: &ShareSection) -> bool {
-        share.is_available && !self.is_named_unprotected(&share.name)
+        share.needs_protection(&self.unprotected)
     }
 
     /// Whether all shares at `service_path` are protected. If so, the cluster should know every durable open
