@@ -328,7 +328,11 @@ impl LimitsConfig {
     /// Appends one message for each invalid value.
     pub fn problems(&self, problems: &mut Vec<String>) {
         for BoundedLimit { name, value, bound: Bound { max, why } } in self.with_bounds() {
-            if !(1..=max).contains(&value) {
+            if value == 0 {
+                problems.push(format!(
+                    "[cluster.limits] {name} = 0: must be 1 to {max}; no limit can be disabled"
+                ));
+            } else if value > max {
                 problems.push(format!("[cluster.limits] {name} = {value}: must be 1 to {max}; {why}"));
             }
         }
