@@ -254,10 +254,12 @@ async fn a_transaction_may_exceed_a_log_entry() {
     large_transactions(all_active(), 400, 6000).await;
 }
 
+/// The time that `net idmap restore` takes grows with the square of the number of mappings. The next test
+/// therefore covers larger databases without it.
 #[test(Samba, Ctdb, Manual)]
-async fn five_thousand_shares_and_a_hundred_thousand_id_mappings_are_stored_as_with_ctdbd() {
+async fn five_thousand_shares_and_twenty_thousand_id_mappings_are_stored_as_with_ctdbd() {
     for options in all_active().plain_and_protected().into_iter().rev() {
-        large_transactions(options, 5000, 100_000).await;
+        large_transactions(options, 5000, 20_000).await;
     }
 }
 
