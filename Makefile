@@ -52,7 +52,7 @@ test-storage:
 	tests/machine/make-kernel
 	HOLDFAST_REQUIRE_SAMBA=1 $(NEXTEST) --release --test acceptance --profile storage --run-ignored all
 
-# Whether the status is right about a damaged node, and a sick node beside CTDB's event scripts. Needs root.
+# Whether the status is right about a damaged node, and an unhealthy node beside CTDB's scripts. Needs root.
 test-status:
 	.ci/run install-storage
 	tests/roots/make 4.22

@@ -291,7 +291,7 @@ impl Liveness {
     ) -> io::Result<Self> {
         let mut table = Table::new(identity.id, identity.peers(), identity.timeouts.now());
         let is_resumed = lease.owner().borrow().is_some();
-        table.listening.is_done = is_resumed;
+        table.listening.has_tried_all_peers = is_resumed;
         let interim = Interim::new(identity.id, LeaseInstant::now());
         let round_trips = Series::<Histogram>::new_with_constructor(latencies);
         let shared = Arc::new(Shared {

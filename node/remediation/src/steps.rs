@@ -221,8 +221,8 @@ impl<'a> Server<'a> {
         // A node that is attached to the storage may have writes in flight, and the other nodes must wait for
         // them. They start to wait only once this node's `smbd` has ended. So if the storage fails for all of
         // its clients anyway, end `smbd` at once instead of waiting for the drain to stall.
-        let cannot_end = is_attached && !serves_some;
-        fault.demand == Demand::InUse && (has_stalled || cannot_end)
+        let delays_takeover = is_attached && !serves_some;
+        fault.demand == Demand::InUse && (has_stalled || delays_takeover)
     }
 
     fn end_stuck_drain(&self) -> Option<Wanted<'a>> {

@@ -45,10 +45,10 @@ mod simulation;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The longest time that the sidecar makes a client wait for its share to become ready. The value is below
-/// the shortest client timeout, which is 20 s in Samba's own tools. The cluster may take longer than this to
-/// detect a dead node. In that case, a client that connects soon after the failure is refused and has to
-/// retry.
+/// How long a client may wait for one step of a tree connect. The waits of several steps can add up. The
+/// value is below the shortest client timeout, which is 20 s in Samba's own tools. The cluster may take
+/// longer than this to detect a dead node. In that case, a client that connects soon after the failure is
+/// refused and has to retry.
 pub const HELD_MAX: Duration = Duration::from_secs(15);
 
 /// The interval at which the sidecar polls another process or node while a client is waiting for that process

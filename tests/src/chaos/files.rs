@@ -91,12 +91,12 @@ fn contents_of(path: &Path) -> io::Result<Vec<u8>> {
 /// violation.
 ///
 /// Returns true if the caller should try again, because a file that should have been deleted still exists.
-/// Nothing is recorded in that case. On the final attempt (`last_look`), such a file is a violation too.
+/// Nothing is recorded in that case. On the final attempt, such a file is a violation too.
 pub(super) fn check(
     folders: &[PathBuf],
     known: &[KnownFile],
     oracle: &Oracle,
-    last_look: bool,
+    is_final_attempt: bool,
 ) -> io::Result<bool> {
     let mut found: BTreeMap<String, (PathBuf, Vec<u8>)> = BTreeMap::new();
     let folders = folders.iter().map(fs::read_dir).collect::<io::Result<Vec<_>>>()?;
@@ -117,7 +117,7 @@ pub(super) fn check(
     }
     let left_behind =
         |file: &KnownFile| file.presence == Presence::MustNot && found.contains_key(&file.paths[0]);
-    if !last_look && known.iter().any(left_behind) {
+    if !is_final_attempt && known.iter().any(left_behind) {
         return Ok(true);
     }
 

@@ -25,7 +25,7 @@ pub(super) struct Listening {
     /// Whether this node has tried to reach every peer, and so may resume work. The initial value is true if
     /// the SMB service still has a valid lease when the sidecar starts, because that shows that there was no
     /// outage.
-    pub(super) is_done: bool,
+    pub(super) has_tried_all_peers: bool,
     /// When a quorum became reachable.
     since: Option<LeaseInstant>,
     /// When a quorum was last reachable. Initially the time of the first update.
@@ -40,10 +40,10 @@ impl Listening {
         self.failed_attempts.insert(peer, began_at);
     }
 
-    /// Updates `is_done`. Call this once per heartbeat. `silent` lists the unreachable peers.
+    /// Updates `has_tried_all_peers`. Call this once per heartbeat. `silent` lists the unreachable peers.
     ///
-    /// `is_done` becomes false when no quorum has been reachable for longer than `outage`, by which time all
-    /// leases have expired. Once a quorum is reachable again, `is_done` becomes true when a new connection
+    /// The flag becomes false when no quorum has been reachable for longer than `outage`, by which time all
+    /// leases have expired. Once a quorum is reachable again, the flag becomes true when a new connection
     /// attempt to each silent peer has failed, or after `LISTEN_MAX` at the latest. Attempts that began
     /// during the outage do not count, because they may have failed only because the network was down.
     pub(super) fn update(
@@ -54,14 +54,14 @@ impl Listening {
         now: LeaseInstant,
     ) {
         if now.since(*self.reached_at.get_or_insert(now)) > outage {
-            self.is_done = false;
+            self.has_tried_all_peers = false;
             self.since = None;
         }
         if reaches_quorum {
             self.reached_at = Some(now);
             let since = *self.since.get_or_insert(now);
             let is_tried = |peer| self.failed_attempts.get(peer).is_some_and(|began_at| *began_at >= since);
-            self.is_done |= silent.iter().all(is_tried) || now.since(since) >= LISTEN_MAX;
+            self.has_tried_all_peers |= silent.iter().all(is_tried) || now.since(since) >= LISTEN_MAX;
         }
     }
 }
@@ -75,8 +75,8 @@ mod tests {
         let at = |ms: u64| LeaseInstant::from_ns(ms * 1_000_000);
         let mut listening = Listening::default();
         // Each row has the current time, the start of a failed attempt to reach node 3, whether a quorum is
-        // reachable, and the expected value of `is_done`.
-        for (ms, attempt, reaches_quorum, is_done) in [
+        // reachable, and the expected value of `has_tried_all_peers`.
+        for (ms, attempt, reaches_quorum, has_tried_all_peers) in [
             (0, Some(0), false, false),
             (100, None, true, false),
             (200, Some(50), true, false),
@@ -84,7 +84,7 @@ mod tests {
             // This gap is too short to count as an outage.
             (800, None, false, true),
             (850, None, true, true),
-            // This long gap simulates a paused process. It counts as an outage, so `is_done` is reset.
+            // This long gap simulates a paused process. It counts as an outage, so all peers are tried again.
             (5000, None, true, false),
             (5500, None, true, false),
             (6000, None, true, false),
@@ -93,7 +93,7 @@ mod tests {
         ] {
             attempt.into_iter().for_each(|began| listening.note_failed_attempt(3, at(began)));
             listening.update(reaches_quorum, &[3], Duration::from_millis(600), at(ms));
-            assert_eq!(listening.is_done, is_done, "at {ms} ms");
+            assert_eq!(listening.has_tried_all_peers, has_tried_all_peers, "at {ms} ms");
         }
     }
 }

@@ -241,7 +241,7 @@ impl Table {
         let reaches = |node| self.peers.get(&node).map_or(node == self.id, |peer| self.hears(peer, now));
         let reaches_quorum = self.voters.is_quorum(reaches);
         self.listening.update(reaches_quorum, &silent, self.timeouts.node_down_after(), now);
-        self.listening.is_done
+        self.listening.has_tried_all_peers
     }
 
     /// Records this node's current Raft term. From now on, the node follows only leaders of this term or
