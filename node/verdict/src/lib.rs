@@ -479,8 +479,8 @@ fn why_drained(node: &NodeStatus) -> Option<Finding> {
     (node.drain.is_some() && !node.is_sick).then(|| Topic::Drained.finding(Cost::Nothing, text))
 }
 
-/// Describes the step that remediation has taken for a node, and any step that it is holding back. The
-/// underlying fault is reported separately.
+/// Describes what Holdfast has done about an unhealthy node, and any further step that has been postponed.
+/// The underlying fault is reported separately.
 fn about_remediation(node: &NodeStatus) -> Vec<Draft> {
     let id = node.node_id;
     let done = proto::convert::remediation_step(node.remedy()).map(|step| {

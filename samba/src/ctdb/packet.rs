@@ -115,7 +115,7 @@ impl Request<'_> {
         match self {
             Self::Control { opcode, data, .. } => {
                 let flags = if *opcode == Opcode::ScheduleForDeletion { CONTROL_FLAG_NO_REPLY } else { 0 };
-                // The zeros are padding, the two halves of a service id, and a client id.
+                // The fields: opcode, padding, service id (two words), client id, flags and data length.
                 for field in [*opcode as u32, 0, 0, 0, 0, flags, length_of(data)?] {
                     bytes.extend(field.to_ne_bytes());
                 }

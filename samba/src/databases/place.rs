@@ -146,7 +146,8 @@ impl LocalDatabases {
         })
     }
 
-    /// Reads which records of an orphan already exist. Returns `None` if the orphan is placed already.
+    /// Reads which records of an orphan are already in Samba's databases. Returns `None` if there is nothing
+    /// left to write.
     fn unplaced<'a>(&mut self, orphan: &'a Orphan<'a>) -> Result<Option<Unplaced<'a>>, PlaceError> {
         let id = orphan.id();
         let image = orphan.image;

@@ -98,9 +98,9 @@ impl Database {
                     return Ok(());
                 }
                 self.increment(&counter, shared).await?;
-                // Write to the next client's file only once for each lease that the next client gets. If the
-                // lease break for the first write were lost, a second write would trigger another break, and
-                // we would not notice the loss.
+                // The client on node `next` holds a lease on its own file. Write to that file only once per
+                // lease. If the lease break for the first write were lost, a second write would trigger
+                // another break, and we would not notice the loss.
                 let Leases { granted, written } = *lock(&self.leases[next]);
                 if written < granted {
                     let file = tree.create(CreateRequest::new(next.to_string())).await?;

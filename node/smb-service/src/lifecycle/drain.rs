@@ -1,8 +1,7 @@
-//! Carries out a drain of this node: first its clients are disconnected, and then its shares are released.
+//! Drains this node: removes its public addresses, disconnects its clients, and then releases its shares.
 //!
-//! First, this node removes its public addresses, so that clients cannot connect to it again. Other nodes get
-//! the addresses only once this node has released its shares. If the drain ends before the shares are
-//! released, this node adds the addresses again.
+//! Removing the addresses keeps clients from reconnecting to this node. Other nodes get the addresses only
+//! after the shares are released. If the drain is cancelled before then, this node adds the addresses again.
 //!
 //! The clients lose only their connections. The drain sends SIGTERM to each client's `smbd` process. `smbd`
 //! handles that signal like a lost connection: the process exits, and its durable opens are kept. Another

@@ -36,10 +36,11 @@ const STRANGERS_MAX: usize = 8;
 /// Where Debian's Samba has its configuration.
 const DEFAULT_SMB_CONF: &str = "/etc/samba/smb.conf";
 
-/// Searches periodically for other `smbd`s that serve protected files, and keeps one message for each of them
-/// in `found`. Never returns. The search may also find this node's own `smbd`, if that was given this
-/// sidecar's run directory but has not loaded the shim. Such an `smbd` gets no message: its process id is
-/// stored in `own` instead.
+/// Periodically searches for other `smbd`s that serve protected files, and stores a warning about each in
+/// `found`. Never returns.
+///
+/// An `smbd` that uses this sidecar's run directory but has not loaded the shim counts as this node's own.
+/// Its process id is stored in `own`, and no warning is added.
 pub(crate) async fn watch(
     config: SambaConfig,
     shares: Arc<Shares>,
