@@ -193,7 +193,7 @@ impl<'a> Plan<'a> {
         }));
         self.shares.want(&wanted);
         let mut handles = std::mem::take(&mut self.handles);
-        let may_be_standby = self.shares.may_lack_storage();
+        let is_standby = self.shares.lacks_storage();
         let is_usable = |share: &ShareName| match self.section_names.get(share).and_then(Option::as_ref) {
             Some(section) => {
                 self.shares.all.get(section).is_none_or(|job| job.has_files())
@@ -201,7 +201,7 @@ impl<'a> Plan<'a> {
             }
             // The share has either been removed, or is defined by a per-client `include`. Only `smbd` can
             // tell which, so let it try.
-            None => !may_be_standby,
+            None => !is_standby,
         };
         handles.plan(replica, &self.config, &of_cluster.failed_handles, is_usable);
         let untried = match (self.shares.untried(), handles.untried(&of_cluster.own_handles)) {

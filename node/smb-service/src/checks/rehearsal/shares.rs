@@ -213,9 +213,9 @@ impl ShareJobs {
         }
     }
 
-    /// Whether the storage of some share may be unmounted until a takeover.
-    pub(super) fn may_lack_storage(&self) -> bool {
-        self.all.values().any(|share| share.standing == Standing::Absent || share.may_be_mount_point)
+    /// Whether the storage of some share is unmounted, so that this node counts as a standby.
+    pub(super) fn lacks_storage(&self) -> bool {
+        self.all.values().any(|share| share.standing == Standing::Absent)
     }
 
     /// Returns a share that has no conclusive result yet.
