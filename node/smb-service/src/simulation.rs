@@ -139,6 +139,7 @@ impl Simulation<'_> {
             }),
             "cut-off" | "reconnect" => world(|world| world.machine(node).is_cut_off = event == "cut-off"),
             "break-fence" => world(|world| world.machine(node).has_broken_fence = true),
+            "delay-next-commit" => world(|world| world.machine(node).next_commit_delay_ms = 200),
             "drain" => drop(world(|world| world.commit(Command::DrainNode { node: NodeId(node) }))),
             "undrain" => drop(world(|world| world.commit(Command::UndrainNode { node: NodeId(node) }))),
             _ => return false,
@@ -219,11 +220,8 @@ fn each_script_has_its_golden_output() {
 
 #[test]
 fn no_fault_on_sambas_path_breaks_a_promise() {
-    // The individually listed seeds reproduce specific races. In seed 314, a process is killed after a
-    // disconnect has been committed, but before the process has stored the disconnect in Samba's database. In
-    // 288, a restarted sidecar receives a claim for a deferred open before that open has been reported. In
-    // 540, a process dies at the gate. In 59, a dirty mark from a killed process is committed late. In 1799,
-    // a grant for a killed process is committed late.
+    // Each of the individually listed seeds once found a race. A change to the code can alter what a seed
+    // does, so use a script for a race that must stay covered.
     seeds::assert_all_pass(seeds::named_or(
         (0..20).chain(SEEDS_WITH_BREAKS..SEEDS_WITH_BREAKS + 10).chain([59, 288, 314, 540, 1799]),
     ));

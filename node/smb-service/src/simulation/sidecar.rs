@@ -235,7 +235,8 @@ impl Consensus for Log {
         let (sender, answer) = oneshot::channel();
         if self.has_quorum() {
             world(|world| {
-                let commits_at_ms = world.now_ms + world.delay_ms();
+                let extra_ms = std::mem::take(&mut world.machine(self.node).next_commit_delay_ms);
+                let commits_at_ms = world.now_ms + world.delay_ms() + extra_ms;
                 world.proposals.push(Proposal { commits_at_ms, command, answer: sender });
             });
         }

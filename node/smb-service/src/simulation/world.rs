@@ -122,6 +122,8 @@ pub(super) struct Machine {
     pub is_cut_off: bool,
     pub is_fenced: bool,
     pub has_broken_fence: bool,
+    /// An extra delay for the node's next proposal, which lets later proposals overtake it.
+    pub next_commit_delay_ms: u64,
 }
 
 #[derive(Default)]
