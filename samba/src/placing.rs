@@ -196,8 +196,16 @@ fn disconnected(image: &OpenImage, disconnected_at: NtTime) -> OpenGlobal {
     } else {
         CookieStat { mode: shim_protocol::MODE_TO_BE_READ, ..cookie.stat.clone() }
     };
+    // The same holds for the lock sequences. smbd takes a LOCK that matches an outdated sequence for a
+    // replay, and reports success without locking (MS-SMB2 3.3.5.14).
+    let lock_sequence_array = if cookie.allow_reconnect {
+        image.open_global().lock_sequence_array
+    } else {
+        OpenGlobal::NO_LOCK_SEQUENCES
+    };
     OpenGlobal {
         server_id: ServerId::DISCONNECTED,
+        lock_sequence_array,
         session_global_id: 0,
         tcon_global_id: 0,
         disconnect_time: disconnected_at,

@@ -88,12 +88,15 @@ impl Default for OpenGlobal {
             backend_cookie: None,
             channel_sequence: 0,
             channel_generation: 0,
-            lock_sequence_array: [0xFF; 64],
+            lock_sequence_array: Self::NO_LOCK_SEQUENCES,
         }
     }
 }
 
 impl OpenGlobal {
+    /// The [lock sequences](Self::lock_sequence_array) with which no request counts as a replay.
+    pub const NO_LOCK_SEQUENCES: [u8; 64] = [0xFF; 64];
+
     /// The holder of the open.
     #[must_use]
     pub fn holder(&self) -> Holder {

@@ -195,6 +195,23 @@ fn entries_of_others_are_left_alone() {
     }
 }
 
+#[test]
+fn lock_sequences_come_back_only_if_they_were_stored_at_the_last_disconnect() {
+    for layout in Layout::ALL {
+        let connected = Situation::load(layout, "batch_v1_lock");
+        let lost = Situation::load(layout, "batch_v1_lock_disconnected").open_global();
+        let lock_sequence_array = [3; 64];
+        let placed_from = |record: OpenGlobal| {
+            let mut image = connected.image();
+            image.update_open_global(&OpenGlobal { lock_sequence_array, ..record }.encode(layout)).unwrap();
+            stored(place_open_global(None, &image, NtTime(1), dead).unwrap()).lock_sequence_array
+        };
+        assert_eq!(placed_from(lost), lock_sequence_array);
+        let placed = placed_from(connected.open_global());
+        assert_eq!(placed, OpenGlobal::NO_LOCK_SEQUENCES, "outdated lock sequences have come back");
+    }
+}
+
 /// After a refused reclaim, smbd stores the open as disconnected but with `allow_reconnect` cleared. Placing
 /// the orphan again must replace that record.
 #[test]

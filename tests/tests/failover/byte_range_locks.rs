@@ -3,6 +3,8 @@
 
 use std::ops::Range;
 
+use harness::smb_client::LockSequence;
+
 use crate::prelude::*;
 
 /// This many byte-range locks do not fit into the description of an open.
@@ -76,4 +78,53 @@ async fn an_open_with_too_many_locks_goes_on_and_is_not_durable_any_more() {
     assert_eq!(paths, ["few"]);
     many.write(0, b"the client has its file").await.unwrap();
     many.close().await.unwrap();
+}
+
+/// A sequence number has four bits. Each handle makes another number of requests between a reconnect and the
+/// death of its node, so the next number of one of them is the one that `smbd` stored at the reconnect.
+async fn lock_after_a_reconnect_and_a_death(options: ClusterOptions) {
+    let sequence = |request: u8| LockSequence { index: 1, number: request % 16 };
+    let lock = async |open: &Opened, request: u8| {
+        let range = [LockElement::exclusive(request.into(), 1)];
+        open.lock_with_sequence(&range, sequence(request)).await.unwrap();
+    };
+    let mut cluster = Cluster::start(options).await.unwrap();
+    let mut client = ConnectedClient::connect(&cluster, 0).await;
+    let mut opens = Vec::new();
+    for requests in 0..16 {
+        let open = client.open(&format!("file{requests}")).await;
+        lock(&open, 0).await;
+        opens.push((requests, open));
+    }
+    cluster.smbd(0).lose_client(&client.session).await.unwrap();
+    client.reconnect(&cluster, 0).await;
+    for (requests, open) in &mut opens {
+        *open = client.reclaim(open).await;
+        for request in 1..=*requests {
+            lock(open, request).await;
+        }
+    }
+
+    cluster.kill(0).unwrap();
+    client.reconnect(&cluster, 1).await;
+    for (requests, open) in &opens {
+        let open = client.reclaim(open).await;
+        lock(&open, requests + 1).await;
+        // The same lease avoids a break. `smbd` enforces the lock against this open too.
+        let request = CreateRequest::new(open.path()).with_lease(open.response().lease.unwrap());
+        let other = client.share.create(request).await.unwrap();
+        let second = other.lock(&[LockElement::exclusive((requests + 1).into(), 1)]).await;
+        assert!(second.is_err(), "two opens hold the same exclusive lock on {}", open.path());
+        assert_refused(second, NtStatus::LOCK_NOT_GRANTED);
+    }
+}
+
+#[test(EverySamba, Ci)]
+async fn a_new_lock_after_a_failover_is_not_taken_for_a_replay() {
+    lock_after_a_reconnect_and_a_death(separate()).await;
+}
+
+#[test(Samba, Long)]
+async fn a_new_lock_after_a_failover_between_active_nodes_is_not_taken_for_a_replay() {
+    lock_after_a_reconnect_and_a_death(all_active()).await;
 }
