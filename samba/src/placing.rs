@@ -169,16 +169,14 @@ pub fn place_open_global(
     // which every store increments.
     let is_older =
         |local: &OpenGlobal| (1..=u32::MAX / 2).contains(&orphan.seqnum.wrapping_sub(local.seqnum));
-    // After a refused reclaim, smbd stores the open as disconnected, but with a cookie that forbids
-    // reconnecting. Such a record must be replaced, or the client could never get the open back.
-    let can_come_back =
-        |local: &OpenGlobal| local.backend_cookie.as_ref().is_some_and(|cookie| cookie.allow_reconnect);
     if let Some(local) = local {
         let holder = local.holder();
         if !is_same_open(local) || matches!(holder, Holder::Process(process) if is_alive(process)) {
             return Err(EditError::Conflict { id: orphan.open_persistent_id, holder });
         }
-        if holder == Holder::Disconnected && !is_older(local) && can_come_back(local) {
+        // After a refused reclaim, smbd stores the open as disconnected, but with a cookie that forbids
+        // reconnecting. Such a record must be replaced, or the client could never get the open back.
+        if holder == Holder::Disconnected && !is_older(local) && local.allows_reconnect() {
             return Ok(Edit::Keep);
         }
     }

@@ -97,6 +97,12 @@ impl OpenGlobal {
     /// The [lock sequences](Self::lock_sequence_array) with which no request counts as a replay.
     pub const NO_LOCK_SEQUENCES: [u8; 64] = [0xFF; 64];
 
+    /// Whether the cookie allows a reclaim. smbd sets that at a disconnect, and clears it with the reclaim.
+    #[must_use]
+    pub fn allows_reconnect(&self) -> bool {
+        self.backend_cookie.as_ref().is_some_and(|cookie| cookie.allow_reconnect)
+    }
+
     /// The holder of the open.
     #[must_use]
     pub fn holder(&self) -> Holder {

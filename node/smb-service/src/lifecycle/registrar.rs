@@ -583,7 +583,11 @@ impl Registrar {
         incarnation.capture.report_missed_grants(&found).await;
         incarnation.opens.return_earlier_claims(&found).await;
         let opens = Arc::clone(&incarnation.opens);
-        let mut processes = os::run_blocking(move || opens.learn_processes(found)).await;
+        let learnt = os::run_blocking(move || opens.learn_processes(found)).await;
+        for (open, record) in learnt.reclaimed {
+            incarnation.capture.report_missed_record(open, record).await;
+        }
+        let mut processes = learnt.processes;
         for open in missing {
             if let Err(error) = incarnation.capture.record_is_missing(open).await {
                 debug!(durable_file_id = %open, %error, "cannot close an open whose record is missing");

@@ -8,7 +8,7 @@ mod claims_ahead;
 mod file_locks;
 mod index;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -160,23 +160,26 @@ impl LocalOpens {
         }
     }
 
-    /// After a restart of the sidecar, learns from Samba's `records` which process serves each open, and
-    /// returns the ids of these processes. Also updates each open's image from its record, because the
-    /// replicated image may predate the last reclaim.
-    pub(crate) fn learn_processes(&self, records: Vec<OpenGlobal>) -> BTreeSet<u32> {
-        let mut processes = BTreeSet::new();
-        let Ok(layout) = self.smbd.layout() else { return processes };
+    /// After a restart of the sidecar, learns from Samba's `records` which process serves each open. Also
+    /// updates each open's image from its record, unless that needs a commit.
+    pub(crate) fn learn_processes(&self, records: Vec<OpenGlobal>) -> Learnt {
+        let mut learnt = Learnt::default();
+        let Ok(layout) = self.smbd.layout() else { return learnt };
         for record in records {
             let Some(process) = process_of(record.holder()) else { continue };
             let mut index = self.index();
             let Some(local) = index.get(record.open_persistent_id) else { continue };
-            processes.insert(process);
+            learnt.processes.insert(process);
             if local.process != Some(UNKNOWN_PROCESS) {
                 continue;
             }
             let mut local = LocalOpen { process: Some(process), ..local.clone() };
             let refreshed = OpenImage::of(&local.description, layout).and_then(|mut image| {
-                image.update_open_global(&record.encode(layout))?;
+                if image.open_global().allows_reconnect() && !record.allows_reconnect() {
+                    learnt.reclaimed.insert(record.open_persistent_id, record.encode(layout));
+                } else {
+                    image.update_open_global(&record.encode(layout))?;
+                }
                 Ok(image)
             });
             match refreshed {
@@ -187,7 +190,7 @@ impl LocalOpens {
             }
             index.insert(local);
         }
-        processes
+        learnt
     }
 
     /// Removes from the index each disconnected open in `opens` that this node no longer holds. Such an open
@@ -521,6 +524,15 @@ impl LocalOpens {
         }
         locked
     }
+}
+
+/// What a restarted sidecar has learnt from Samba's records.
+#[derive(Default)]
+pub(crate) struct Learnt {
+    /// The processes that serve opens.
+    pub(crate) processes: BTreeSet<u32>,
+    /// The records of the opens whose replicated image predates their last reclaim.
+    pub(crate) reclaimed: BTreeMap<DurableFileId, Vec<u8>>,
 }
 
 /// Cuts changed opens into batches of at most [`UPDATE_BYTES_MAX`] bytes. A larger open is a batch by itself.

@@ -163,6 +163,14 @@ impl Capture {
         let _ = self.opens.proposer.propose_all(grants.collect()).await;
     }
 
+    /// Commits the record of an open that was reclaimed just before this sidecar restarted. The replicated
+    /// image still has the lock sequences of the disconnect, and must not outlast the client's next LOCK.
+    pub(crate) async fn report_missed_record(&self, open: DurableFileId, record: Vec<u8>) {
+        if let Some((local, in_order)) = self.opens.lock_open(open).await {
+            self.report_later(local, record, None, async {}, in_order);
+        }
+    }
+
     /// Updates this node's image of an open, without a commit.
     fn note_record(&self, local: &LocalOpen, value: &[u8]) -> Result<(), Refused> {
         let mut image = OpenImage::of(&local.description, self.opens.smbd.layout()?)?;
