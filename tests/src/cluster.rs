@@ -1,6 +1,6 @@
-//! Runs a whole cluster on loopback. Each node has a sidecar, a real `smbd` that preloads the shim, and
-//! optionally a real `ctdbd`. Nodes can be killed, paused and cut off. The same cluster can run without
-//! Holdfast, as a control.
+//! Runs a whole cluster on loopback, made by `holdfast init` and `holdfast join`. Each node has a sidecar. A
+//! file server also has a real `smbd` that preloads the shim, and optionally `clusterd` or a real `ctdbd`.
+//! Nodes can be killed, paused and cut off. The same cluster can run without Holdfast, as a control.
 //!
 //! The harness counts nodes from 0; their ids in the cluster start at 1. Each sidecar is a process of its
 //! own, so that it can be killed, paused and restarted alone. All processes end with the harness.
@@ -22,23 +22,22 @@ macro_rules! until {
 
 mod clusterd;
 mod membership;
+mod setup;
 
 use std::{
     fs, iter,
     net::SocketAddr,
-    ops::RangeInclusive,
+    ops::{Range, RangeInclusive},
     path::{Path, PathBuf},
     process::Command,
     sync::Arc,
     thread,
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
 use anyhow::{Context, Result, anyhow, bail};
 use nix::sys::signal::Signal;
 use node::cluster::config::{Profile, TimingConfig};
-use node::cluster::net::access::CertificateName;
-use node::cluster::net::access::Role;
 use node::cluster::net::pki::Authority;
 use proto::pb::ops::v1::{
     DrainNodeRequest, Failover, FailoversRequest, HandlesRequest, StatusRequest, StatusResponse,
@@ -84,10 +83,6 @@ pub(crate) const RUN_AS_NEXT_RELEASE: &str = "next-release";
 /// Time limit for one request of an operator.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The lifetime of the certificates. It is long enough that `holdfast status` does not warn about their
-/// expiry.
-const CERTIFICATES_VALID_FOR: Duration = Duration::from_secs(100 * 24 * 60 * 60);
-
 /// The ports on which a sidecar listens if its node has a machine of its own. `SIDECAR_PORT` is for the
 /// peers, and `HTTP_PORT` is for HTTP.
 const SIDECAR_PORT: u16 = 7400;
@@ -110,6 +105,33 @@ pub enum Clustering {
     Separate,
     /// One Samba cluster: each `smbd` has a `ctdbd` beside it, or a [`clusterd`](ClusterOptions::clusterd).
     Ctdb,
+}
+
+/// A kind of installation. The pair and the cluster are the reference sites.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum, derive_more::Display)]
+#[display(rename_all = "lowercase")]
+pub enum Site {
+    /// Two file servers, active/passive with clusterd, and a voter.
+    #[default]
+    Pair,
+    /// Three file servers, all active with clusterd.
+    Cluster,
+    /// Three separate servers, without clusterd.
+    Separate,
+    /// Three file servers, each with a ctdbd.
+    Ctdb,
+}
+
+impl Site {
+    /// The options for this site. See [`ClusterOptions::program`] for `program`.
+    pub fn options(self, program: PathBuf, samba: SambaTools) -> ClusterOptions {
+        match self {
+            Self::Pair => ClusterOptions::pair(program, samba),
+            Self::Cluster => ClusterOptions::all_active(program, samba),
+            Self::Separate => ClusterOptions::with_samba(program, samba),
+            Self::Ctdb => ClusterOptions::with_ctdb(program, samba),
+        }
+    }
 }
 
 /// The release of Holdfast that a node runs.
@@ -192,16 +214,13 @@ pub struct ClusterOptions {
     /// Whether the nodes run Holdfast, which means a sidecar and the shim in `smbd`. If not, they run plain
     /// Samba.
     pub protected: bool,
-    /// Whether the nodes have certificates and use TLS. Otherwise they use plain text.
-    pub tls: bool,
     /// Whether the nodes reach each other through relays. [`Cluster::cut_off`] requires relays, unless there
     /// is a cluster file system. With relays, every message is delayed a little, and CTDB runs without a
     /// cluster lock.
     pub wires: bool,
     /// The delay that the relays add in each direction.
     pub wire_delay: Duration,
-    /// The machines of the nodes. If this is empty, all nodes run on the local machine. Separate machines
-    /// need [TLS](Self::tls).
+    /// The machines of the nodes. If this is empty, all nodes run on the local machine.
     pub machines: Vec<Arc<Machine>>,
     /// The public addresses, as a list of TOML tables in the syntax of the configuration file. They work only
     /// if the nodes run on their own [machines](Self::machines).
@@ -235,7 +254,12 @@ pub struct ClusterOptions {
 }
 
 impl ClusterOptions {
-    /// Three nodes with Samba and the default timing.
+    /// Two file servers, active/passive with `clusterd`, and a voter.
+    pub fn pair(program: impl Into<PathBuf>, samba: SambaTools) -> Self {
+        Self { clusterd: true, voters: 1, ..Self::with_samba(program, samba) }
+    }
+
+    /// Three separate servers, without `clusterd`.
     pub fn with_samba(program: impl Into<PathBuf>, samba: SambaTools) -> Self {
         Self { samba: Some(samba), ..Self::without_samba(program) }
     }
@@ -253,7 +277,6 @@ impl ClusterOptions {
             clusterd: false,
             ctdb_tunables: Vec::new(),
             protected: true,
-            tls: false,
             wires: false,
             wire_delay: Duration::ZERO,
             machines: Vec::new(),
@@ -284,10 +307,16 @@ impl ClusterOptions {
         Self { clusterd: true, ..Self::with_ctdb(program, samba) }
     }
 
-    /// The same nodes without Holdfast.
+    /// The same file servers without Holdfast.
     #[must_use]
     pub fn unprotected(self) -> Self {
-        Self { protected: false, clusterd: false, ..self }
+        Self { protected: false, clusterd: false, nodes: self.nodes - self.voters, voters: 0, ..self }
+    }
+
+    /// Only one of the file servers.
+    #[must_use]
+    pub fn single(self) -> Self {
+        Self { nodes: 1, voters: 0, ..self }
     }
 
     /// Returns two copies of these options: the first without Holdfast, and the second with it. Use this for
@@ -321,22 +350,16 @@ impl ClusterOptions {
         self
     }
 
-    /// Gives the nodes certificates, so that they use TLS.
-    #[must_use]
-    pub fn with_tls(self) -> Self {
-        Self { tls: true, ..self }
-    }
-
     /// Connects the nodes through relays that can be cut.
     #[must_use]
     pub fn with_wires(self) -> Self {
         Self { wires: true, ..self }
     }
 
-    /// Runs node `i` on `machines[i]`. This also turns on TLS.
+    /// Runs node `i` on `machines[i]`.
     #[must_use]
     pub fn on(self, machines: &[Arc<Machine>]) -> Self {
-        Self { machines: machines.to_vec(), ..self }.with_tls()
+        Self { machines: machines.to_vec(), ..self }
     }
 
     /// Selects the profile that declares a node down after 0.6 s. Use this only to test short timeouts,
@@ -369,14 +392,16 @@ pub struct Cluster {
     wires: Option<RelayNetwork>,
     program: PathBuf,
     protected: bool,
+    voters: usize,
     sync_delay: Duration,
+    /// The library that delays the syncs of the sidecars.
+    slow_syncs: Preload,
     /// The volumes, by share name. They are unmounted before the site's directory is removed.
     volumes: Vec<(String, Volume)>,
     _above_volumes: Option<Mounted>,
     site: Option<Arc<SambaSite>>,
-    /// The certificate authority that issues the nodes' certificates, or `None` if the cluster does not use
-    /// TLS.
-    authority: Option<Authority>,
+    /// The certificate authority that issues the nodes' certificates. It is on node 0.
+    authority: Authority,
     /// The data, run directories and logs of the sidecars.
     _dir: TempDir,
     /// Contains each node's `memory_dir`, which holds its newest log entries.
@@ -388,6 +413,8 @@ pub struct Cluster {
 struct Node {
     /// The address at which the sidecar listens.
     address: SocketAddr,
+    /// The address at which the other nodes reach the sidecar. With wires, it is that of a relay.
+    seen_at: SocketAddr,
     /// The address at which the sidecar serves health and metrics over HTTP.
     http: SocketAddr,
     config: PathBuf,
@@ -503,18 +530,13 @@ impl Cluster {
         let volumes = volumes.collect::<Result<_, _>>()?;
         let mut wires = options.wires.then(|| RelayNetwork::with_delay(options.wire_delay));
         let addresses = Addresses::new(&options, wires.as_mut())?;
-        let authority = options.tls.then(|| Authority::at(&dir.path().join("pki")));
-        if let Some(authority) = &authority {
-            authority.init().context("cannot make certificates")?;
-        }
-        let nodes = (0..options.nodes)
-            .map(|index| {
-                let tls = authority.as_ref().map(|authority| certificate_of(authority, index)).transpose()?;
-                let dirs = [dir.path(), memory.path()];
-                Node::prepare(index, dirs, &addresses, site.as_deref(), tls.as_deref(), &options)
-            })
+        let dirs = [dir.path(), memory.path()];
+        let nodes: Vec<_> = (0..options.nodes)
+            .map(|index| Node::prepare(index, dirs, &addresses, site.as_deref(), &options))
             .collect::<Result<_, _>>()?;
-        let ClusterOptions { program, protected, disks: Disks { sync_delay, .. }, .. } = options;
+        let authority = Authority::beside(&nodes[0].tls_dir());
+        let topology = options.topology();
+        let ClusterOptions { program, protected, voters, disks: Disks { sync_delay, .. }, .. } = options;
         let _dir = dir;
         let mut cluster = Self {
             nodes,
@@ -522,7 +544,9 @@ impl Cluster {
             wires,
             program,
             protected,
+            voters,
             sync_delay,
+            slow_syncs: slow_disk::for_sidecars()?,
             volumes,
             _above_volumes,
             site,
@@ -536,8 +560,8 @@ impl Cluster {
         {
             site.create_clustered_users(smbd)?;
         }
-        if options.clusterd {
-            cluster.import_users().await?;
+        if protected {
+            cluster.form(options.nodes - options.spares, topology).await?;
         }
         cluster.start_all().await?;
         Ok(cluster)
@@ -546,6 +570,16 @@ impl Cluster {
     /// The number of nodes, running or not.
     pub fn len(&self) -> usize {
         self.nodes.len()
+    }
+
+    /// The nodes that can serve files, running or not. The others only vote.
+    pub fn file_servers(&self) -> Range<usize> {
+        0..self.len() - self.voters
+    }
+
+    /// The file server after `node`. The first one follows the last.
+    pub fn next_file_server(&self, node: usize) -> usize {
+        (node + 1) % self.file_servers().len()
     }
 
     /// Whether the cluster has no nodes, which is never the case.
@@ -663,24 +697,17 @@ impl Cluster {
     }
 
     /// The certificate authority of this cluster.
-    ///
-    /// # Panics
-    /// In a cluster without [TLS](ClusterOptions::tls).
     pub fn authority(&self) -> &Authority {
-        self.authority.as_ref().expect("this cluster was started without TLS")
+        &self.authority
     }
 
-    /// The endpoint at which an SMB server reaches a node's sidecar. This is the unix socket if the cluster
-    /// uses TLS, and the TCP address otherwise.
-    pub fn sidecar(&self, node: usize) -> String {
-        match &self.authority {
-            None => format!("http://{}", self.nodes[node].address),
-            Some(_) => self.sidecar_socket(node),
-        }
+    /// The directory with a node's certificate and its key.
+    pub fn tls_dir(&self, node: usize) -> PathBuf {
+        self.nodes[node].tls_dir()
     }
 
     /// The endpoint of the unix socket through which an SMB server reaches a node's sidecar.
-    pub fn sidecar_socket(&self, node: usize) -> String {
+    pub fn sidecar(&self, node: usize) -> String {
         format!("unix:{}", self.nodes[node].handle_socket.display())
     }
 
@@ -688,7 +715,7 @@ impl Cluster {
     /// Samba.
     pub async fn attach_servers(&self) -> Result<Vec<SmbServer>, SmbServerError> {
         let mut servers = Vec::new();
-        for node in 0..self.len() {
+        for node in self.file_servers() {
             servers.push(SmbServer::attach(&self.sidecar(node), Instance(rand::random())).await?);
         }
         Ok(servers)
@@ -749,7 +776,7 @@ impl Cluster {
     /// Runs `holdfast samba check` on a node, and returns its JSON output. Returns `None` if the command
     /// produces no valid JSON.
     pub fn samba_check(&self, node: usize) -> Option<serde_json::Value> {
-        let shim = holdfast_tdb::built_library_path().ok()?;
+        let shim = crate::shim().ok()?;
         let mut command = self.holdfast(node, &["samba", "check", "--output", "json"]);
         let checked = command.arg("--shim").arg(shim).output().ok()?;
         serde_json::from_slice(&checked.stdout).ok()
@@ -843,7 +870,12 @@ impl Cluster {
         let (program, run_as) = release.program(&self.program);
         let mut command = Machine::command(machine.as_ref(), program);
         command.env(RUN_AS, run_as).args(["run", "--config"]).arg(config);
-        slow_disk::delay_syncs(&mut command, self.sync_delay, &log.with_file_name(SYNCS_HANG));
+        slow_disk::delay_syncs(
+            &mut command,
+            &self.slow_syncs,
+            self.sync_delay,
+            &log.with_file_name(SYNCS_HANG),
+        );
         if let Some(ctdbd) = ctdbd {
             command.envs(ctdbd.environment());
         }
@@ -1027,8 +1059,10 @@ impl Cluster {
     /// their next start. `smbd` loses any extra environment variables that the test has set in its options.
     pub async fn upgrade(&mut self, node: usize, release: Release) -> Result<()> {
         let env = protecting(&self.nodes[node].config.with_file_name("run"), &release)?;
-        self.smbd_mut(node).stop().await?;
-        self.smbd_mut(node).replace_env(env.into());
+        if let Some(smbd) = &mut self.nodes[node].smbd {
+            smbd.stop().await?;
+            smbd.replace_env(env.into());
+        }
         self.kill_clusterd(node);
         self.install(node, release).await
     }
@@ -1247,6 +1281,14 @@ impl Cluster {
         votes.iter().position(|&votes| 2 * votes > self.members().len())
     }
 
+    /// Returns a file server that leads. If a voter leads, the leadership is moved first.
+    pub async fn leading_file_server(&mut self) -> Result<usize> {
+        match self.leader().await? {
+            leader if self.file_servers().contains(&leader) => Ok(leader),
+            _ => self.lead(0).await.map(|()| 0),
+        }
+    }
+
     /// Makes a node the leader.
     pub async fn lead(&mut self, node: usize) -> Result<()> {
         // The request is retried: on a busy machine, the leader may refuse it, or another node may win the
@@ -1335,6 +1377,10 @@ impl Cluster {
 }
 
 impl Node {
+    fn tls_dir(&self) -> PathBuf {
+        self.config.with_file_name("tls")
+    }
+
     /// The node's sidecar, `clusterd`, `smbd` and `ctdbd`, if they have been started.
     fn processes(&self) -> impl Iterator<Item = &ProcessGroup> {
         let smbd = self.smbd.as_ref().and_then(|smbd| smbd.process.as_ref());
@@ -1348,7 +1394,6 @@ impl Node {
         [dir, memory]: [&Path; 2],
         addresses: &Addresses,
         site: Option<&SambaSite>,
-        tls: Option<&Path>,
         options: &ClusterOptions,
     ) -> Result<Self> {
         let is_voter = index >= options.nodes - options.voters;
@@ -1373,13 +1418,7 @@ impl Node {
         let machine = options.machines.get(index).cloned();
         let clusterd =
             (options.clusterd && !is_voter).then(|| Clusterd::prepare(&dir, &run_dir)).transpose()?;
-        smbd_options.ctdbd_socket =
-            ctdbd.as_ref().map(Ctdbd::socket).or(clusterd.as_ref().map(|clusterd| clusterd.socket.clone()));
-        if options.clusterd && options.clustering == Clustering::Separate {
-            smbd_options.global_options.extend(
-                samba::config::DATABASES_OF_OPENS.map(|name| (format!("ctdb:{name}"), "no".to_owned())),
-            );
-        }
+        smbd_options.ctdbd_socket = ctdbd.as_ref().map(Ctdbd::socket);
         smbd_options.machine.clone_from(&machine);
         smbd_options.shares_apart.extend(options.unprotected_shares.iter().cloned());
         if options.protected {
@@ -1389,15 +1428,8 @@ impl Node {
         }
         let smbd = site.map(|site| site.smbd(&name, smbd_options)).transpose()?;
 
-        let mut config = String::from("[cluster]\nname = \"test\"\nnodes = [\n");
-        let founders = options.nodes - options.spares;
-        for (node, address) in addresses.seen.iter().enumerate().take(founders) {
-            config += &format!("  {{ id = {}, address = \"{address}\" }},\n", node_id(node));
-        }
-        config += &format!("]\nobserve = {}\n", options.observe);
+        let mut config = String::from("[cluster]\nname = \"test\"\n");
         config += &format!("public_addresses = [{}]\n[cluster.timing]\n", options.public_addresses);
-        // Write out every timing value, so that an older release with different defaults uses the same
-        // timing.
         config += &toml::to_string(&options.timing).expect("they are numbers");
         config += "[cluster.limits]\n";
         for (name, value) in &options.limits {
@@ -1407,9 +1439,8 @@ impl Node {
         let handle_socket = dir.join("handles.sock");
         let http = machine.as_ref().map_or_else(net::free_endpoint, |machine| machine.endpoint(HTTP_PORT));
         config += &format!(
-            "[node]\nid = {}\nlisten = \"{}\"\nhttp = \"{http}\"\ndata_dir = \"{}\"\noperator_socket = \"{}\"\n\
+            "[node]\nlisten = \"{}\"\nhttp = \"{http}\"\ndata_dir = \"{}\"\noperator_socket = \"{}\"\n\
              handle_socket = \"{}\"\nhooks_dir = \"{}\"\nlog = \"{}\"\n",
-            node_id(index),
             addresses.own[index],
             dir.join("data").display(),
             operator_socket.display(),
@@ -1420,12 +1451,7 @@ impl Node {
         if options.disks.memory_dir {
             config += &format!("memory_dir = \"{}\"\n", memory.join(&name).display());
         }
-        config += &match tls {
-            Some(dir) => format!("tls = \"{}\"\n", dir.display()),
-            // Set the `tls` directory even if the cluster uses plain text, because the location of the file
-            // servers' shared key is derived from it. The key is stored next to that directory.
-            None => format!("plain_text = true\ntls = {:?}\n", dir.join("tls")),
-        };
+        config += &format!("tls = {:?}\n", dir.join("tls"));
         if let (Some(smbd), Some(site)) = (&smbd, site) {
             config += &format!(
                 "[samba]\nrun_dir = \"{}\"\nsmb_conf = \"{}\"\nsmbd = \"{}\"\ntestparm = \"{}\"\n\
@@ -1442,15 +1468,13 @@ impl Node {
         config.extend(
             options.storage.as_ref().filter(|_| !is_voter).map(|lines| format!("[storage]\n{lines}\n")),
         );
-        if smbd.is_some() && !matches!(options.release, Release::Build(_)) {
-            give_key(&config)?;
-        }
         let config_file = dir.join("holdfast.toml");
         fs::write(&config_file, config).map_err(prepare(&config_file))?;
         let log = dir.join("log");
         let pipe = || LogPipe::to(append_to(&log)?).map_err(prepare(&log));
         Ok(Self {
             address: addresses.own[index],
+            seen_at: addresses.seen[index],
             http,
             config: config_file,
             operator_socket,
@@ -1465,31 +1489,14 @@ impl Node {
             clusterd,
             is_paused: false,
             is_off: false,
-            is_member: index < founders,
+            is_member: !options.protected,
         })
     }
 }
 
-/// Installs the file servers' shared key on a node, as `holdfast join` does.
-fn give_key(config: &str) -> Result<()> {
-    let config: node::config::Config = toml::from_str(config)?;
-    let key = config.key_file();
-    fs::write(&key, clusterd::KEY).map_err(prepare(&key))?;
-    fs::write(config.key_required_file(), []).map_err(prepare(&key))?;
-    set_mode(&key, 0o600)
-}
-
-/// Issues a certificate for a node, and returns the directory that contains the certificate.
-fn certificate_of(authority: &Authority, node: usize) -> Result<PathBuf> {
-    let name = CertificateName { role: Role::Node, which: node_id(node).to_string() };
-    let made = authority.issue(&name, SystemTime::now() + CERTIFICATES_VALID_FOR);
-    made.context("cannot make certificates")
-}
-
 /// Returns the environment variables that make `smbd` preload the shim and find its sidecar.
 fn protecting(run_dir: &Path, release: &Release) -> Result<[(String, String); 2]> {
-    let shim =
-        holdfast_tdb::built_library_path().context("cannot find the library that smbd is to preload")?;
+    let shim = crate::shim().context("cannot find the library that smbd is to preload")?;
     let beside = release.program(&shim).0.with_file_name("libholdfast_tdb.so");
     let shim = if beside.exists() { beside } else { shim };
     // `tests/sanitizer` sets this variable to preload an instrumented shim and the sanitizer's runtime

@@ -22,8 +22,8 @@ use crate::{
     storage::Mounted,
 };
 
-const CEPH_GUIDE: &str = include_str!("../../docs/operating/cephfs.md");
-const GLUSTER_GUIDE: &str = include_str!("../../docs/operating/glusterfs.md");
+/// The guides are read at run time, so that a change of a document compiles nothing.
+const GUIDES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operating");
 
 /// The storage, and how Samba reaches it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -111,7 +111,11 @@ impl ClusterFs {
         let machines: Vec<_> = (0..nodes).map(|_| Arc::new(Machine::separate())).collect();
         let address = server.address().to_string();
         let at = point.display().to_string();
-        let guide = if is_ceph { CEPH_GUIDE } else { GLUSTER_GUIDE };
+        let guide = std::fs::read_to_string(Path::new(GUIDES).join(if is_ceph {
+            "cephfs.md"
+        } else {
+            "glusterfs.md"
+        }))?;
         let guide = guide.replace("\\\n", "").replace("/srv/data", &at).replace("gluster1", &address);
         let lines = |start: &str| {
             let lines = guide.lines().filter_map(|line| line.strip_prefix("    "));

@@ -31,11 +31,27 @@ pub mod storage;
 pub mod volume;
 pub mod workload;
 
-use std::process::ExitCode;
+use std::{
+    env, io,
+    os::unix::process::CommandExt,
+    path::PathBuf,
+    process::{Command, ExitCode},
+};
 
 use cluster::Release;
 use node::support::tasks::spawn_lasting;
 use tokio::signal::unix::{SignalKind, signal};
+
+/// Returns the path of a file of the product, if `HOLDFAST_TEST_BINARIES` names a directory with the binaries
+/// to test. Otherwise the harness tests the code with which it was built.
+pub fn shipped(file: &str) -> Option<PathBuf> {
+    env::var_os("HOLDFAST_TEST_BINARIES").map(|dir| PathBuf::from(dir).join(file))
+}
+
+/// The path of the shim under test. Fails if the file does not exist.
+pub fn shim() -> io::Result<PathBuf> {
+    shipped("libholdfast_tdb.so").map_or_else(holdfast_tdb::built_library_path, std::fs::canonicalize)
+}
 
 /// If the harness started this process to act as `holdfast`, runs `holdfast` and returns its exit code.
 ///
@@ -43,11 +59,18 @@ use tokio::signal::unix::{SignalKind, signal};
 /// therefore start the running program as its sidecar. This avoids the need for a separate `holdfast` binary,
 /// which `cargo run --bin` would not build.
 pub fn sidecar_main_if_asked() -> Option<ExitCode> {
-    let release = match &*std::env::var(cluster::RUN_AS).ok()? {
+    let release = match &*env::var(cluster::RUN_AS).ok()? {
         cluster::RUN_AS_HOLDFAST => Release::Current,
         cluster::RUN_AS_NEXT_RELEASE => Release::Next,
         _ => return None,
     };
+    if release == Release::Current
+        && let Some(program) = shipped("holdfast")
+    {
+        let error = Command::new(&program).args(env::args_os().skip(1)).exec();
+        eprintln!("cannot run {}: {error}", program.display());
+        return Some(ExitCode::FAILURE);
+    }
     std::thread::spawn(plant_tasks);
     release.newest_version().map(node::cli::main)
 }

@@ -6,7 +6,11 @@ use clap::Parser;
 use node::cluster::config::Profile;
 use tokio::{runtime::Runtime, select, signal};
 
-use crate::{cluster::ClusterOptions, cluster_fs::FsKind, samba::SambaTools};
+use crate::{
+    cluster::{ClusterOptions, Site},
+    cluster_fs::FsKind,
+    samba::SambaTools,
+};
 
 /// The conventional exit code after SIGINT.
 const INTERRUPTED: u8 = 130;
@@ -55,13 +59,9 @@ pub struct ClusterArguments {
     /// built, such as 4.22, or the absolute path of any root directory that contains Samba.
     #[arg(long, value_name = "ROOT")]
     samba: Option<String>,
-    /// Run the smbds as one Samba cluster, with a ctdbd beside each smbd. By default, each smbd is a
-    /// standalone server.
-    #[arg(long)]
-    ctdb: bool,
-    /// Run one Samba cluster, with clusterd in the place of ctdbd.
-    #[arg(long, conflicts_with = "ctdb")]
-    pub all_active: bool,
+    /// The nodes, and how they work together.
+    #[arg(long, value_enum, default_value_t)]
+    pub site: Site,
     /// Put the shares on a real cluster file system. This needs root, and the packages of that file system
     /// must be installed.
     #[arg(long, value_enum)]
@@ -84,12 +84,7 @@ impl ClusterArguments {
     /// Returns the cluster options that these arguments describe. The cluster starts its sidecars from the
     /// executable of the current process.
     pub fn options(&self, tools: SambaTools) -> anyhow::Result<ClusterOptions> {
-        let program = std::env::current_exe()?;
-        let mut options = match self.ctdb {
-            true => ClusterOptions::with_ctdb(program, tools),
-            false if self.all_active => ClusterOptions::all_active(program, tools),
-            false => ClusterOptions::with_samba(program, tools),
-        };
+        let mut options = self.site.options(std::env::current_exe()?, tools);
         options.fs = self.storage.map(Into::into);
         options.smbd.log_level = self.log_level;
         Ok(options.with_profile(self.profile))

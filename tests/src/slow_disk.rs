@@ -1,45 +1,20 @@
-//! Simulates disks with slow syncs.
-//!
-//! This module defines its own `fsync` and `fdatasync`. They override the C library's functions, because a
-//! definition in the program takes precedence. The harness's programs also run as sidecars
-//! ([`crate::sidecar_main_if_asked`]), so a sidecar's syncs go through these two functions. Each function
-//! first pauses, and then makes the real system call. An environment variable sets the length of the pause.
-//! For `smbd`, a preloaded library delays the syncs in the same way.
+//! Simulates disks with slow syncs. A preloaded library pauses before each sync of a sidecar or an `smbd`.
 
-#![expect(unsafe_code, reason = "these are C functions")]
-
-use std::{
-    env,
-    ffi::{c_int, c_long},
-    io,
-    path::{Path, PathBuf},
-    process::Command,
-    sync::LazyLock,
-    thread,
-    time::Duration,
-};
+use std::{io, path::Path, process::Command, time::Duration};
 
 use crate::preload::Preload;
 
-/// The environment variable with the pause before each sync, in milliseconds.
-const SYNC_DELAY_MS: &str = "HOLDFAST_TEST_SYNC_DELAY_MS";
-
-/// The name of an environment variable that holds the path of a file. Every sync blocks for as long as that
-/// file exists.
-const SYNCS_HANG_WHILE: &str = "HOLDFAST_TEST_SYNCS_HANG_WHILE";
-
-static HANG_WHILE: LazyLock<Option<PathBuf>> =
-    LazyLock::new(|| env::var_os(SYNCS_HANG_WHILE).map(PathBuf::from));
-
-static SYNC_DELAY: LazyLock<Duration> = LazyLock::new(|| {
-    let milliseconds = env::var(SYNC_DELAY_MS).ok().and_then(|value| value.parse().ok());
-    Duration::from_millis(milliseconds.unwrap_or(0))
-});
+/// Compiles the library for [`delay_syncs`].
+pub(crate) fn for_sidecars() -> io::Result<Preload> {
+    Preload::compile(include_str!("preload/sidecar_syncs.c"))
+}
 
 /// Configures `command` so that each of its syncs takes `delay` longer. Its syncs also block for as long as
-/// the file `hang_while` exists. `command` must run one of the harness's own programs.
-pub(crate) fn delay_syncs(command: &mut Command, delay: Duration, hang_while: &Path) {
-    command.env(SYNC_DELAY_MS, delay.as_millis().to_string()).env(SYNCS_HANG_WHILE, hang_while);
+/// the file `hang_while` exists. `library` comes from [`for_sidecars`].
+pub(crate) fn delay_syncs(command: &mut Command, library: &Preload, delay: Duration, hang_while: &Path) {
+    command.envs([library.variable()]);
+    command.env("HOLDFAST_TEST_SYNC_DELAY_US", delay.as_micros().to_string());
+    command.env("HOLDFAST_TEST_SYNCS_HANG_WHILE", hang_while);
 }
 
 /// Compiles a library that delays every sync in every thread of `smbd`. The library also appends the start
@@ -72,29 +47,9 @@ pub(crate) fn syncs_in_series(log: &[u8]) -> u32 {
     count
 }
 
-#[unsafe(no_mangle)]
-extern "C" fn fdatasync(file: c_int) -> c_int {
-    sync_late(libc::SYS_fdatasync, file)
-}
-
-#[unsafe(no_mangle)]
-extern "C" fn fsync(file: c_int) -> c_int {
-    sync_late(libc::SYS_fsync, file)
-}
-
-fn sync_late(system_call: c_long, file: c_int) -> c_int {
-    thread::sleep(*SYNC_DELAY);
-    while HANG_WHILE.as_deref().is_some_and(Path::exists) {
-        thread::sleep(Duration::from_millis(10));
-    }
-    // SAFETY: both system calls take a file descriptor, and return an error for an invalid one.
-    let result = unsafe { libc::syscall(system_call, file) };
-    c_int::try_from(result).expect("a sync returns 0 or -1")
-}
-
 #[cfg(test)]
 mod tests {
-    use std::time::Instant;
+    use std::{env, time::Instant};
 
     use super::*;
 
@@ -114,7 +69,8 @@ mod tests {
             return;
         }
         let mut command = Command::new(env::current_exe().unwrap());
-        delay_syncs(&mut command, delay, Path::new("/nonexistent"));
+        let library = for_sidecars().unwrap();
+        delay_syncs(&mut command, &library, delay, Path::new("/nonexistent"));
         let name = "slow_disk::tests::a_sync_by_the_standard_library_takes_as_long_as_asked_for";
         let output = command.env(SYNCING, "yes").args(["--exact", name]).output().unwrap();
         let printed = String::from_utf8_lossy(&output.stdout);

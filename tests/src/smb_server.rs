@@ -127,6 +127,19 @@ impl SmbServer {
         let page =
             sidecar.strip_prefix("unix:").and_then(|socket| CString::new(format!("{socket}.lease")).ok());
         let sidecar = Endpoint::from_shared(sidecar.to_owned())?.connect().await?;
+        Self::start(sidecar, page, instance).await
+    }
+
+    /// Like [`Self::attach`], over a TLS connection to the sidecar's port.
+    pub async fn attach_over(sidecar: Channel, instance: Instance) -> Result<Self, SmbServerError> {
+        Self::start(sidecar, None, instance).await
+    }
+
+    async fn start(
+        sidecar: Channel,
+        page: Option<CString>,
+        instance: Instance,
+    ) -> Result<Self, SmbServerError> {
         let (attached, events) = attach(&sidecar, instance).await?;
         let owner = Owner { node: NodeId(attached.node_id), incarnation: Incarnation(attached.incarnation) };
         let (extend, told) = watch::channel(end_of_lease(attached.lease_until_monotonic_ns));

@@ -76,7 +76,7 @@ fn assert_fails(result: anyhow::Result<String>, why: &str) {
 /// founded the cluster.
 #[test(Ci)]
 async fn the_first_machine_is_restored_and_rejoins_instead_of_forming_a_second_cluster() {
-    let mut cluster = Cluster::start(without_samba().with_tls()).await.unwrap();
+    let mut cluster = Cluster::start(without_samba()).await.unwrap();
     let servers = cluster.attach_servers().await.unwrap();
     let mut config: toml::Table = fs::read_to_string(cluster.config_file(0)).unwrap().parse().unwrap();
     config["cluster"]["nodes"].as_array_mut().unwrap().truncate(1);
@@ -163,7 +163,7 @@ async fn the_databases_of_a_backup_count_only_if_the_cluster_has_lost_its_own() 
 
 #[test(Ci)]
 async fn a_restore_overwrites_no_node_and_writes_nothing_unexpected() {
-    let mut cluster = Cluster::start(without_samba().with_tls()).await.unwrap();
+    let mut cluster = Cluster::start(without_samba()).await.unwrap();
     let backups = Backups::of(&mut cluster).await;
     let file = backups.file(0);
     // The harness keeps the certificates outside the configuration directory, so restoring them needs

@@ -330,10 +330,11 @@ pub(crate) fn package(dir: &Path) {
 
     let built = dir.join("built");
     fs::create_dir(&built).unwrap();
-    let holdfast = Path::new(PROGRAM).with_file_name("holdfast");
+    let holdfast =
+        harness::shipped("holdfast").unwrap_or_else(|| Path::new(PROGRAM).with_file_name("holdfast"));
     assert!(holdfast.exists(), "{} is missing: cargo build -p node", holdfast.display());
     std::os::unix::fs::symlink(holdfast, built.join("holdfast")).unwrap();
-    let shim = holdfast_tdb::built_library_path().unwrap();
+    let shim = harness::shim().unwrap();
     std::os::unix::fs::symlink(shim, built.join("libholdfast_tdb.so")).unwrap();
 
     // Call `debian/rules` directly. `make deb` would take twice as long, because it also writes checksums for

@@ -43,7 +43,7 @@ const READ_AGAIN: &str = "the certificates were read again";
 /// All steps share one cluster, because starting it takes longer than the checks do.
 #[test(Ci)]
 async fn only_valid_certificates_are_accepted_and_they_change_while_the_nodes_run() {
-    let mut cluster = Cluster::start(without_samba().with_tls()).await.unwrap();
+    let mut cluster = Cluster::start(without_samba()).await.unwrap();
     callers_without_a_valid_certificate_are_refused(&mut cluster).await;
     each_role_has_its_rights(&cluster).await;
     a_node_speaks_only_for_itself(&cluster).await;
@@ -62,7 +62,7 @@ async fn http2_allows_a_viewer_few_streams_and_an_smb_server_many() {
     /// The identifier of the HTTP/2 setting that limits concurrent streams (RFC 9113, 6.5.2).
     const SETTINGS_MAX_CONCURRENT_STREAMS: [u8; 2] = [0, 3];
 
-    let cluster = Cluster::start(without_samba().with_tls()).await.unwrap();
+    let cluster = Cluster::start(without_samba()).await.unwrap();
     for (name, streams) in [("viewer-x", 32_u32), ("operator-x", 32), ("smb-server-x", 8192)] {
         let mut stream = open(&cluster, Some(&certificate(&cluster, name))).await;
         stream.write_all(PREFACE).await.unwrap();
@@ -82,10 +82,6 @@ async fn http2_allows_a_viewer_few_streams_and_an_smb_server_many() {
 /// Makes a certificate that expires at `until`, and returns its directory.
 fn issue(authority: &Authority, name: &str, until: SystemTime) -> PathBuf {
     authority.issue(&name.parse().unwrap(), until).unwrap()
-}
-
-fn certificate(cluster: &Cluster, name: &str) -> PathBuf {
-    issue(cluster.authority(), name, SystemTime::now() + DAY)
 }
 
 /// A TLS connection to node 0 with any certificate, or with none.
@@ -175,7 +171,7 @@ async fn each_role_has_its_rights(cluster: &Cluster) {
 }
 
 async fn a_node_speaks_only_for_itself(cluster: &Cluster) {
-    let node_2 = cluster.authority().dir().join("node-2");
+    let node_2 = cluster.tls_dir(1);
     let mut client = RaftClient::new(connect(cluster, &node_2).await);
     let cluster =
         node::cluster::identity::checksum(&Config::load(cluster.config_file(0)).unwrap().cluster.name).into();
@@ -223,7 +219,7 @@ async fn a_flood_of_connections_disturbs_nobody(cluster: &mut Cluster) {
 
 async fn unusable_files_are_reported_and_the_earlier_ones_stay_in_use(cluster: &mut Cluster) {
     let operator = certificate(cluster, "operator-x");
-    let file = cluster.authority().dir().join("node-1").join(CERTIFICATE_FILE);
+    let file = cluster.tls_dir(0).join(CERTIFICATE_FILE);
     let good = fs::read(&file).unwrap();
     fs::copy(operator.join(CERTIFICATE_FILE), &file).unwrap();
     let is_reported = |status: &StatusResponse| {
@@ -240,8 +236,7 @@ async fn revoke(cluster: &mut Cluster, nodes: &[usize]) {
     let pki = cluster.authority().dir().to_owned();
     for node in nodes {
         let seen = cluster.sidecar_log(*node).matches(READ_AGAIN).count();
-        fs::copy(pki.join(REVOKED_FILE), pki.join(format!("node-{}", node_id(*node))).join(REVOKED_FILE))
-            .unwrap();
+        fs::copy(pki.join(REVOKED_FILE), cluster.tls_dir(*node).join(REVOKED_FILE)).unwrap();
         wait::until!(
             cluster.sidecar_log(*node).matches(READ_AGAIN).count() > seen,
             "node {node} to read the list"
@@ -253,8 +248,10 @@ async fn a_certificate_is_replaced_and_the_old_one_revoked(cluster: &mut Cluster
     let former = certificate(cluster, "operator-former");
     let names = ["node-2", "operator-former"].map(|name| name.parse().unwrap());
     cluster.authority().revoke(&names).unwrap();
-    // Issue a new certificate for node 2. It is written directly to the directory that the node reads.
-    certificate(cluster, "node-2");
+    let new = certificate(cluster, "node-2");
+    for file in [KEY_FILE, CERTIFICATE_FILE] {
+        fs::rename(new.join(file), cluster.tls_dir(1).join(file)).unwrap();
+    }
     cluster.wait_for_log(1, READ_AGAIN).await.unwrap();
     revoke(cluster, &[0, 2]).await;
 

@@ -5,7 +5,7 @@ use harness::{
     samba::DurabilityMode,
 };
 
-use crate::common::separate;
+use crate::common::pair;
 
 /// The seed is fixed, so that a failure can be reproduced.
 const SEED: u64 = 4;
@@ -25,7 +25,7 @@ async fn whenever_status_says_that_a_node_may_fail_its_death_costs_no_handle() {
         opens: 20,
         shares: 1,
         durability: vec![DurabilityMode::Strict],
-        cluster: separate(),
+        cluster: pair(),
         evidence: std::env::temp_dir().join(format!("holdfast-chaos-test-{}-gray", std::process::id())),
     })
     .await

@@ -29,7 +29,8 @@ impl Operator {
     /// Runs a `holdfast` command against the given node, by passing the node's address with `--address`.
     fn ask(&mut self, cluster: &Cluster, node: usize, verb: &str, arguments: &[&str]) -> Output {
         let address = cluster.address(node).to_string();
-        self.run(verb, &[arguments, &["--address", &address]].concat())
+        let tls = certificate(cluster, "operator-x").display().to_string();
+        self.run(verb, &[arguments, &["--address", &address, "--tls", &tls]].concat())
     }
 
     /// Runs a command. `verb` is its name without `holdfast`.
@@ -60,7 +61,8 @@ impl Operator {
     #[track_caller]
     fn ask_json(&mut self, cluster: &Cluster, node: usize, verb: &str, arguments: &[&str]) -> Vec<Value> {
         let address = cluster.address(node).to_string();
-        self.json(verb, &[arguments, &["--address", &address]].concat())
+        let tls = certificate(cluster, "operator-x").display().to_string();
+        self.json(verb, &[arguments, &["--address", &address, "--tls", &tls]].concat())
     }
 }
 

@@ -1,6 +1,6 @@
 //! Helper functions that many tests share.
 
-use std::{net::SocketAddr, os::unix::fs::PermissionsExt, sync::Arc};
+use std::{net::SocketAddr, os::unix::fs::PermissionsExt, sync::Arc, time::SystemTime};
 
 use harness::{
     machines::{self, Machine},
@@ -10,6 +10,11 @@ use harness::{
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::prelude::*;
+
+/// Two file servers and a voter. Tests use this site unless they are about another one.
+pub(crate) fn pair() -> ClusterOptions {
+    ClusterOptions::pair(PROGRAM, samba())
+}
 
 /// Three nodes with separate `smbd`s.
 pub(crate) fn separate() -> ClusterOptions {
@@ -262,6 +267,17 @@ pub(crate) async fn wait_for_metric(cluster: &Cluster, node: usize, series: &str
         wait::is(cluster.metric(node, series).await, |current| *current == value),
         "{series} {value} at node {node}"
     );
+}
+
+/// Issues a certificate for a name such as `operator-x`, and returns its directory.
+pub(crate) fn certificate(cluster: &Cluster, name: &str) -> PathBuf {
+    let tomorrow = SystemTime::now() + Duration::from_secs(24 * 60 * 60);
+    cluster.authority().issue(&name.parse().unwrap(), tomorrow).unwrap()
+}
+
+/// The `node.toml` of a node.
+pub(crate) fn node_file(cluster: &Cluster, node: usize) -> PathBuf {
+    node::node_file::NodeFile::beside(cluster.config_file(node))
 }
 
 pub(crate) fn data_dir(cluster: &Cluster, node: usize) -> PathBuf {

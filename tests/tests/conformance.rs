@@ -23,7 +23,7 @@ async fn every_reclaim_test_of_smbtorture_passes_over_a_kill_and_fails_without_h
     }
 
     let options = Options {
-        cluster: ClusterOptions::with_samba(PROGRAM, tools),
+        cluster: ClusterOptions::pair(PROGRAM, tools),
         kills: 1,
         tests: RECLAIM_TESTS.map(str::to_owned).to_vec(),
         modes: vec![Mode::Kill],

@@ -127,7 +127,7 @@ async fn with_samba_the_commands_for_a_kept_cluster_work_as_printed() {
     assert!(tried.iter().any(|name| name == "smbclient"), "{tried:?}");
 }
 
-/// The drained node must stay alive. The failover after it must avoid that node, which refuses clients.
+/// The drained node must stay alive. The other file server may be killed only after the undrain.
 #[test(Samba, Alone)]
 async fn the_client_of_a_kept_cluster_follows_a_drain_without_a_kill() {
     let outputs = tempfile::tempdir().unwrap();
@@ -149,6 +149,9 @@ async fn the_client_of_a_kept_cluster_follows_a_drain_without_a_kill() {
     // The only kill is the one with which the demo begins.
     assert_eq!(printed.matches("SIGKILL").count(), 1, "{printed}");
 
+    run("kill-node");
+    wait_for(&mut demo, &output, "is not killed", 1).await;
+    run(&format!("holdfast nodes undrain {serving}"));
     run("kill-node");
     wait_for(&mut demo, &output, "3 of 3 handles survived their node", 2).await;
 
@@ -174,7 +177,7 @@ fn the_benchmark_of_everyday_work_runs_with_delayed_round_trips() {
     let output = Command::new(env!("CARGO_BIN_EXE_bench")).args(arguments).arg(json.path()).output().unwrap();
     assert!(output.status.success(), "{output:?}");
     let figures: serde_json::Value = serde_json::from_reader(json).unwrap();
-    let figures = &figures["holdfast"]["everyday"][0];
+    let figures = &figures["pair"]["everyday"][0];
     // The test has asked for round trips of 2 ms. The benchmark subtracts the relays' measured overhead from
     // that delay, but never goes below a fifth of it, which is 0.4 ms.
     assert!(figures["round_trip_ms"].as_f64() > Some(0.4), "{figures:#}");

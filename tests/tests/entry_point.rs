@@ -78,7 +78,7 @@ fn with_site(test: impl AsyncFnOnce(&Site)) {
 
 fn set_environment(command: &mut Command, name: &str) {
     command.env(RUN_AS, RUN_AS_HOLDFAST).env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
-    command.env("HOLDFAST_SHIM", holdfast_tdb::built_library_path().unwrap());
+    command.env("HOLDFAST_SHIM", harness::shim().unwrap());
     command.env("HOLDFAST_SECRET", "s".repeat(32)).env("HOLDFAST_PEERS", FOUNDERS.join(","));
     // Use the `vm` profile, which has a longer timeout. Restarting a sidecar and electing a leader take
     // several syncs, and other tests use the same disk.

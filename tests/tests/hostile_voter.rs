@@ -39,7 +39,7 @@ const VOTER: usize = 2;
 const LEADERS: [usize; 2] = [1, VOTER];
 
 async fn start(options: ClusterOptions) -> Logged {
-    let mut cluster = Cluster::start(ClusterOptions { voters: 1, ..options.with_tls() }).await.unwrap();
+    let mut cluster = Cluster::start(ClusterOptions { voters: 1, ..options }).await.unwrap();
     cluster.wait_for_version(ClusterVersion::NEWEST).await.unwrap();
     Logged(cluster)
 }
@@ -73,11 +73,11 @@ impl Attacker {
         // A real attacker would modify the program that runs on the voter. The test uses the unmodified
         // program, which accepts commands only from a peer. So the test poses as node 0 when it talks to the
         // voter, and as the voter when it talks to a file server.
-        let from = node_id(if node == VOTER { 0 } else { VOTER });
-        let tls = Tls::load(&cluster.authority().dir().join(format!("node-{from}"))).unwrap();
+        let from = if node == VOTER { 0 } else { VOTER };
+        let tls = Tls::load(&cluster.tls_dir(from)).unwrap();
         let envelope = pb::Envelope {
             cluster: checksum("test").into(),
-            from,
+            from: node_id(from),
             to: node_id(node),
             newest_version: ClusterVersion::NEWEST.0,
             ..pb::Envelope::default()
@@ -553,7 +553,7 @@ fn a_node_that_objects_to_its_fence_releases_the_storage_and_loses_no_handle() {
 #[test(Samba, Ceph, Manual)]
 fn a_forged_success_of_a_fence_costs_no_mount_of_cephfs() {
     in_network(async {
-        let options = ClusterOptions { fs: Some(FsKind::Cephfs.into()), ..separate().with_tls() };
+        let options = ClusterOptions { fs: Some(FsKind::Cephfs.into()), ..separate() };
         let Logged(cluster) = &mut Logged(Cluster::start(options).await.unwrap());
         cluster.wait_for_version(ClusterVersion::NEWEST).await.unwrap();
         let _client = ConnectedClient::connect(cluster, 0).await;

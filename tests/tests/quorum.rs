@@ -143,7 +143,7 @@ async fn after_a_shutdown_of_all_nodes_the_others_wait_for_the_last_one() {
 
 #[test(Samba, Ci)]
 async fn nodes_that_return_never_serve_beside_a_forced_node() {
-    let mut cluster = Cluster::start(separate().with_wires().with_tls()).await.unwrap();
+    let mut cluster = Cluster::start(separate().with_wires()).await.unwrap();
     let (client, _session, share) = new_client(&cluster, 0).await;
     let old = open(&share, "old").await;
     assert!(cluster.run(0, &FORCE).await.unwrap_err().to_string().contains("a quorum is reachable"));

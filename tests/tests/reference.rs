@@ -182,7 +182,7 @@ fn the_page_of_settings_has_every_key_that_the_program_accepts() {
 /// Some metrics exist only with TLS, with `clusterd`, or after a failover, so this cluster has all three.
 #[test(Samba, Ci)]
 async fn the_page_of_metrics_matches_what_a_node_exports() {
-    let mut cluster = Cluster::start(ClusterOptions { tls: true, ..all_active() }).await.unwrap();
+    let mut cluster = Cluster::start(all_active()).await.unwrap();
     let mut client = ConnectedClient::connect(&cluster, 0).await;
     let open = client.open("report").await;
     cluster.kill(0).unwrap();

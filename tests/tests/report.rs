@@ -30,7 +30,7 @@ fn assert_has(archive: &str, present: &[&str], absent: &[&str]) {
 
 #[test(Samba, Ci)]
 async fn a_report_has_no_secrets_and_has_names_only_on_request() {
-    let options = with_share_apart("mergers").with_tls().with_share_option("cloud:password", PASSWORD);
+    let options = with_share_apart("mergers").with_share_option("cloud:password", PASSWORD);
     let mut cluster = Cluster::start(options).await.unwrap();
     // Provoke a refused reclaim, which puts the names of the file and the user into the events, the failover
     // history and the log.
@@ -44,7 +44,7 @@ async fn a_report_has_no_secrets_and_has_names_only_on_request() {
     cluster.wait_for_failover(0, |failover| failover.refused == 1).await.unwrap();
     write_hook(&cluster, 0, "login", &format!("test $1 != monitor || {{ echo wrong {PASSWORD}; exit 1; }}"));
     cluster.wait_for_warning(0, PASSWORD).await.unwrap();
-    let key = fs::read_to_string(cluster.authority().dir().join("node-1/key.pem")).unwrap();
+    let key = fs::read_to_string(cluster.tls_dir(0).join("key.pem")).unwrap();
     let secrets = [PASSWORD, key.lines().nth(2).unwrap()];
     let address = cluster.address(0).ip().to_string();
     let names = ["salaries", "mergers", "S-1-", &address];

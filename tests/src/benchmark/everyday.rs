@@ -86,8 +86,7 @@ impl EverydayBenchmark {
         let modes = DurabilityMode::Strict.section(strict) + &DurabilityMode::Relaxed.section(relaxed);
         // The copy workloads keep all processors busy. The timeouts in `profile` must be long enough for that
         // load, or a node could be declared down.
-        let topology =
-            if storage.is_some() { ClusterOptions::all_active } else { ClusterOptions::with_samba };
+        let topology = if storage.is_some() { ClusterOptions::all_active } else { ClusterOptions::pair };
         let cluster = ClusterOptions {
             fs: storage.map(Into::into),
             ..topology(program, tools.clone()).with_profile(profile)
@@ -112,7 +111,7 @@ impl EverydayBenchmark {
     /// Kills a node that is neither the leader nor the node that serves the clients.
     pub async fn lose_node(&mut self) -> Result<()> {
         let Server { cluster, node } = &mut self.servers[1].0;
-        let victim = (*node + 1) % cluster.len();
+        let victim = cluster.next_file_server(*node);
         cluster.kill(victim)?;
         cluster.wait_until("the declaration", *node, |status| !status.nodes[victim].up).await?;
         Ok(())

@@ -101,7 +101,7 @@ impl FailoverBenchmark {
             }
         }
 
-        let survivors: Vec<usize> = (0..self.cluster.len()).filter(|&node| node != victim).collect();
+        let survivors: Vec<usize> = self.cluster.file_servers().filter(|&node| node != victim).collect();
         let ctdbd = self.cluster.ctdbd(survivors[0]).map(Ctdbd::socket);
         let recovery_before = ctdbd.and_then(|socket| newest_recovery(&socket));
         let failed_at = Instant::now();
@@ -128,12 +128,12 @@ impl FailoverBenchmark {
             leaders.extend(status.and_then(|status| status.leader));
         }
         if self.cluster.has_holdfast() {
-            leaders.push(self.cluster.leader().await?);
+            leaders.push(self.cluster.leading_file_server().await?);
         }
         Ok(match fault {
             Fault::Leader => leaders.first().copied().unwrap_or_default(),
             Fault::Node | Fault::Hang => {
-                (0..self.cluster.len()).find(|node| !leaders.contains(node)).unwrap_or_default()
+                self.cluster.file_servers().find(|node| !leaders.contains(node)).unwrap_or_default()
             }
         })
     }

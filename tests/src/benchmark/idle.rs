@@ -39,7 +39,7 @@ impl IdleDay {
     /// Starts a cluster, measures its idle resource usage for the time `watched`, and extrapolates to one
     /// day.
     pub async fn measure(options: ClusterOptions, watched: Duration) -> Result<Self> {
-        let server = Server::start(options.with_tls()).await?;
+        let server = Server::start(options).await?;
         let share = server.connect().await?;
         let _open = share.create(CreateRequest::durable_v2_with_lease("file")).await?;
         let sidecar = server.cluster.sidecar_processes(server.node)[0];

@@ -41,18 +41,21 @@ const PERSISTENT_SINCE: &str = "4.25";
 /// A pair of servers to compare: Samba with a certain feature, and the same Samba without that feature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, derive_more::Display)]
 pub enum Comparison {
-    /// Holdfast with separate `smbd`s.
-    #[display("Holdfast, separate smbds")]
-    Holdfast,
-    /// Holdfast with `smbd`s on CTDB.
+    /// Two file servers and a voter, compared with one plain smbd.
+    #[display("The pair")]
+    Pair,
+    /// Three active file servers, compared with Samba on CTDB.
+    #[display("The cluster, beside CTDB alone")]
+    Cluster,
+    /// Three separate servers, compared with one plain smbd.
+    #[display("Separate servers")]
+    Separate,
+    /// Holdfast beside ctdbd, compared with Samba on CTDB.
     #[display("Holdfast on CTDB")]
-    HoldfastCtdb,
-    /// Holdfast with `clusterd` and TLS, compared with Samba on CTDB.
-    #[display("clusterd, beside CTDB alone")]
-    AllActive,
-    /// Like all-active, but both servers use the persistent handles of Samba 4.25.
+    Ctdb,
+    /// Like the cluster, but both servers use the persistent handles of Samba 4.25.
     #[display("persistent handles on clusterd, beside CTDB")]
-    PersistentAllActive,
+    Persistent,
 }
 
 impl Comparison {
@@ -65,19 +68,20 @@ impl Comparison {
     /// Returns the options for the cluster under test, as opposed to the baseline with which it is compared.
     pub fn cluster(self, program: PathBuf, tools: SambaTools) -> ClusterOptions {
         match self {
-            Self::Holdfast => ClusterOptions::with_samba(program, tools),
-            Self::HoldfastCtdb => ClusterOptions::with_ctdb(program, tools),
-            Self::AllActive => ClusterOptions::all_active(program, tools).with_tls(),
-            Self::PersistentAllActive => ClusterOptions {
+            Self::Pair => ClusterOptions::pair(program, tools),
+            Self::Separate => ClusterOptions::with_samba(program, tools),
+            Self::Ctdb => ClusterOptions::with_ctdb(program, tools),
+            Self::Cluster => ClusterOptions::all_active(program, tools),
+            Self::Persistent => ClusterOptions {
                 smbd: SmbdOptions::default().continuously_available(),
-                ..Self::AllActive.cluster(program, tools)
+                ..Self::Cluster.cluster(program, tools)
             },
         }
     }
 
     /// Whether this comparison uses Holdfast's durable handles, as opposed to Samba's own persistent handles.
     pub fn is_holdfast(self) -> bool {
-        self != Self::PersistentAllActive
+        self != Self::Persistent
     }
 
     /// The CREATE for a handle that should survive a failover.
@@ -156,7 +160,8 @@ impl Server {
     /// the clients used another node, the leadership would soon move to that node anyway.
     async fn start(options: ClusterOptions) -> Result<Self> {
         let mut cluster = Cluster::start(options).await?;
-        let node = if cluster.has_holdfast() { cluster.leader().await? } else { 1 % cluster.len() };
+        let node =
+            if cluster.has_holdfast() { cluster.leading_file_server().await? } else { 1 % cluster.len() };
         Ok(Self { cluster, node })
     }
 

@@ -28,7 +28,7 @@ impl Server {
         let opens = open_many(&share, &self.dir_of(SHARE), "many", handles).await?;
         if self.cluster.has_holdfast() {
             self.cluster.kill(self.node)?;
-            self.node = (self.node + 1) % self.cluster.len();
+            self.node = self.cluster.next_file_server(self.node);
         } else {
             self.cluster.smbd(self.node).lose_client(&session).await?;
         }

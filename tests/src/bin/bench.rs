@@ -6,7 +6,7 @@
 //! - *Throughput*: how many files are opened and closed each second. There are many connections, each with
 //!   one request in flight. The same two servers take turns.
 //! - *Shared file*: READ and LOCK on a file that clients of three nodes have locks on. This runs only with
-//!   `--comparisons all-active` or `--comparisons holdfast-ctdb`.
+//!   `--site cluster` or `--site ctdb`.
 //! - *Everyday*: each [`Workload`] runs with each value of `holdfast:durability`, and on plain `smbd` with
 //!   and without `sync always`. This is repeated on fast and slow disks, and both with all nodes up and with
 //!   one node down. `--programs` adds SQLite and git as workloads.
@@ -20,7 +20,7 @@
 //! - *Deaths*: the failover time after several kinds of fault, such as killing or stopping a node that is not
 //!   the leader. This part also measures how long CTDB's own recovery takes.
 //!
-//! `--comparisons` runs these measurements for each given [`Comparison`], and reports the comparisons that
+//! `--site` runs these measurements for each given [`Comparison`], and reports the comparisons that
 //! this machine cannot run. `--peers` instead compares Holdfast's commits with etcd's, which needs no Samba.
 
 #![expect(clippy::print_stdout, reason = "to be read on a terminal is what a benchmark is for")]
@@ -105,8 +105,8 @@ struct Arguments {
     /// Run only these parts.
     #[arg(long, value_name = "PART", value_enum, value_delimiter = ',')]
     only: Vec<Part>,
-    /// The features to measure. For each, Samba with the feature is compared with the same Samba without it.
-    #[arg(long, value_name = "COMPARISON", value_enum, value_delimiter = ',', default_values_t = [Comparison::Holdfast])]
+    /// The sites to measure. Each is compared with the same Samba without Holdfast.
+    #[arg(long = "site", value_name = "SITE", value_enum, value_delimiter = ',', default_values_t = [Comparison::Pair])]
     comparisons: Vec<Comparison>,
     /// Instead of the usual measurements, compare Holdfast's commits with those of etcd (Debian package:
     /// etcd-server).
@@ -151,8 +151,7 @@ enum Part {
     Latency,
     /// Many connections.
     Throughput,
-    /// Access to a file that clients of three nodes have locks on. Only for the comparisons all-active and
-    /// holdfast-ctdb.
+    /// Access to a file that clients of three nodes have locks on. Only for the sites cluster and ctdb.
     SharedFile,
     /// Everyday work with each holdfast:durability.
     Everyday,
@@ -307,10 +306,10 @@ async fn measure_comparison(
         let time = Duration::from_secs(arguments.seconds);
         figures["per_second"] = throughput(&pair, arguments.connections, time).await?;
     }
-    // The shared-file benchmark needs nodes that share their byte-range locks. It includes `HoldfastCtdb`
+    // The shared-file benchmark needs nodes that share their byte-range locks. It includes `Ctdb`
     // because, under `ctdbd`, the shim does extra work to keep each reader's cached copy of the locks valid.
     // We want to know the cost of that work.
-    let shares_locks = matches!(comparison, Comparison::AllActive | Comparison::HoldfastCtdb);
+    let shares_locks = matches!(comparison, Comparison::Cluster | Comparison::Ctdb);
     if arguments.wants(Part::SharedFile) && arguments.seconds > 0 && shares_locks {
         let times = start().await?.shared_file(arguments.seconds.try_into()?).await?;
         println!(
@@ -326,7 +325,7 @@ async fn measure_comparison(
             }
         }
     }
-    if arguments.wants(Part::Everyday) && arguments.files > 0 && comparison == Comparison::Holdfast {
+    if arguments.wants(Part::Everyday) && arguments.files > 0 && comparison == Comparison::Pair {
         figures["everyday"] = everyday(arguments, tools).await?;
     }
     if arguments.wants(Part::Reclaims) && arguments.handles > 0 {
@@ -340,7 +339,7 @@ async fn measure_comparison(
         figures["soak"] = soak(cluster(), arguments.minutes).await?;
     }
     let mut lost = 0;
-    if arguments.wants(Part::Failover) && arguments.kills > 0 && comparison == Comparison::Holdfast {
+    if arguments.wants(Part::Failover) && arguments.kills > 0 && comparison == Comparison::Pair {
         let failover = failover(program.clone(), tools.clone(), profile, arguments.kills).await?;
         lost += failover["lost"].as_u64().unwrap_or_default();
         figures["failover"] = failover;

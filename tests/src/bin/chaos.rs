@@ -8,7 +8,7 @@ use std::{error::Error, fs, path::PathBuf, process::ExitCode, time::Duration};
 use clap::Parser;
 use harness::{
     chaos::{self, Fault, Options},
-    cluster::{ClusterOptions, Release},
+    cluster::{ClusterOptions, Release, Site},
     linux::{
         self, Kernel,
         programs::{self, Program},
@@ -41,8 +41,8 @@ struct Arguments {
     opens_by_grpc: Option<usize>,
     /// Instead of the built-in test clients, run real programs on the Linux SMB client, while nodes are
     /// killed, lose power and are drained. If no programs are listed, all except shared-sqlite run. The share
-    /// uses the first value of --durability. For a control run without Holdfast, add --ctdb --unprotected.
-    /// Needs root, and `.ci/run install-programs`.
+    /// uses the first value of --durability. For a control run without Holdfast, add --site ctdb
+    /// --unprotected. Needs root, and `.ci/run install-programs`.
     #[arg(long, value_name = "PROGRAM", num_args = 0..=1, value_delimiter = ',', conflicts_with_all = OWN_CLIENTS_ONLY)]
     programs: Option<Vec<Program>>,
     /// The client's kernel for --programs.
@@ -51,7 +51,7 @@ struct Arguments {
     /// The mount options for --programs.
     #[arg(long, value_name = "OPTIONS", default_value = linux::MOUNT_OPTIONS, requires = "programs")]
     mount_options: String,
-    /// Make the share of --programs continuously available. Needs Samba 4.25, and --all-active or --ctdb.
+    /// Make the share of --programs continuously available. Needs Samba 4.25, and --site cluster or ctdb.
     #[arg(long, requires = "programs")]
     continuously_available: bool,
     /// Number of faults, one after the other [default: 50; with --clients 2; with --programs 20].
@@ -68,8 +68,8 @@ struct Arguments {
     #[arg(long, conflicts_with_all = ["only", "drain", "unprotected"])]
     gray: bool,
     /// Add or retire a node before each death. Over ten rounds, five nodes are added and five are retired.
-    /// The cluster grows from three nodes to five, and ends with three.
-    #[arg(long, conflicts_with_all = ["only", "drain", "gray", "unprotected", "ctdb", "upgrade", "upgrade_from"])]
+    /// The cluster grows from three nodes to five, and ends with three. Needs --site cluster or separate.
+    #[arg(long, conflicts_with_all = ["only", "drain", "gray", "unprotected", "upgrade", "upgrade_from"])]
     resize: bool,
     /// Upgrade the nodes one after the other, between the other faults. The nodes start with the given
     /// `holdfast` executable and the preloaded library from the same directory. They are upgraded to the
@@ -138,8 +138,8 @@ const OWN_CLIENTS_ONLY: [&str; 13] = [
 const LOCAL_STORAGE_ONLY: [&str; 4] = ["gray", "resize", "opens_by_grpc", "upgrade_from"];
 
 /// Arguments that need Samba.
-const SAMBA_ONLY: [&str; 9] =
-    ["clients", "rounds", "opens", "samba", "ctdb", "all_active", "durability", "evidence", "log_level"];
+const SAMBA_ONLY: [&str; 8] =
+    ["clients", "rounds", "opens", "samba", "site", "durability", "evidence", "log_level"];
 
 /// Default number of files that each client holds with --clients.
 const OPENS_EACH: usize = 4;
@@ -169,6 +169,9 @@ impl Arguments {
             cluster = cluster.unprotected();
         }
         if self.resize {
+            if ![Site::Cluster, Site::Separate].contains(&self.cluster.site) {
+                return Err("--resize needs --site cluster or --site separate".into());
+            }
             cluster.nodes = 8;
             cluster.spares = 5;
         }
@@ -185,13 +188,14 @@ fn main() -> ExitCode {
 }
 
 async fn run_chaos(arguments: Arguments) -> Result<ExitCode, Box<dyn Error>> {
-    println!("Timeout: {}.", arguments.cluster.profile);
+    println!("Site: {}. Timeout: {}.", arguments.cluster.site, arguments.cluster.profile);
     let (all_kept, mut document) = match (arguments.clients, arguments.opens_by_grpc) {
         (Some(clients), _) => reconnecting_clients(&arguments, clients).await?,
         (None, Some(opens)) => many_opens(&arguments, opens).await?,
         (None, None) if arguments.programs.is_some() => real_programs(&arguments).await?,
         (None, None) => random_faults(&arguments).await?,
     };
+    document["site"] = json!(arguments.cluster.site.to_string());
     document["timing"] = json!(arguments.cluster.profile.timing());
     if let Some(path) = &arguments.json {
         fs::write(path, format!("{document:#}\n"))?;
@@ -286,7 +290,10 @@ async fn random_faults(arguments: &Arguments) -> Result<(bool, Value), Box<dyn E
             _ if arguments.resize => vec![Fault::Node, Fault::Leader, Fault::PowerCut],
             _ if arguments.only.is_empty() => {
                 let faults = arguments.cluster.storage.map_or_else(Fault::usual, Fault::all_on);
-                faults.into_iter().chain(arguments.cluster.all_active.then_some(Fault::OneWay)).collect()
+                faults
+                    .into_iter()
+                    .chain((arguments.cluster.site == Site::Cluster).then_some(Fault::OneWay))
+                    .collect()
             }
             _ => arguments.only.clone(),
         },
@@ -303,5 +310,9 @@ async fn random_faults(arguments: &Arguments) -> Result<(bool, Value), Box<dyn E
     })
     .await?;
     println!("{report}");
-    Ok((report.all_kept(), report.json()))
+    let proves_nothing = arguments.gray && report.verdicts_tested() == 0;
+    if proves_nothing {
+        println!("This run fails because it has tested no green verdict. Give more --rounds.");
+    }
+    Ok((report.all_kept() && !proves_nothing, report.json()))
 }

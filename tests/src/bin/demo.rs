@@ -1,4 +1,4 @@
-//! Demonstrates a failover in a few seconds. It starts three nodes with real `smbd`s on loopback, and a
+//! Demonstrates a failover in a few seconds. It starts two real `smbd`s and a voter on loopback, and a
 //! client opens files on the leader. The leader is then killed with SIGKILL.
 
 use std::{error::Error, fs, path::PathBuf, process::ExitCode};
@@ -60,7 +60,7 @@ async fn show(arguments: Arguments) -> Result<ExitCode, Box<dyn Error>> {
     };
     let place =
         arguments.storage.map_or("loopback", |kind| if kind.is_ceph() { "CephFS" } else { "GlusterFS" });
-    transcript.say(&format!("Three nodes on {place}, each a sidecar beside {server}."));
+    transcript.say(&format!("Two file servers and a voter on {place}. Each server runs {server}."));
     transcript.say(&format!("Timeout: {}. A node that is silent for so long is down.", arguments.profile));
     let mut demo = FailoverDemo::start(
         std::env::current_exe()?,

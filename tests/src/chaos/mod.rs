@@ -250,7 +250,7 @@ impl Chaos {
         let opens_each = options.opens.div_ceil(options.clients);
         let clients = roles.into_iter().enumerate().map(|(number, (share, role))| {
             let home = match options.cluster.clustering {
-                Clustering::Separate => share % cluster.members().len(),
+                Clustering::Separate => share % (cluster.members().len() - options.cluster.voters),
                 Clustering::Ctdb => number % cluster.len(),
             };
             let machine = ReconnectingClient::new(&shared, number, &shares[share], home);
@@ -333,7 +333,8 @@ impl Chaos {
     async fn resize(&mut self, round: Round) -> Result<()> {
         let ClusterOptions { nodes, spares, .. } = self.options.cluster;
         let members = self.cluster.members();
-        let oldest = members[0];
+        // The first node stays, because no other node can admit one.
+        let oldest = members[1];
         let next = members[members.len() - 1] + 1;
         if next < nodes && members.len() < 5 {
             self.say(format!("node {next} is added to {members:?}"));
@@ -344,9 +345,9 @@ impl Chaos {
             self.inject_and_wait(Round { fault: Fault::Drain, ..round }, &[oldest]).await?;
             let is_empty = |status: &StatusResponse| {
                 let mut owners = status.shares.iter().filter_map(|share| share.owner);
-                status.nodes[0].opens == 0 && owners.all(|owner| owner.node_id != node_id(oldest))
+                status.nodes[1].opens == 0 && owners.all(|owner| owner.node_id != node_id(oldest))
             };
-            self.cluster.wait_until("the end of the drain", members[1], is_empty).await?;
+            self.cluster.wait_until("the end of the drain", members[0], is_empty).await?;
             self.cluster.remove_node(oldest).await?;
         } else {
             return Ok(());
@@ -479,6 +480,11 @@ impl Chaos {
                 let leader = self.cluster.leader().await?;
                 self.say(format!("             and node {leader} dies, which leads"));
                 self.cluster.kill(leader)?;
+                // In the pair, the leader can be the only file server that is not drained.
+                if self.cluster.file_servers().all(|node| node == leader || node == victims[0]) {
+                    time::sleep(round.meanwhile).await;
+                    self.cluster.start_node(leader).await?;
+                }
             }
             Fault::DrainThenNode => {
                 time::sleep(round.meanwhile / 10).await;
@@ -496,7 +502,7 @@ impl Chaos {
     /// servers, the clients of a share normally all go to one node, as when an IP address moves. In a Samba
     /// cluster, or if `round.scattered` is set, they spread over the survivors instead.
     fn move_addresses(&self, round: Round, victims: &[usize]) {
-        let nodes = self.cluster.len();
+        let nodes = self.cluster.file_servers().len();
         let members = self.cluster.members();
         let homes = (0..self.shares.len()).map(|share| {
             let now = self.serving(share);
@@ -596,6 +602,8 @@ impl Chaos {
                 self.shared.set_homes(vec![node; self.shares.len()]);
                 self.shared.set_suspects(victims);
             }
+            // A voter has no clients to move.
+            Fault::Upgrade if !self.cluster.file_servers().contains(&victims[0]) => {}
             Fault::Drain
             | Fault::DrainTwice
             | Fault::DrainThenLeader
@@ -715,7 +723,7 @@ impl Chaos {
         }
         self.cluster.start_all().await?;
         if round.fault.is_a_drain() {
-            for node in 0..self.cluster.len() {
+            for node in self.cluster.file_servers() {
                 self.cluster.undrain(node).await?;
             }
             self.cluster.start_all().await?;

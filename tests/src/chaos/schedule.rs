@@ -64,7 +64,7 @@ pub enum Fault {
     /// An operator drains a node. During the drain, all processes of that node get SIGKILL.
     #[display("node drained, and dies")]
     DrainThenNode,
-    /// For eight seconds, the packets from one node to the next node are dropped. Needs --all-active.
+    /// For eight seconds, the packets from one node to the next node are dropped. Needs --site cluster.
     #[display("link down in one direction")]
     OneWay,
     /// The links of a node drop large packets. Heartbeats still arrive.

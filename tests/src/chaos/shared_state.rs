@@ -140,7 +140,7 @@ impl SharedState {
             oracle: Oracle::new(),
             seed: options.seed,
             credentials: cluster.credentials(),
-            nodes: (0..cluster.len()).map(|node| cluster.smb_address(node)).collect(),
+            nodes: cluster.file_servers().map(|node| cluster.smb_address(node)).collect(),
             shared_opens_come_back: cluster.site().tools().layout().reclaims_beside_other_opens,
             shared_files_opened: Mutex::default(),
             clustered: options.cluster.clustering == Clustering::Ctdb,

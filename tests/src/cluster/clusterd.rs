@@ -12,7 +12,7 @@ use samba::ctdb::Connection;
 
 use super::{Cluster, Node, RUN_AS, Release, node_id, node_name};
 use crate::{
-    files::{append_to, prepare, set_mode},
+    files::{append_to, prepare},
     machines::Machine,
     process::ProcessGroup,
 };
@@ -34,14 +34,9 @@ pub struct Clusterd {
     pub release: Option<Release>,
 }
 
-/// The secret key that all file servers of a test cluster share.
-pub(super) const KEY: [u8; 32] = [7; 32];
-
 impl Clusterd {
     pub(super) fn prepare(dir: &Path, run_dir: &Path) -> Result<Self> {
         let key = dir.join("clusterd.key");
-        fs::write(&key, KEY).map_err(prepare(&key))?;
-        set_mode(&key, 0o600)?;
         // Use a private `ctdb.conf`, so that the node does not mistake the databases of a CTDB installed on
         // this machine for its own.
         let ctdb_conf = dir.join("ctdb.conf");
@@ -139,16 +134,5 @@ impl Cluster {
             "the clusterd of {}",
             node_name(node)
         )
-    }
-
-    /// Imports Samba's user database into the databases of `clusterd`, as an administrator would when
-    /// migrating an existing server.
-    pub(super) async fn import_users(&mut self) -> Result<()> {
-        for node in self.members() {
-            self.start_sidecar(node)?;
-            self.start_clusterd(node)?;
-        }
-        self.join_databases(0).await?;
-        self.run(0, &["databases", "import", &self.site().user_database().to_string_lossy()]).await.map(drop)
     }
 }

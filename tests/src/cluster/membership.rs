@@ -1,12 +1,9 @@
-//! Adds nodes to a test cluster and removes them, using the same interfaces as an operator.
+//! Lists and removes the nodes of a test cluster, using the same interfaces as an operator.
 
-use std::{fs, process::Stdio};
+use std::process::Stdio;
 
 use anyhow::{Result, ensure};
-use node::cluster::config::Peer;
-use proto::pb::ops::v1::{
-    ChangeNodesRequest, NewNode, StatusRequest, StatusResponse, change_nodes_request::Change,
-};
+use proto::pb::ops::v1::StatusResponse;
 
 use super::{Cluster, node_id};
 use crate::files::prepare;
@@ -15,42 +12,6 @@ impl Cluster {
     /// The nodes that belong to the cluster, running or not.
     pub fn members(&self) -> Vec<usize> {
         (0..self.len()).filter(|node| self.nodes[*node].is_member).collect()
-    }
-
-    /// Adds `node` to the cluster without starting it. `node` must be the next
-    /// [spare](super::ClusterOptions::spares) node. Its name is the word "files" followed by its id, as in
-    /// `files4`. No join token is needed, because the harness has already issued any certificate that the
-    /// node requires.
-    ///
-    /// # Panics
-    /// If no other node runs.
-    pub async fn add_node(&mut self, node: usize) -> Result<()> {
-        let id = node_id(node);
-        let other = self.running_member_besides(node);
-        let new = NewNode { name: format!("files{id}"), address: self.address(node).to_string() };
-        let request = ChangeNodesRequest { change: Some(Change::Add(new)) };
-        let add = async || {
-            let mut operator = self.operator(other).await?;
-            ensure!(operator.change_nodes(request.clone()).await?.get_ref().node_id == id, "another id");
-            let status = operator.status(StatusRequest::default()).await?.into_inner();
-            ensure!(status.nodes.iter().any(|listed| listed.node_id == id), "it is not listed yet");
-            Ok(status)
-        };
-        let status = wait::until!(add().await, "the addition of node {id}");
-        let nodes = status.nodes.into_iter().map(|node| Peer {
-            id: node.node_id,
-            name: node.name,
-            address: node.address,
-        });
-
-        let path = &self.nodes[node].config;
-        let mut own: toml::Table = fs::read_to_string(path)?.parse()?;
-        let cluster = own["cluster"].as_table_mut().expect("it is a section");
-        cluster.insert("id".to_owned(), format!("{:016x}", status.cluster_id).into());
-        cluster.insert("nodes".to_owned(), toml::Value::try_from(Vec::from_iter(nodes))?);
-        fs::write(path, own.to_string()).map_err(prepare(path))?;
-        self.nodes[node].is_member = true;
-        Ok(())
     }
 
     /// Removes a node. If its sidecar runs, waits until the sidecar has exited by itself.

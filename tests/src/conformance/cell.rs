@@ -135,7 +135,7 @@ async fn try_run(cell: &mut Cell, options: &Options) -> Result<(), Box<dyn std::
     let cluster = nodes.cluster.lock().await;
     let site = cluster.site();
     let share = cluster.share(0);
-    let addresses: Vec<_> = (0..cluster.len()).map(|node| cluster.smb_address(node)).collect();
+    let addresses: Vec<_> = cluster.file_servers().map(|node| cluster.smb_address(node)).collect();
     drop(cluster);
     let writer = match is_partition {
         true => Some(ContinuousWriter::start(site.credentials(), addresses[0], share).await?),

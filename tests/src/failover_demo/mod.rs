@@ -35,8 +35,7 @@ pub struct FailoverDemo {
     cluster: Cluster,
     /// The node that currently serves the client. It will be killed next.
     serving: usize,
-    /// The node to which the client fails over. `standby` and `serving` are swapped after each failover. The
-    /// third node becomes the standby only if the user of `demo --keep` drains the current standby.
+    /// The node to which the client fails over. `standby` and `serving` are swapped after each failover.
     standby: usize,
 }
 
@@ -72,7 +71,7 @@ pub struct ReclaimedFile {
 }
 
 impl FailoverDemo {
-    /// Starts three nodes, and makes the client open its files on the Raft leader. If `samba` is `None`, the
+    /// Starts the pair, and makes the client open its files on the Raft leader. If `samba` is `None`, the
     /// SMB servers are simulated.
     ///
     /// # Errors
@@ -87,16 +86,18 @@ impl FailoverDemo {
         let mut cluster = Cluster::start(ClusterOptions {
             samba,
             fs,
+            clusterd: has_samba,
+            voters: 1,
             ..ClusterOptions::without_samba(program).with_profile(profile)
         })
         .await?;
-        let serving = cluster.leader().await?;
+        let serving = cluster.leading_file_server().await?;
         let client = if has_samba {
             DemoClient::Samba(SambaClient::open_files(&cluster, serving).await?)
         } else {
             DemoClient::Simulated(SimulatedSmb::open_files(&cluster, serving).await?)
         };
-        Ok(Self { client, serving, standby: (serving + 1) % cluster.len(), cluster })
+        Ok(Self { client, serving, standby: cluster.next_file_server(serving), cluster })
     }
 
     /// Prepares for another failover: disconnects the client, restarts the node that was killed, and opens
@@ -111,8 +112,8 @@ impl FailoverDemo {
         let DemoClient::Samba(client) = &mut self.client else { panic!("the benchmark needs Samba") };
         client.disconnect().await?;
         self.cluster.start_node(self.standby).await?;
-        self.serving = self.cluster.leader().await?;
-        self.standby = (self.serving + 1) % self.cluster.len();
+        self.serving = self.cluster.leading_file_server().await?;
+        self.standby = self.cluster.next_file_server(self.serving);
         client.reopen_files(&self.cluster, self.serving).await
     }
 
@@ -157,12 +158,6 @@ impl FailoverDemo {
             DemoClient::Samba(client) => client.fail_over(&self.cluster, self.serving).await,
             DemoClient::Simulated(client) => client.fail_over(self.serving).await,
         }
-    }
-
-    /// The node that is neither `serving` nor `standby`.
-    fn third(&self) -> usize {
-        let third = (0..self.cluster.len()).find(|node| ![self.serving, self.standby].contains(node));
-        third.expect("there are three nodes")
     }
 
     /// Starts every sidecar and SMB server that was killed or has self-fenced.

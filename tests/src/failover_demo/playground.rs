@@ -2,7 +2,7 @@
 //! commands from another terminal.
 //!
 //! The demo writes two scripts into a temporary directory. The script `holdfast` runs commands against the
-//! node that takes no part in the next failover. The script `kill-node` sends SIGUSR1 to the demo, which then
+//! voter, which takes no part in a failover. The script `kill-node` sends SIGUSR1 to the demo, which then
 //! kills the serving node and measures the failover. If the user drains the serving node instead, the client
 //! moves to another node, and no node is killed.
 
@@ -77,7 +77,7 @@ pub async fn keep_running(mut demo: FailoverDemo) -> Result<()> {
                 _ => Cause::LostConnection,
             },
         };
-        let has_killed = move_client(&mut demo, cause, scripts.path()).await?;
+        let has_killed = move_client(&mut demo, cause).await?;
         restart_at = has_killed.then(|| Instant::now() + RESTART_DELAY);
     }
 }
@@ -88,23 +88,19 @@ pub async fn keep_running(mut demo: FailoverDemo) -> Result<()> {
 /// On a busy machine, any node can self-fence at any time, so stopped nodes are restarted first. If the
 /// client's new node self-fences later, the client loses its connection, and `keep_running` starts another
 /// failover.
-async fn move_client(demo: &mut FailoverDemo, cause: Cause, scripts: &Path) -> Result<bool> {
+async fn move_client(demo: &mut FailoverDemo, cause: Cause) -> Result<bool> {
     demo.restart_nodes().await?;
     // Ask the serving node, because the others may learn of its drain only after the client has left.
     let status = demo.cluster.wait_until("a status", demo.serving, |_| true).await?;
     let is_drained = |node: usize| {
         status.nodes.iter().any(|member| member.node_id == node_id(node) && member.drain.is_some())
     };
-    if is_drained(demo.standby) && !is_drained(demo.third()) {
-        demo.standby = demo.third();
-        write_scripts(demo, scripts).context(NO_SCRIPTS)?;
-    }
     let serving = node_id(demo.serving);
     if is_drained(demo.standby) {
         match cause {
             Cause::KillRequest => {
                 println!(
-                    "\nNode {serving} is not killed, because the others are drained. Undrain one first."
+                    "\nNode {serving} is not killed, because the other server is drained. Undrain it first."
                 );
             }
             Cause::LostConnection => {
@@ -165,11 +161,12 @@ async fn next_break(demo: &mut FailoverDemo) -> Option<Break> {
 }
 
 fn write_scripts(demo: &FailoverDemo, dir: &Path) -> io::Result<()> {
-    let config = quoted(demo.cluster.config_file(demo.third()));
+    let voter = demo.cluster.file_servers().end;
+    let config = quoted(demo.cluster.config_file(voter));
     let program = quoted(&env::current_exe()?);
     // Set `HOLDFAST_SHIM` to the path of the built shim. Otherwise `holdfast doctor` would look for the shim
     // at the path where the package installs it.
-    let shim = holdfast_tdb::built_library_path().map(|shim| format!("HOLDFAST_SHIM={} ", quoted(&shim)));
+    let shim = crate::shim().map(|shim| format!("HOLDFAST_SHIM={} ", quoted(&shim)));
     let variables =
         format!("{}{RUN_AS}={RUN_AS_HOLDFAST} HOLDFAST_CONFIG={config}", shim.unwrap_or_default());
     for (name, command) in [

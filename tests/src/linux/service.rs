@@ -118,10 +118,13 @@ impl Service {
                     self.cluster.restart_self_fenced().await;
                     let status = self.cluster.status(0).await;
                     wait::is(status, |status| {
-                        status.as_ref().is_ok_and(|status| status.nodes.iter().all(|node| node.can_take_over))
+                        let mut servers = self.cluster.file_servers();
+                        status
+                            .as_ref()
+                            .is_ok_and(|status| servers.all(|node| status.nodes[node].can_take_over))
                     })
                 },
-                "three nodes that can take over"
+                "file servers that can all take over"
             )??;
         }
         Ok(())

@@ -83,13 +83,13 @@ pub struct Options {
 pub async fn run(mut options: Options) -> Result<Report> {
     let started = Instant::now();
     let say = |what: &dyn Display| eprintln!("{:8.3} s  {what}", started.elapsed().as_secs_f64());
-    let nodes = options.cluster.nodes;
+    let nodes = options.cluster.nodes - options.cluster.voters;
     options.cluster.smbd.shares_apart.extend((0..nodes).map(share_of_watchers));
     let is_control = !options.cluster.protected;
     let backlog = Preload::compile(LONG_BACKLOG)?;
     options.cluster.smbd.env.extend(is_control.then(|| backlog.variable()));
     let mut cluster = Cluster::start(options.cluster.clone()).await?;
-    let leader = if options.cluster.protected { cluster.leader().await? } else { 0 };
+    let leader = if options.cluster.protected { cluster.leading_file_server().await? } else { 0 };
     let mut home = (leader + nodes - 1) % nodes;
     let mut machines = gather(&cluster, home, &options).await?;
     let mut report = Report::new(&options, cluster.site().tools().version());

@@ -145,7 +145,7 @@ impl SambaSite {
     }
 
     /// The directory with `passdb.tdb` and `secrets.tdb`: the users and the machine's SID.
-    pub(crate) fn user_database(&self) -> PathBuf {
+    fn user_database(&self) -> PathBuf {
         self.dir.path().join("users").join("private")
     }
 

@@ -209,7 +209,7 @@ fn commands_of(root: &Path) -> Result<TempDir> {
     let mut seen_inside = vec![root.to_owned(), temporary];
     // Make the shim's directory visible inside the chroot too. A missing shim is not an error, because a
     // plain `smbd` does not need it.
-    let shim = holdfast_tdb::built_library_path().ok();
+    let shim = crate::shim().ok();
     seen_inside.extend(shim.as_deref().and_then(Path::parent).and_then(|dir| dir.canonicalize().ok()));
     let list: String = seen_inside.iter().map(|dir| format!("{}\n", dir.display())).collect();
     let file = commands.path().join("root");

@@ -203,9 +203,8 @@ async fn the_next_writer_waits_for_the_transaction_of_a_killed_one() {
 async fn the_key_changes_under_a_client_and_keeps_the_old_one_out() {
     let mut cluster = Cluster::start(all_active()).await.unwrap();
     let open = ConnectedClient::connect(&cluster, 1).await.open("file").await;
-    let append = |cluster: &Cluster, node| {
-        fs::write(&cluster.clusterd(node).key, [[7; 32], [9; 32]].concat()).unwrap()
-    };
+    let both = [fs::read(&cluster.clusterd(0).key).unwrap(), vec![9; 32]].concat();
+    let append = |cluster: &Cluster, node| fs::write(&cluster.clusterd(node).key, &both).unwrap();
     (0..2).for_each(|node| append(&cluster, node));
     cluster.run(0, &["databases", "rekey"]).await.expect_err("a member lacks the key");
     cluster.kill_clusterd(2);

@@ -279,7 +279,7 @@ async fn a_file_server_that_returns_as_a_voter_or_without_clusterd_blocks_no_oth
 
 #[test(Samba, Long)]
 async fn a_restart_of_the_sidecar_ends_no_client() {
-    let mut cluster = Cluster::start(all_active().with_time_for_sidecars().with_tls()).await.unwrap();
+    let mut cluster = Cluster::start(all_active().with_time_for_sidecars()).await.unwrap();
     let [one, other] = two_clients(&cluster, [1, 2]).await;
     let plain = one.share.create(alone("plain")).await.unwrap();
     let durable = one.open("durable").await;

@@ -126,7 +126,7 @@ async fn the_databases_are_empty_again_after_a_million_opens() {
 
 #[test(EverySamba, Manual, Alone)]
 async fn ten_handles_come_back_and_survivors_open_files_after_each_kind_of_death() {
-    let mut cluster = Cluster::start(all_active().with_wires().with_tls()).await.unwrap();
+    let mut cluster = Cluster::start(all_active().with_wires()).await.unwrap();
     for round in 0..rounds(9) {
         let victim = round % 3;
         let fault = ["SIGKILL", "SIGSTOP", "cut link"][round / 3 % 3];

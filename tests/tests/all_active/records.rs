@@ -6,7 +6,7 @@ use crate::prelude::*;
 
 #[test(EverySamba, Ci)]
 async fn share_modes_leases_locks_and_tools_work_across_nodes() {
-    let mut cluster = Cluster::start(all_active().with_tls()).await.unwrap();
+    let mut cluster = Cluster::start(all_active()).await.unwrap();
     cluster.wait_for_protection(0).await.unwrap();
     let [one, other] = two_clients(&cluster, [0, 1]).await;
 

@@ -43,7 +43,7 @@ async fn until_unprotected(cluster: &mut Cluster, reason: &str) {
 /// Runs `holdfast samba check`, asserts that it fails, and returns its output with the whitespace collapsed.
 fn checked(cluster: &Cluster, tools: &SambaTools) -> String {
     let mut check = cluster.holdfast(0, &["samba", "check"]);
-    check.arg("--shim").arg(holdfast_tdb::built_library_path().unwrap()).envs(tools.smbd_environment());
+    check.arg("--shim").arg(harness::shim().unwrap()).envs(tools.smbd_environment());
     let output = check.output().unwrap();
     assert!(!output.status.success());
     String::from_utf8(output.stdout).unwrap().split_whitespace().collect::<Vec<_>>().join(" ")

@@ -19,7 +19,7 @@ const OPENS: usize = 16;
 
 /// Options for an `smbd` that preloads the shim.
 fn with_shim() -> SmbdOptions {
-    let shim = holdfast_tdb::built_library_path().unwrap();
+    let shim = harness::shim().unwrap();
     let env = vec![("LD_PRELOAD".to_owned(), shim.display().to_string())];
     SmbdOptions { env, ..SmbdOptions::default() }
 }

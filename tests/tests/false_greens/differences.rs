@@ -9,7 +9,7 @@ use crate::prelude::*;
 
 /// The output of `holdfast doctor` on a node, and whether it has succeeded.
 fn doctor(cluster: &Cluster, node: usize) -> (String, bool) {
-    let shim = holdfast_tdb::built_library_path().unwrap();
+    let shim = harness::shim().unwrap();
     let ended = cluster.holdfast(node, &["doctor"]).env("HOLDFAST_SHIM", shim).output().unwrap();
     (String::from_utf8_lossy(&ended.stdout).into_owned(), ended.status.success())
 }

@@ -21,9 +21,14 @@ const KINDS: [Durability; 4] =
 async fn start(options: ClusterOptions) -> (Cluster, Vec<SmbServer>) {
     let cluster = Cluster::start(options).await.unwrap();
     let mut servers = Vec::new();
-    for sidecar in [cluster.sidecar(0), cluster.sidecar(1), cluster.sidecar_socket(2)] {
-        servers.push(SmbServer::attach(&sidecar, Instance(rand::random())).await.unwrap());
+    let tls = Some(certificate(&cluster, "smb-server-x"));
+    for node in [0, 1] {
+        let address = Some(cluster.address(node).to_string());
+        let target = node::cli::connect::Target { address, tls: tls.clone(), config: PathBuf::new() };
+        let channel = target.connect().await.unwrap().channel;
+        servers.push(SmbServer::attach_over(channel, Instance(rand::random())).await.unwrap());
     }
+    servers.push(SmbServer::attach(&cluster.sidecar(2), Instance(rand::random())).await.unwrap());
     (cluster, servers)
 }
 

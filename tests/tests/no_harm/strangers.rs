@@ -153,7 +153,7 @@ async fn hundreds_of_connections_with_thousands_of_calls_each_cost_little_memory
 }
 
 async fn flood(connections: usize, calls_each: usize) {
-    let cluster = Cluster::start(separate().with_tls()).await.unwrap();
+    let cluster = Cluster::start(separate()).await.unwrap();
     let (_, _session, share) = new_client(&cluster, 0).await;
     // The control: the client is served before the flood.
     assert_undisturbed(&cluster, &share).await;

@@ -36,8 +36,7 @@ fn the_page_is_green_after_a_failover_that_went_well() {
 async fn take_picture(machines: &[Arc<Machine>]) {
     let public_addresses =
         format!("{{ address = \"{}\", preferred_node = {} }}", Machine::free_address(), node_id(0));
-    let options =
-        ClusterOptions { public_addresses, smbd: at_all_addresses(), ..separate().with_tls().on(machines) };
+    let options = ClusterOptions { public_addresses, smbd: at_all_addresses(), ..separate().on(machines) };
     let mut cluster = Cluster::start(options).await.unwrap();
     let (client, _session, share) = new_client(&cluster, 0).await;
     let mut opens = Vec::new();

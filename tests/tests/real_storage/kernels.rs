@@ -73,8 +73,9 @@ impl<'a> Guests<'a> {
         // Use the release build, which `make test-storage` makes. An unoptimised sidecar would saturate an
         // emulated processor.
         let built = [
-            Path::new(PROGRAM).with_file_name("../release/holdfast"),
-            holdfast_tdb::built_library_path().unwrap(),
+            harness::shipped("holdfast")
+                .unwrap_or_else(|| Path::new(PROGRAM).with_file_name("../release/holdfast")),
+            harness::shim().unwrap(),
         ];
         built.iter().for_each(|file| drop(this.sh(&format!("strip -o {dir}/$(basename {file:?}) {file:?}"))));
         this.sh(&format!("packaging/install {dir} {dir}/root; tar -C {dir}/root -cf {dir}/root.tar usr etc"));
