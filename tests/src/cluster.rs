@@ -21,6 +21,7 @@ macro_rules! until {
 }
 
 mod clusterd;
+mod fence;
 mod membership;
 mod setup;
 
@@ -235,6 +236,8 @@ pub struct ClusterOptions {
     pub fs: Option<FsOptions>,
     /// The contents of the sidecars' `[storage]` section. By default, they are derived from [`Self::fs`].
     pub storage: Option<String>,
+    /// Whether the nodes fence each other with an agent, in the place of [`Self::storage`]. This needs root.
+    pub fence_agent: bool,
     /// Number of user accounts.
     pub users: usize,
     /// Names of further shares, each with its own directory, that Holdfast does not protect.
@@ -285,6 +288,7 @@ impl ClusterOptions {
             volumes: Vec::new(),
             fs: None,
             storage: None,
+            fence_agent: false,
             users: 1,
             unprotected_shares: Vec::new(),
             smbd: SmbdOptions::default(),
@@ -393,6 +397,7 @@ pub struct Cluster {
     program: PathBuf,
     protected: bool,
     voters: usize,
+    fence_agent: bool,
     sync_delay: Duration,
     /// The library that delays the syncs of the sidecars.
     slow_syncs: Preload,
@@ -545,6 +550,7 @@ impl Cluster {
             program,
             protected,
             voters,
+            fence_agent: options.fence_agent,
             sync_delay,
             slow_syncs: slow_disk::for_sidecars()?,
             volumes,
@@ -868,7 +874,10 @@ impl Cluster {
             return Ok(());
         }
         let (program, run_as) = release.program(&self.program);
-        let mut command = Machine::command(machine.as_ref(), program);
+        let mut command = match self.fence_agent {
+            true => fence::with_host_name(node, machine.as_ref(), program),
+            false => Machine::command(machine.as_ref(), program),
+        };
         command.env(RUN_AS, run_as).args(["run", "--config"]).arg(config);
         slow_disk::delay_syncs(
             &mut command,
@@ -1465,9 +1474,16 @@ impl Node {
             );
         }
         config.extend(clusterd.as_ref().map(Clusterd::section));
-        config.extend(
-            options.storage.as_ref().filter(|_| !is_voter).map(|lines| format!("[storage]\n{lines}\n")),
-        );
+        let storage = match &smbd {
+            Some(smbd) if options.fence_agent => {
+                Some(fence::configure(dir.with_file_name("fence"), index, smbd)?)
+            }
+            Some(_) => options.storage.clone(),
+            None => None,
+        };
+        if let Some(lines) = storage {
+            config += &format!("[storage]\n{lines}\n");
+        }
         let config_file = dir.join("holdfast.toml");
         fs::write(&config_file, config).map_err(prepare(&config_file))?;
         let log = dir.join("log");

@@ -18,6 +18,7 @@ use harness::{
     program::ClusterArguments,
     samba::DurabilityMode,
 };
+use nix::unistd::Uid;
 use serde_json::{Value, json};
 
 /// Kills nodes whose clients hold durable opens, and checks every promise to these clients. The exit code is
@@ -280,6 +281,12 @@ async fn real_programs(arguments: &Arguments) -> Result<(bool, Value), Box<dyn E
 
 async fn random_faults(arguments: &Arguments) -> Result<(bool, Value), Box<dyn Error>> {
     let seed = arguments.seed.unwrap_or_else(|| rand::random_range(0..1_000_000));
+    let mut cluster = arguments.cluster()?;
+    let needs_agent = cluster.clusterd && cluster.fs.is_none();
+    cluster.fence_agent = needs_agent && Uid::effective().is_root();
+    if needs_agent && !cluster.fence_agent {
+        println!("This run has no storage fence, because the fence agent needs root.");
+    }
     println!("Seed {seed}.");
     let report = chaos::run(Options {
         seed,
@@ -305,7 +312,7 @@ async fn random_faults(arguments: &Arguments) -> Result<(bool, Value), Box<dyn E
         opens: arguments.opens.unwrap_or(5000),
         shares: arguments.shares,
         durability: arguments.durability.clone(),
-        cluster: arguments.cluster()?,
+        cluster,
         evidence: arguments.evidence(&format!("seed-{seed}")),
     })
     .await?;
