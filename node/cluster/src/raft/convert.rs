@@ -2,10 +2,10 @@
 //!
 //! These are functions instead of `From`, because both types belong to other crates.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 use prost::Message;
 use proto::WireError;
 use proto::convert::{decode_stored, required};
@@ -131,10 +131,14 @@ pub(super) fn nodes(members: &Members) -> BTreeMap<u64, Node> {
     nodes.map(|(id, member)| (id, Node { member, cluster_id, last_node_id })).collect()
 }
 
-/// Converts `members` to openraft's type. Fails if a voter is missing from the list of nodes.
+/// Converts `members` to openraft's type. Fails if a set of voters is empty, or if a voter is missing from
+/// the list of nodes.
 pub(super) fn membership(members: &Members) -> Result<Membership, WireError> {
     if members.voters.0.is_empty() && members.nodes.is_empty() {
         return Ok(Membership::default());
+    }
+    if members.voters.0.iter().any(BTreeSet::is_empty) {
+        return Err(WireError::invalid("Membership", "configs", "contain an empty set of voters"));
     }
     Membership::new(members.voters.0.clone(), nodes(members))
         .map_err(|error| WireError::invalid("Membership", "configs", error.to_string()))
@@ -246,14 +250,15 @@ fn check_append_request(request: &AppendEntriesRequest<TypeConfig>) -> Result<()
     request.leader_commit.as_ref().map_or(Ok(0), |commit| next_after("leader_commit", commit)).map(drop)
 }
 
-pub(super) fn append_result_to_pb(result: &StreamAppendResult<TypeConfig>) -> pb::AppendResponse {
+pub(super) fn append_result_to_pb(result: &AppendResult<TypeConfig>) -> pb::AppendResponse {
     use pb::append_response::Result as PbResult;
     let result = match result {
         Ok(upto) => PbResult::Appended(pb::Appended { upto: upto.as_ref().map(log_id_to_pb) }),
-        Err(StreamAppendError::Conflict(expect)) => {
+        // The hint is not sent. Without it, the leader finds the newest common entry by binary search.
+        Err(AppendError::Conflict { log_id: expect, hint: _ }) => {
             PbResult::Conflict(pb::Conflict { expect: Some(log_id_to_pb(expect)) })
         }
-        Err(StreamAppendError::HigherVote(vote)) => PbResult::HigherVote(vote_to_pb(vote)),
+        Err(AppendError::HigherVote(vote)) => PbResult::HigherVote(vote_to_pb(vote)),
     };
     pb::AppendResponse { result: Some(result) }
 }
@@ -268,8 +273,7 @@ pub(super) struct Asked {
 
 impl Asked {
     pub(super) fn by(request: &AppendEntriesRequest<TypeConfig>) -> Self {
-        let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
-        Self { vote: request.vote, prev: request.prev_log_id, last }
+        Self { vote: request.vote, prev: request.prev_log_id, last: request.last_log_id() }
     }
 }
 
@@ -278,7 +282,7 @@ impl Asked {
 pub(super) fn append_result_from_pb(
     response: pb::AppendResponse,
     asked: &Asked,
-) -> Result<StreamAppendResult<TypeConfig>, WireError> {
+) -> Result<AppendResult<TypeConfig>, WireError> {
     use pb::append_response::Result as PbResult;
     Ok(match required("AppendResponse", "result", response.result)? {
         PbResult::Appended(appended) => {
@@ -295,11 +299,11 @@ pub(super) fn append_result_from_pb(
                 let found = format!("{expect} is not the entry before the sent ones");
                 return Err(WireError::invalid("Conflict", "expect", found));
             }
-            Err(StreamAppendError::Conflict(expect))
+            Err(AppendError::Conflict { log_id: expect, hint: None })
         }
         PbResult::HigherVote(vote) => {
             let known = Known::from(&asked.vote);
-            Err(StreamAppendError::HigherVote(vote_from_pb("AppendResponse", Some(vote), &known)?))
+            Err(AppendError::HigherVote(vote_from_pb("AppendResponse", Some(vote), &known)?))
         }
     })
 }
@@ -307,6 +311,15 @@ pub(super) fn append_result_from_pb(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::Peer;
+
+    #[test]
+    fn a_membership_with_an_empty_set_of_voters_is_rejected() {
+        let members = Members::of_file(7, &[Peer::unnamed(1, "node1:7400".to_owned())]);
+        let voters = Voters::of([1]).joint_with(BTreeSet::new());
+        let error = membership(&Members { voters, ..members }).expect_err("it has no quorum").to_string();
+        assert!(error.contains("empty set of voters"), "{error}");
+    }
 
     #[test]
     fn a_node_asks_for_votes_and_leads_only_for_itself() {

@@ -9,7 +9,6 @@ use std::time::Duration;
 use anyhow::{Context, anyhow};
 use futures::future::BoxFuture;
 use openraft::SnapshotPolicy;
-use openraft::errors::Fatal;
 use statedb::store::applied::AppliedStore;
 use statedb::store::election::{self, ElectionStore};
 use statedb::store::tail::{LeftTail, Tail, Writer};
@@ -17,6 +16,7 @@ use statedb::store::{StoreError, log};
 use statedb::{ClusterVersion, Limits, LogId, Millis, NodeId, RemediationLimit, SettingsChange};
 use support::tasks::{self, spawn_until};
 use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use super::base::Base;
@@ -32,7 +32,7 @@ use super::recovery::{self, Recoverer};
 use super::start_error::StartError;
 use super::state_machine::{Observer, Raft, StateMachine};
 use super::store::Store;
-use super::types::{Payload, TypeConfig};
+use super::types::Payload;
 use super::voting::Voting;
 use super::watched::Watched;
 use crate::config::{Peer, TimingConfig};
@@ -221,9 +221,11 @@ impl RaftNode {
         let openraft =
             start_openraft(&config, &identity, peers.clone(), log_storage, state_machine.clone()).await?;
 
-        let watched = Watched::start(&openraft, identity.members.clone(), Arc::clone(&liveness));
+        let stop = CancellationToken::new();
+        let watched =
+            Watched::start(&openraft, identity.members.clone(), Arc::clone(&liveness), stop.clone());
         let voting = Arc::new(voting);
-        let node = Arc::new(Self::assemble(Base {
+        let base = Base {
             leadership: Arc::new(Leadership::new(config.id, &watched, &voting, &applied, &liveness)),
             membership: LoggedMembership { watched: watched.clone(), identity: identity.clone() },
             checks: MessageChecks {
@@ -240,7 +242,8 @@ impl RaftNode {
             peers,
             voting,
             liveness,
-        }));
+        };
+        let node = Arc::new(Self::assemble(base, stop));
         node.start_tasks(&config, remediation, state_machine);
         Ok(node)
     }
@@ -318,12 +321,11 @@ async fn start_openraft(
     state_machine: StateMachine,
 ) -> Result<Raft, StartError> {
     let config = openraft_config(&identity.timeouts.now()).validate();
-    let config = config.map_err(|error| anyhow!("Raft cannot start: {error}"))?;
-    let failed = |error: Fatal<TypeConfig>| anyhow!("Raft cannot start: {error}");
+    let config = Arc::new(config.map_err(cannot_start)?);
     let raft =
-        Raft::new(identity.id, Arc::new(config), peers, log_storage, state_machine).await.map_err(failed)?;
+        Raft::new(identity.id, config, peers, log_storage, state_machine).await.map_err(cannot_start)?;
     let stored = raft.with_raft_state(|state| convert::stored_members(state.membership_state.committed()));
-    let stored = stored.await.map_err(failed)?;
+    let stored = stored.await.map_err(cannot_start)?;
     if stored.position.is_some()
         && let Err(error) = node.check(&stored)
     {
@@ -332,6 +334,10 @@ async fn start_openraft(
     }
     identity.members.adopt(stored);
     Ok(raft)
+}
+
+fn cannot_start(error: impl std::fmt::Display) -> anyhow::Error {
+    anyhow!("Raft cannot start: {error}")
 }
 
 /// Everything that a node loads from its files at startup.
@@ -413,7 +419,7 @@ fn openraft_config(timeouts: &Timeouts) -> openraft::Config {
         heartbeat_interval: Millis::from(HEARTBEAT_INTERVAL).0,
         // openraft uses the election timeout for two purposes: as the timeout of vote requests, and as the
         // length of its own leader lease. Only the timeout of vote requests matters to us. Our liveness
-        // thread decides when a node may vote, so `vote_request` bypasses openraft's lease.
+        // thread decides when a node may vote, so `cast_vote` bypasses openraft's lease.
         election_timeout_min: Millis::from(vote_timeout).0,
         election_timeout_max: Millis::from(vote_timeout).0 + 1,
         max_payload_entries: REPLICATE_ENTRIES_MAX,
@@ -424,12 +430,11 @@ fn openraft_config(timeouts: &Timeouts) -> openraft::Config {
         // Let the leader send an entry to its followers while it is still syncing the entry to its own disk.
         broadcast_submitted_on_append: Some(true),
         // A short backoff, so that a restarted peer gets entries again within a few heartbeats.
-        backoff: "10ms 20ms 40ms ...100ms".to_owned(),
+        backoff: Some("10ms 20ms 40ms ...100ms".to_owned()),
         // Disable openraft's automatic elections, because our liveness thread decides which node campaigns,
         // and when.
         enable_elect: false,
-        // Do not let a restarted leader resume its old term. It has lost the in-memory clock with which it
-        // timestamped that term's entries, so it must be elected again.
+        // For the same reason, a restarted leader must not campaign at once.
         enable_leader_restore: Some(false),
         ..openraft::Config::default()
     }

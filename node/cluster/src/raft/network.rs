@@ -15,8 +15,7 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::SnapshotOf;
 use openraft::{OptionalSend, RaftNetworkFactory};
@@ -140,14 +139,14 @@ impl Acknowledged {
         &self,
         peer: u64,
         term: u64,
-        answer: StreamAppendResult<TypeConfig>,
-    ) -> Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>> {
+        answer: AppendResult<TypeConfig>,
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         match &answer {
             Ok(upto) => {
                 let mut newest = self.0.lock();
                 *newest = (*newest).max(Acknowledgement { term, upto: *upto });
             }
-            Err(StreamAppendError::Conflict(expected)) => {
+            Err(AppendError::Conflict { log_id: expected, hint: _ }) => {
                 let newest = self.newest();
                 if newest.term == term && newest.upto.is_some_and(|upto| expected.index <= upto.index) {
                     error!(
@@ -160,7 +159,7 @@ impl Acknowledged {
                     return Err(RPCError::Unreachable(Unreachable::from_string(lost)));
                 }
             }
-            Err(StreamAppendError::HigherVote(_)) => {}
+            Err(AppendError::HigherVote(_)) => {}
         }
         Ok(answer)
     }
@@ -420,19 +419,13 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let last_log_id = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let input = futures::stream::iter([rpc]);
         let silence_max = self.silence_max;
         let mut output = self.stream_append(input, option).await?;
         let first = tokio::time::timeout(silence_max, output.next()).await.ok().flatten();
         let silent = || RPCError::Network(NetworkError::from_string("the peer has not responded"));
-        Ok(match first.ok_or_else(silent)?? {
-            Ok(upto) if upto < last_log_id => AppendEntriesResponse::PartialSuccess(upto),
-            Ok(_) => AppendEntriesResponse::Success,
-            Err(StreamAppendError::Conflict(_)) => AppendEntriesResponse::Conflict,
-            Err(StreamAppendError::HigherVote(vote)) => AppendEntriesResponse::HigherVote(vote),
-        })
+        first.ok_or_else(silent)?
     }
 
     fn stream_append<'s, S>(
@@ -441,18 +434,14 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         _: RPCOption,
     ) -> BoxFuture<
         's,
-        Result<
-            BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>,
-            RPCError<TypeConfig>,
-        >,
+        Result<BoxStream<'s, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>, RPCError<TypeConfig>>,
     >
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         Box::pin(async move {
-            // Wait for the first request before connecting. After a failure, openraft backs off by delaying
-            // that request, so connecting earlier would bypass the backoff. `fuse` is needed because the
-            // original `input` stream must not be polled again after it has ended.
+            // The first request tells the leader's term. `fuse` is needed because the original `input` stream
+            // must not be polled again after it has ended.
             let mut input = input.fuse();
             let Some(first) = input.next().await else { return Ok(futures::stream::empty().boxed()) };
             let target = self.target;
@@ -698,7 +687,7 @@ mod tests {
                 AppendEntriesRequest { vote, prev_log_id, entries: Vec::new(), leader_commit: None };
             let option = RPCOption::new(self.connection.silence_max);
             let answer = self.connection.append_entries(request, option).await;
-            answer.map(|answer| assert!(answer.is_success())).map_err(|error| error.to_string())
+            answer.map(|answer| assert_eq!(answer, Ok(prev_log_id))).map_err(|error| error.to_string())
         }
     }
 
@@ -729,7 +718,7 @@ mod tests {
     fn a_follower_that_has_lost_acknowledged_entries_is_refused() {
         let entry = |term, index| convert::log_id(LogId { term, index });
         let acknowledged = Acknowledged::default();
-        let conflict = |index| Err(StreamAppendError::Conflict(entry(3, index)));
+        let conflict = |index| Err(AppendError::Conflict { log_id: entry(3, index), hint: None });
         acknowledged.check(2, 4, Ok(Some(entry(3, 9)))).unwrap().unwrap();
         acknowledged.check(2, 4, conflict(10)).unwrap().unwrap_err();
         let lost = acknowledged.check(2, 4, conflict(9));

@@ -86,7 +86,7 @@ impl fmt::Debug for RaftNode {
 
 impl RaftNode {
     /// Builds the parts of a node, without starting their tasks.
-    pub(super) fn assemble(base: Base) -> Self {
+    pub(super) fn assemble(base: Base, stop: CancellationToken) -> Self {
         let proposals = Arc::new(Proposals::new(&base));
         let canaries = Arc::new(Canaries::new(&base, &proposals));
         let elections = Arc::new(Elections::new(&base));
@@ -107,7 +107,7 @@ impl RaftNode {
             confirmations: Confirmations::new(&base, &proposals),
             early_acknowledgement: Arc::new(EarlyAcknowledgement::new(&base)),
             peer_client: PeerClient { peers: base.peers.clone(), liveness: Arc::clone(&base.liveness) },
-            stop: CancellationToken::new(),
+            stop,
             proposals,
             canaries,
             elections,

@@ -28,14 +28,14 @@ use tokio::time::Instant;
 use tonic::Status;
 use tracing::{info, warn};
 
-use self::elections::Elections;
+use self::elections::{Elections, cast_vote};
 use self::rule::{Decision, Recovery, Response, Unusable};
 use super::base::Base;
-use super::convert::{log_id, state_log_id};
+use super::convert::state_log_id;
 use super::network::{self, Peers};
 use super::snapshot::Snapshots;
 use super::state_machine::{AppliedState, Raft, SnapshotState};
-use super::types::{TypeConfig, Vote, vote_request};
+use super::types::{TypeConfig, Vote};
 use super::voting::{RecoveryStatus, Voting};
 use super::watched::Watched;
 use crate::liveness::Liveness;
@@ -275,8 +275,9 @@ impl Recoverer {
         // older vote.
         let beyond = self.voting.store().vote_beyond_forgotten(self.id.0);
         let term = beyond.term.saturating_add(TERMS_SKIPPED_AFTER_LOSS);
-        let request = vote_request(Vote::new(term, beyond.voted_for), oldest_log.map(log_id));
-        let response = self.openraft.vote(request).await.map_err(|error| error.to_string())?;
+        let vote = Vote::new(term, beyond.voted_for);
+        let response =
+            cast_vote(&self.openraft, vote, oldest_log).await.map_err(|error| error.to_string())?;
         if !response.vote_granted {
             return Err(format!("this node's vote {} is beyond the reserved terms", response.vote));
         }

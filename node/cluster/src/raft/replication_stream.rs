@@ -3,19 +3,19 @@
 //! openraft passes us a stream of requests and reads a stream of responses. Then it does the same with a new
 //! pair of streams, and so on. We carry all of openraft's streams over one connection, the *peer stream*, and
 //! the follower sees no boundary between them. openraft may also drop one of its streams early, for example
-//! if a heartbeat takes too long. The peer stream then stays open, and we skip the responses to the dropped
-//! requests when they arrive. We do not reconnect for each of openraft's streams, because on a busy machine
-//! every attempt could time out.
+//! if the follower is too far behind. The peer stream then stays open, and we skip the responses to the
+//! dropped requests when they arrive.
+//!
+//! openraft waits for a response without a time limit, even for a heartbeat. If the follower's machine is
+//! gone, TCP's keepalive ends the wait.
 
 use std::collections::VecDeque;
 use std::task::{Context, Poll, ready};
 
 use futures::{SinkExt, Stream, StreamExt, stream};
-use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendResult};
 use proto::WireError;
 use proto::pb::raft::v1 as pb;
-use support::tasks;
-use tokio::task::JoinHandle;
 
 use super::activity::Activity;
 use super::convert::{self, Asked};
@@ -24,20 +24,12 @@ use crate::net::peer_stream::{PeerStream, PeerStreamError};
 
 /// The peer stream to one follower. It is opened when it is needed, and again after it has failed.
 #[derive(Default)]
-pub(super) enum ReplicationStream {
-    /// There is no peer stream.
-    #[default]
-    Closed,
-    /// A task is connecting. It continues even if the caller no longer waits.
-    Opening(JoinHandle<Connected>),
-    /// The peer stream is connected.
-    Open(OpenPeerStream),
-}
+pub(super) struct ReplicationStream(Option<OpenPeerStream>);
 
 type Connected = Result<PeerStream<pb::AppendResponse>, PeerStreamError>;
 
 /// An open peer stream.
-pub(super) struct OpenPeerStream {
+struct OpenPeerStream {
     frames: PeerStream<pb::AppendResponse>,
     /// The requests that have been sent but not yet answered, oldest first.
     unanswered: VecDeque<Asked>,
@@ -48,38 +40,28 @@ impl ReplicationStream {
     ///
     /// # Errors
     ///
-    /// Fails if no peer stream is open and `connect` fails. If this future is dropped while it is still
-    /// connecting, the next call continues the same connection attempt.
-    pub(super) async fn append<S, F: Future<Output = Connected> + Send + 'static>(
+    /// Fails if no peer stream is open and `connect` fails.
+    pub(super) async fn append<S, F: Future<Output = Connected>>(
         &mut self,
         connect: impl FnOnce() -> F,
         input: S,
         activity: Activity,
-    ) -> Result<impl Stream<Item = Result<StreamAppendResult<TypeConfig>, PeerStreamError>>, PeerStreamError>
+    ) -> Result<impl Stream<Item = Result<AppendResult<TypeConfig>, PeerStreamError>>, PeerStreamError>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
     {
-        if let Self::Closed = self {
-            *self = Self::Opening(tasks::spawn("open-replication-stream", connect()));
+        if self.0.is_none() {
+            self.0 = Some(OpenPeerStream { frames: connect().await?, unanswered: VecDeque::new() });
         }
-        if let Self::Opening(opening) = self {
-            // Treat a cancelled connect task as a closed stream. That happens only when this process is
-            // exiting.
-            let opened = opening.await.unwrap_or(Err(PeerStreamError::Closed));
-            // Reset the state before `opened?` can return an error, because a finished task must not be
-            // polled again.
-            *self = Self::Closed;
-            *self = Self::Open(OpenPeerStream { frames: opened?, unanswered: VecDeque::new() });
-        }
-        let mut stale = if let Self::Open(open) = &self { open.unanswered.len() } else { 0 };
+        let mut stale = self.0.as_ref().map_or(0, |open| open.unanswered.len());
         let mut input = Some(input);
         Ok(stream::poll_fn(move |cx| {
-            let Self::Open(open) = self else { return Poll::Ready(None) };
+            let Some(open) = &mut self.0 else { return Poll::Ready(None) };
             let response = ready!(open.poll_response(&mut input, &mut stale, &activity, cx));
             // The follower closes the stream after any response other than an acknowledgement, so close our
             // end too. The next call reconnects.
             if response.as_ref().is_some_and(|response| !matches!(response, Ok(Ok(_)))) {
-                *self = Self::Closed;
+                self.0 = None;
             }
             Poll::Ready(response)
         }))
@@ -96,7 +78,7 @@ impl OpenPeerStream {
         stale: &mut usize,
         activity: &Activity,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<StreamAppendResult<TypeConfig>, PeerStreamError>>>
+    ) -> Poll<Option<Result<AppendResult<TypeConfig>, PeerStreamError>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
     {

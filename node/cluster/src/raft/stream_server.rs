@@ -150,7 +150,7 @@ impl StreamServer {
             }
             // To save a socket write, delay the response to a commit notification, which is the first empty
             // request after new entries. We recognise it because `upto` has not advanced since the previous
-            // response (`before`). Later empty requests are heartbeats, which can time out. Clear `before`
+            // response (`before`). Later empty requests are heartbeats, which are awaited. Clear `before`
             // after a delayed response, so that they are answered at once.
             let is_awaited = upto.is_none() || upto != before;
             before = upto.filter(|_| is_awaited);
@@ -160,8 +160,7 @@ impl StreamServer {
             ))
         });
         send(responses, &mut outgoing).await?;
-        // Close the write half explicitly, so that the leader sees EOF. openraft keeps the read half open
-        // until the next request arrives, and the leader sends no request while it waits for a response.
+        // Close the stream in an orderly way, so that the leader sees EOF and not a broken TLS session.
         outgoing.close().await
     }
 

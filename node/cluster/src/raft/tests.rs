@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::raft::VoteResponse;
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{RaftMetrics, StorageError};
 use proto::pb::raft::v1 as pb;
@@ -32,6 +33,7 @@ use tower::ServiceExt;
 
 use super::lifecycle::{OpenedStores, open};
 use super::log_storage::LogStorage;
+use super::recovery::elections::cast_vote;
 use super::state_machine::StateMachine;
 use super::types::TypeConfig;
 use super::*;
@@ -704,10 +706,22 @@ async fn a_node_that_recovers_without_a_leader_votes_only_for_itself() {
     assert!(vote.term > term && vote.voted_for == id, "{vote:?} of node {id}, after term {term}");
 }
 
-/// A request for a vote from a node with a very long log.
-fn ask_for_vote(term: u64, candidate: u64) -> openraft::raft::VoteRequest<TypeConfig> {
-    let last_log_id = convert::log_id(LogId { term, index: 1_000 });
-    openraft::raft::VoteRequest::new(types::Vote::new(term, candidate), Some(last_log_id))
+/// Asks `node` to vote for a candidate with a very long log, without consulting the liveness thread.
+async fn ask_for_vote(node: &RaftNode, term: u64, candidate: u64) -> VoteResponse<TypeConfig> {
+    let last = LogId { term, index: 1_000 };
+    let vote = types::Vote::new(term, candidate);
+    within(cast_vote(&node.base.openraft, vote, Some(last))).await.expect("Raft runs")
+}
+
+/// openraft's lease is longer than ours, so it would delay every failover.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_leader_lease_of_openraft_prevents_no_vote() {
+    let cluster = Cluster::new().await;
+    let leader = cluster.leader().await;
+    let [voter, candidate] = others(leader);
+    let (newest, _) = cluster.node(leader).propose_until_answered(Command::Barrier).await.expect("committed");
+    cluster.node(voter).applied_through(newest.index).await;
+    assert!(ask_for_vote(cluster.node(voter), newest.term + 50, candidate).await.vote_granted);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -718,9 +732,7 @@ async fn after_a_crash_of_the_machine_a_node_does_not_vote_twice_in_a_term() {
     cluster.kill_all(others).await;
     let vote = async |cluster: &Cluster, term, candidate| {
         wait::until!(cluster.node(voter).base.voting.is_allowed(), "a node that may vote");
-        within(cluster.node(voter).base.openraft.vote(ask_for_vote(term, candidate)))
-            .await
-            .expect("Raft runs")
+        ask_for_vote(cluster.node(voter), term, candidate).await
     };
     let data_dir = cluster.dirs[&voter].path().to_owned();
     let synced = cluster.restart_with_backup(voter).await;
@@ -1308,4 +1320,16 @@ async fn a_panic_inside_openraft_is_a_failure_of_the_node() {
     node.base.openraft.external_request(|_| panic!("a planted panic")).await.expect("Raft still runs");
     let failure = within(node.health.failed()).await;
     assert!(failure.contains("panicked"), "{failure}");
+}
+
+/// openraft reports this panic in the same way as a shutdown, when it has the next entry to apply.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_panic_in_the_state_machine_is_a_failure_of_the_node() {
+    let cluster = Cluster::of(1).await;
+    let node = cluster.node(cluster.leader().await);
+    let planted = node.base.openraft.external_state_machine_request(|_| panic!("a planted panic"));
+    planted.await.expect("Raft still runs");
+    assert!(within(node.propose_until_answered(Command::Barrier)).await.is_none());
+    let failure = within(node.health.failed()).await;
+    assert!(failure.contains("state machine has failed or panicked"), "{failure}");
 }

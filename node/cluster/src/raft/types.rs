@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use derive_more::Display;
 use openraft::impls::leader_id_std;
-use openraft::raft::VoteRequest;
 use openraft::type_config::alias::CommittedLeaderIdOf;
 use statedb::{Command, Outcome, Timestamp};
 
@@ -23,10 +22,10 @@ openraft::declare_raft_types!(
 pub(super) type CommittedLeaderId = CommittedLeaderIdOf<TypeConfig>;
 pub(super) type LogId = openraft::LogId<CommittedLeaderId>;
 pub(super) type Vote = openraft::Vote<leader_id_std::LeaderId<u64, u64>>;
-pub(super) type Payload = openraft::EntryPayload<Arc<Proposed>, u64, Node>;
+pub(super) type Payload = openraft::EntryPayload<Arc<Proposed>, Membership>;
 pub(super) type Entry = openraft::Entry<CommittedLeaderId, Payload>;
 pub(super) type Membership = openraft::Membership<u64, Node>;
-pub(super) type StoredMembership = openraft::StoredMembership<CommittedLeaderId, u64, Node>;
+pub(super) type StoredMembership = openraft::StoredMembership<CommittedLeaderId, Membership>;
 
 /// The data that openraft stores for each node. openraft has no field for values that belong to the whole
 /// membership, so every node carries a copy of `cluster_id` and `last_node_id`.
@@ -46,11 +45,6 @@ impl PartialEq for Node {
     fn eq(&self, other: &Self) -> bool {
         self.member.slot == other.member.slot
     }
-}
-
-/// Builds a vote request that bypasses openraft's own leader lease. The liveness thread enforces the lease.
-pub(super) fn vote_request(vote: Vote, last_log_id: Option<LogId>) -> VoteRequest<TypeConfig> {
-    VoteRequest { leadership_transfer: true, ..VoteRequest::new(vote, last_log_id) }
 }
 
 /// The content of a log entry: a command, and when the leader proposed it.

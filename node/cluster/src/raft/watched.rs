@@ -10,6 +10,7 @@ use prometheus_client::metrics::counter::Counter;
 use statedb::NodeId;
 use support::tasks;
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use super::bounds::Known;
 use super::convert;
@@ -47,8 +48,14 @@ pub struct RaftStatus {
 impl Watched {
     /// Starts a task that watches openraft's metrics. The task publishes the leader and the membership, and,
     /// if Raft fails, the reason for the failure. No other task watches every change of the metrics, because
-    /// they change several times for each entry.
-    pub(super) fn start(raft: &Raft, members: KnownMembers, liveness: Arc<Liveness>) -> Self {
+    /// they change several times for each entry. Cancel `stop` before shutting Raft down, or the shutdown
+    /// counts as a failure.
+    pub(super) fn start(
+        raft: &Raft,
+        members: KnownMembers,
+        liveness: Arc<Liveness>,
+        stop: CancellationToken,
+    ) -> Self {
         let leader = watch::Sender::new(None);
         let failure = watch::Sender::new(None);
         let mut metrics = raft.metrics();
@@ -65,7 +72,10 @@ impl Watched {
                     let metrics = metrics.borrow_watched();
                     adopt_committed(&members, &metrics.committed_membership_config);
                     let fatal = match &metrics.running_state {
-                        Err(Fatal::Stopped) | Ok(()) => None,
+                        Ok(()) => None,
+                        Err(Fatal::Stopped) if stop.is_cancelled() => None,
+                        // openraft gives no cause when it finds that the task that applies entries has ended.
+                        Err(Fatal::Stopped) => Some("Raft's state machine has failed or panicked".to_owned()),
                         Err(fatal) => Some(fatal.to_string()),
                     };
                     (metrics.current_leader.map(NodeId), fatal)

@@ -8,14 +8,14 @@ use statedb::store::election::LostState;
 use tonic::Status;
 use tracing::info;
 
+use super::elections::cast_vote;
 use crate::liveness::Liveness;
 use crate::raft::base::Base;
-use crate::raft::convert::log_id;
 use crate::raft::leadership::Leadership;
 use crate::raft::propose::Proposals;
 use crate::raft::state_machine::Raft;
 use crate::raft::store::Store;
-use crate::raft::types::{Vote, vote_request};
+use crate::raft::types::Vote;
 use crate::raft::voting::Voting;
 use crate::raft::watched::Watched;
 
@@ -62,8 +62,8 @@ impl Confirmations {
                 node_id = peer,
                 "a recovering node has voted in a later term; stepping down for an election"
             );
-            let request = vote_request(Vote::new(term, peer), self.store.last_position().map(log_id));
-            self.openraft.vote(request).await.map_err(|error| Status::unavailable(error.to_string()))?;
+            let voted = cast_vote(&self.openraft, Vote::new(term, peer), self.store.last_position()).await;
+            voted.map_err(|error| Status::unavailable(error.to_string()))?;
         }
         let committed =
             if is_recovering { None } else { self.proposals.as_leader(Command::Barrier).await.ok() };

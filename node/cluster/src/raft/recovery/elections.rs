@@ -4,7 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::raft::VoteResponse;
+use openraft::errors::RaftError;
+use openraft::raft::{VoteRequest, VoteResponse};
 use proto::pb::raft::v1 as pb;
 use statedb::{LogId, NodeId};
 use tokio::time::Instant;
@@ -20,7 +21,7 @@ use crate::raft::logged_membership::LoggedMembership;
 use crate::raft::network::{invalid, stopped};
 use crate::raft::state_machine::Raft;
 use crate::raft::store::Store;
-use crate::raft::types::{TypeConfig, vote_request};
+use crate::raft::types::{TypeConfig, Vote};
 use crate::raft::voting::Voting;
 use crate::raft::watched::Watched;
 
@@ -59,10 +60,10 @@ impl Elections {
     ) -> Result<pb::VoteResponse, Status> {
         let known = Known::from(&self.watched.vote());
         let vote = convert::vote_of_sender("VoteRequest", request.vote, from, &known).map_err(invalid)?;
-        let last = request.last_log_id.map(convert::log_id_from_pb);
-        let may_elect = self.voting.is_allowed() && self.may_elect(last.as_ref().map(convert::state_log_id));
+        let last = request.last_log_id.map(LogId::from);
+        let may_elect = self.voting.is_allowed() && self.may_elect(last);
         let response = if may_elect && self.liveness.may_vote(vote.leader_id.term) {
-            self.openraft.vote(vote_request(vote, last)).await.map_err(stopped)?
+            cast_vote(&self.openraft, vote, last).await.map_err(stopped)?
         } else {
             // This node may not vote for the candidate, so refuse without calling openraft. Our own vote and
             // term stay unchanged.
@@ -146,4 +147,19 @@ impl Elections {
         let peers = self.liveness.peers().into_iter().map(|status| (status.node.0, peer(status)));
         rule::stalled_election(&self.own_state(), &peers.collect())
     }
+}
+
+/// Asks this node's openraft to cast `vote` for a candidate whose newest entry is `last`. Bypasses openraft's
+/// own leader lease, because the liveness thread enforces the lease.
+pub(in crate::raft) async fn cast_vote(
+    openraft: &Raft,
+    vote: Vote,
+    last: Option<LogId>,
+) -> Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>> {
+    // openraft ignores its lease if the request claims a transfer from the leader that this node follows. The
+    // vote in the metrics may lag, so read the current one. If a new leader appears between the two calls,
+    // openraft refuses the vote, which is always safe.
+    let current = openraft.with_raft_state(|state| *state.vote_ref()).await?;
+    let last_log_id = last.map(convert::log_id);
+    openraft.vote(VoteRequest { vote, last_log_id, leadership_transfer_from: Some(current) }).await
 }
