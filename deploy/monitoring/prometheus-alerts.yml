@@ -11,7 +11,7 @@ groups:
         for: 10s
         labels: { severity: critical }
         annotations:
-          summary: The cluster {{ $labels.cluster }} has no quorum. Unless it only observes, it serves no client.
+          summary: The cluster {{ $labels.cluster }} has no quorum. It serves no client.
           runbook: docs/operating/runbook.md#holdfastnoquorum
 
       - alert: HoldfastNotMeasured
@@ -50,7 +50,7 @@ groups:
           runbook: docs/operating/runbook.md#holdfastnodenotready
 
       - alert: HoldfastNoNodeServes
-        expr: max by (cluster) (holdfast_serving) == 0 unless max by (cluster) (holdfast_observing) == 1
+        expr: max by (cluster) (holdfast_serving) == 0
         for: 1m
         labels: { severity: critical }
         annotations:

@@ -30,7 +30,6 @@ mod ids;
 #[cfg(any(test, feature = "fixtures"))]
 pub mod invariants;
 mod limits;
-mod mode;
 mod node;
 mod open;
 mod open_table;
@@ -87,7 +86,7 @@ pub use outcome::Outcome;
 pub use public_address::PublicAddress;
 pub use rejection::Rejection;
 pub use remedy::{InForce, Remediation, RemediationLimit, Remedy, Repeated, Step, Votes};
-pub use settings::{ChangeSettings, Mode, Settings, SettingsChange, Timing};
+pub use settings::{ChangeSettings, Settings, SettingsChange, Timing};
 pub use snapshot::{Record, Snapshot, SnapshotError};
 pub use staging::first_part;
 pub use storage_client::{StorageChange, StorageClient, StorageState};

@@ -327,15 +327,7 @@ impl Cluster {
 }
 
 fn set(after: Option<u64>, timing: Timing) -> Command {
-    change(
-        after,
-        SettingsChange::Set {
-            timing,
-            limits: Limits::DEFAULT,
-            observes: false,
-            remediation: Default::default(),
-        },
-    )
+    change(after, SettingsChange::Set { timing, limits: Limits::DEFAULT, remediation: Default::default() })
 }
 
 fn change(after: Option<u64>, change: SettingsChange) -> Command {

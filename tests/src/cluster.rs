@@ -248,8 +248,6 @@ pub struct ClusterOptions {
     pub timing: TimingConfig,
     /// Values in `[cluster.limits]` that differ from the defaults.
     pub limits: Vec<(&'static str, u64)>,
-    /// Whether the cluster begins in observe mode.
-    pub observe: bool,
     /// The log filter of the sidecars.
     pub log: String,
     /// Whether the sidecars log through pipes, so that [`Cluster::block_log`] works.
@@ -296,7 +294,6 @@ impl ClusterOptions {
             limits: Vec::new(),
             log: "info".to_owned(),
             log_pipes: false,
-            observe: false,
         }
     }
 
@@ -1432,8 +1429,6 @@ impl Node {
         smbd_options.shares_apart.extend(options.unprotected_shares.iter().cloned());
         if options.protected {
             smbd_options.env.extend(protecting(&run_dir, &options.release)?);
-            let data_dir = (shim_protocol::DATA_DIR_ENV.to_owned(), dir.join("data").display().to_string());
-            smbd_options.env.extend(options.observe.then_some(data_dir));
         }
         let smbd = site.map(|site| site.smbd(&name, smbd_options)).transpose()?;
 

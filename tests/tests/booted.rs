@@ -223,17 +223,14 @@ pub(crate) fn follow_on(machine: &Machine, step: &Step, machines: &[Machine]) {
     while let Some(command) = commands.next() {
         let shown = if commands.peek().is_none() { &step.output } else { "" };
         match Vec::from_iter(command.split_whitespace())[..] {
-            ["holdfast", "status"] if shown.contains("only observes") => {
-                until_prints(machine, command, shown, both_file_servers_observe);
-            }
             // Retry these commands, because the cluster needs a moment to form and a sidecar needs a moment
             // to write the DFS links.
             ["holdfast", "status"] | ["holdfast", "dfs" | "settings", "show"] => {
-                until_prints(machine, command, shown, |output| output.status.success());
+                until_prints(machine, command, shown);
             }
             // Skip the guide's commands that change the timeouts. The test machines already have long
             // timeouts, and a change would have to wait until those old timeouts had expired.
-            ["holdfast", "settings", ..] if !command.contains("observe") => {}
+            ["holdfast", "settings", ..] => {}
             _ => {
                 let printed = run_adapted(machine, command, machines);
                 assert!(
@@ -245,25 +242,16 @@ pub(crate) fn follow_on(machine: &Machine, step: &Step, machines: &[Machine]) {
     }
 }
 
-/// Repeats a command until `accepts` returns true and the output matches `shown`, the example in the guide.
-fn until_prints(machine: &Machine, command: &str, shown: &str, accepts: fn(&Output) -> bool) {
+/// Repeats a command until it succeeds and the output matches `shown`, the example in the guide.
+fn until_prints(machine: &Machine, command: &str, shown: &str) {
     wait::blocking_until!(
         {
             let output = machine.output(command);
             let printed = String::from_utf8_lossy(&output.stdout).into_owned();
-            if accepts(&output) && shows(shown, &printed) { Ok(()) } else { Err(printed) }
+            if output.status.success() && shows(shown, &printed) { Ok(()) } else { Err(printed) }
         },
         "`{command}` has the result that the guide describes\n{shown}"
     );
-}
-
-fn both_file_servers_observe(status: &Output) -> bool {
-    let printed = String::from_utf8_lossy(&status.stdout);
-    // Look for each name anywhere in a line, because `holdfast status` lists several nodes on one line if
-    // they would have self-fenced equally often.
-    let observes =
-        |name| printed.lines().any(|line| line.contains(name) && line.contains("would have self-fenced"));
-    observes("files1") && observes("files2")
 }
 
 /// Runs a command of a guide with the changes that the test machines need, and returns its standard output.

@@ -67,13 +67,65 @@ fn three_commands_lead_from_plain_samba_to_a_green_status_with_a_public_address(
     });
 }
 
+/// The password changes while the cluster runs, so only the databases of `clusterd` have the new one.
+#[test(Samba, Networks, Systemd, Ci, Alone)]
+fn a_pair_keeps_its_accounts_when_holdfast_is_switched_off() {
+    in_own_network(async {
+        let site = SambaSite::new(samba()).unwrap();
+        package(site.dir());
+        let machines = MACHINES.map(|machine| Machine::boot_connected(machine, site.dir()));
+        machines[..2].iter().for_each(|machine| machine.serve(&site, ""));
+        for mut step in steps("all-active.md", "Set up") {
+            step.block = step.block.replace("all-active", "active-passive");
+            follow(&step, &machines);
+        }
+        let credentials = Credentials { password: "changed".to_owned(), ..site.credentials() };
+        machines[1].run(&format!("(echo changed; echo changed) | smbpasswd -s {}", credentials.user));
+
+        for section in ["Stop Samba", "Take the accounts out of clusterd", "Start plain Samba"] {
+            steps("switch-off.md", section).iter().for_each(|step| follow(step, &machines));
+        }
+        assert_plain_samba_serves(&machines, credentials).await;
+        machines[1].run("dpkg --remove holdfast");
+    });
+}
+
+#[test(Samba, Networks, Systemd, Long, Alone)]
+fn holdfast_is_switched_off_and_on_again_on_separate_servers() {
+    in_own_network(async {
+        let site = SambaSite::new(samba()).unwrap();
+        package(site.dir());
+        let machines = MACHINES.map(|machine| Machine::boot_connected(machine, site.dir()));
+        machines[..2].iter().for_each(|machine| machine.serve(&site, "bind interfaces only = no"));
+        steps("install.md", "Install").iter().for_each(|step| follow(step, &machines));
+
+        for section in ["Stop Samba", "Start plain Samba"] {
+            steps("switch-off.md", section).iter().for_each(|step| follow(step, &machines));
+        }
+        assert_plain_samba_serves(&machines, site.credentials()).await;
+
+        steps("switch-off.md", "Switch it on again").iter().for_each(|step| follow(step, &machines));
+        machines.iter().for_each(Machine::until_healthy);
+    });
+}
+
+/// Checks that no part of Holdfast runs, and that a client can write through the clients' address.
+async fn assert_plain_samba_serves(machines: &[Machine], credentials: Credentials) {
+    for machine in machines {
+        machine.run("! systemctl is-active holdfast holdfast-clusterd");
+    }
+    let mapped = machines[0].run(&format!("cat /proc/{}/maps", machines[0].main_pid("smbd").trim()));
+    assert!(!mapped.contains("libholdfast"), "{mapped}");
+    let (_session, share) = connect(&Client::new(credentials), "192.0.2.10").await;
+    open_durable(&share, "report").await.write(0, b"data").await.unwrap();
+}
+
 #[test(Samba, Networks, Systemd, Long, Alone)]
 fn the_guide_leads_to_a_green_status_with_debians_own_smb_conf() {
     with_addresses(async {
         let site = SambaSite::new(samba()).unwrap();
         package(site.dir());
         let machines = install(&site, "include = /usr/share/samba/smb.conf\n");
-        steps("install.md", "Protect").iter().for_each(|step| follow(step, &machines));
         machines.iter().for_each(Machine::until_healthy);
 
         let list = machines[1].run("grep ^unprotected_shares /etc/holdfast/holdfast.toml");
@@ -87,7 +139,6 @@ fn a_restart_of_the_sidecar_keeps_smbd_and_a_stop_gets_no_machine_rebooted() {
         let site = SambaSite::new(samba()).unwrap();
         package(site.dir());
         let machines = install(&site, "");
-        steps("install.md", "Protect").iter().for_each(|step| follow(step, &machines));
         let [agent, calls] = ["agent", "calls"].map(|name| site.dir().join(name));
         write_program(&agent, &format!("cat >>{calls:?}"));
         for machine in &machines[..2] {
@@ -123,7 +174,6 @@ fn the_guide_updates_samba_on_separate_servers_under_a_busy_client() {
         let site = SambaSite::new(samba()).unwrap();
         package(site.dir());
         let machines = install(&site, "");
-        steps("install.md", "Protect").iter().for_each(|step| follow(step, &machines));
         let writes = Arc::<AtomicU64>::default();
         let is_done = Arc::<AtomicBool>::default();
         let client =
@@ -306,7 +356,7 @@ pub(crate) fn install(site: &SambaSite, options: &str) -> [Machine; 3] {
     for step in steps("install.md", "Install") {
         let smbd = machines[0].main_pid("smbd");
         follow(&step, &machines);
-        if !step.block.contains("restart smbd") {
+        if !step.block.contains("holdfast init") {
             assert_eq!(machines[0].main_pid("smbd"), smbd, "{}", step.block);
         }
     }
@@ -342,19 +392,8 @@ async fn install_and_use(samba: SambaTools) {
     let mut machines = install(&site, "");
     let files1 = &machines[0];
 
-    // While Holdfast observes, smbd needs no sidecar.
-    let smbd = files1.main_pid("smbd");
-    files1.run("systemctl stop holdfast");
-    let (observed, share) = connect(&Client::new(site.credentials()), files1.address).await;
-    files1.run("systemctl start holdfast");
-    wait::blocking_until!(files1.output("holdfast settings show").status.success(), "it answers");
-    steps("install.md", "Protect").iter().for_each(|step| follow(step, &machines));
-    share.create(CreateRequest::new("observed")).await.unwrap();
-    assert_eq!(files1.main_pid("smbd"), smbd, "the switch does not restart smbd");
-    observed.drop_connection().await;
-
     for machine in &machines {
-        machine.run("! grep ^observe /etc/holdfast/*.toml && ! holdfast status | grep 'other settings'");
+        machine.run("! holdfast status | grep 'other settings'");
     }
 
     // Other users cannot lock Samba's databases.

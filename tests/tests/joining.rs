@@ -10,7 +10,7 @@ use harness::{
 };
 use node::{
     cluster::{
-        config::Peer,
+        config::{Peer, Profile},
         net::{
             join,
             pki::{Authority, node_certificate},
@@ -326,15 +326,16 @@ fn a_member_from_before_the_key_fetches_only_the_key() {
 
 #[test(Ci)]
 fn a_lost_machine_is_replaced_and_the_first_node_forms_no_second_cluster() {
-    let mut first = Host::founder("--observe");
+    let mut first = Host::founder("--profile vm");
     let mut others = ["second", "third"].map(Host::new);
     for (host, role) in others.iter_mut().zip(["file-server", "voter"]) {
         host.join(&first.token(role)).unwrap();
         host.start();
     }
     first.until_all_vote(3);
-    assert!(!first.config().observes_at_first(), "the mode is in no file");
-    assert_eq!(others[1].documents("settings show")[0]["settings"]["observe"], 1);
+    assert!(first.config().node_file.unwrap().initial.is_none(), "the profile is in no file");
+    let timeout = Profile::Vm.timing().node_down_after_ms;
+    assert_eq!(others[1].documents("settings show")[0]["settings"]["node_down_after_ms"], timeout);
     let (Ok(status) | Err(status)) = others[1].run("status");
     assert!(!status.contains("other settings"), "{status}");
 

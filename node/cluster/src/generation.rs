@@ -80,7 +80,6 @@ pub(crate) struct StoredGeneration {
     pub(crate) timing: Option<TimingConfig>,
     pub(crate) limits: Option<LimitsConfig>,
     pub(crate) remediation: Option<u64>,
-    pub(crate) observes: Option<bool>,
 }
 
 impl StoredGeneration {

@@ -674,8 +674,8 @@ impl Shared {
         });
         // Copy the owner into a variable to release the borrow of the watch channel. `self_fence` writes to
         // the same channel, and would deadlock if the borrow were still held.
-        let owner = *self.lease.renewed().owner().borrow();
-        owner.into_iter().for_each(|owner| self.lease.renewed().self_fence(owner));
+        let owner = *self.lease.owner().borrow();
+        owner.into_iter().for_each(|owner| self.lease.self_fence(owner));
     }
 
     fn note_stalls(&self, stalls: Stalls, now: LeaseInstant) {
@@ -696,7 +696,7 @@ impl Shared {
 
     /// The SMB service for which this node requests a lease.
     fn service(&self) -> Option<Owner> {
-        let owner = *self.lease.renewed().owner().borrow();
+        let owner = *self.lease.owner().borrow();
         owner.filter(|_| self.has_listened() && !self.is_left_behind.load(Ordering::Relaxed))
     }
 
@@ -768,11 +768,11 @@ impl Shared {
             LeaseResponse::LeaseGranted { quorum_age, lease } => {
                 *self.responded_at.lock() = Some(LeaseInstant::now());
                 self.interim().granted(asked_at - quorum_age + lease);
-                self.lease.renewed().extend(owner, asked_at, quorum_age, lease);
+                self.lease.extend(owner, asked_at, quorum_age, lease);
             }
             LeaseResponse::Fenced => {
                 *self.responded_at.lock() = Some(LeaseInstant::now());
-                self.lease.renewed().self_fence(owner);
+                self.lease.self_fence(owner);
             }
             LeaseResponse::RetryLater | LeaseResponse::NotLeader => {}
         }
@@ -796,7 +796,7 @@ impl Shared {
         let is_leader = raft.as_ref().is_some_and(|raft| raft.leading().is_some());
         let has_quorum = self.has_quorum();
         let is_passive = raft.as_ref().is_none_or(|raft| !self.campaigns(&**raft));
-        let has_service = self.lease.renewed().runs();
+        let has_service = self.lease.runs();
         let table = self.table();
         let is_recovering = raft.as_ref().is_none_or(|raft| !raft.state_is_intact());
         let votes =

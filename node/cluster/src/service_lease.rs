@@ -124,8 +124,6 @@ pub trait LeasePage: std::fmt::Debug + Send + 'static {
     fn extend(&self, until: LeaseInstant);
     /// The lease in the page, which may have expired. Returns `None` if no instance is bound.
     fn current(&self) -> Option<PublishedLease>;
-    /// Whether the SMB service runs in observe mode, in which it ignores the lease.
-    fn is_observing(&self) -> bool;
     /// Adds one to [`Self::self_fences`].
     fn count_self_fence(&self);
     /// How often an SMB service has lost its lease since the page was created.
@@ -161,8 +159,6 @@ pub struct ServiceLease {
     page: Mutex<Option<Page>>,
     resumed: OnceLock<ResumeMarker>,
     pauses: Mutex<Pauses>,
-    /// See [`Self::trial`].
-    trial: OnceLock<Box<Self>>,
 }
 
 /// A marker file that enforces `RESUMED_FOR_MAX` across restarts, so that a sidecar in a crash loop cannot
@@ -228,19 +224,6 @@ impl Page {
 }
 
 impl ServiceLease {
-    /// Returns the trial lease, which stands in for the real service lease in observe mode. It is renewed in
-    /// the same way, but no process is killed when it expires. While only the trial lease is active, the rest
-    /// of the sidecar treats this node as having no SMB service.
-    pub fn trial(&self) -> &Self {
-        self.trial.get_or_init(Box::default)
-    }
-
-    /// Returns the lease that the liveness thread should renew. This is `self`, unless `self` has no owner
-    /// and a trial lease (observe mode) exists.
-    pub(crate) fn renewed(&self) -> &Self {
-        self.trial.get().filter(|_| self.owner.borrow().is_none()).map_or(self, |trial| trial)
-    }
-
     /// Statistics on the gaps between renewals of this lease.
     pub fn pauses(&self) -> MutexGuard<'_, Pauses> {
         self.pauses.lock()
@@ -254,19 +237,6 @@ impl ServiceLease {
         let resumed = self.resumed.get_or_init(|| ResumeMarker::beside(path));
         let writer = page?;
         self.self_fences.inc_by(writer.self_fences());
-        if writer.is_observing() {
-            self.trial().resume_from(writer, node, resumed);
-            return None;
-        }
-        self.resume_from(writer, node, resumed)
-    }
-
-    fn resume_from(
-        &self,
-        writer: impl LeasePage,
-        node: NodeId,
-        resumed: &ResumeMarker,
-    ) -> Option<(Owner, u32)> {
         let lease = writer.current()?;
         let until = lease.until;
         let lives = is_running(lease.main_process, lease.main_process_started_at);
@@ -274,9 +244,7 @@ impl ServiceLease {
             self.pauses().renewed(0, until.0);
         }
         let is_lost = if until.left().is_zero() {
-            if !writer.is_observing() {
-                warn!("the SMB service was fenced while no sidecar was running");
-            }
+            warn!("the SMB service was fenced while no sidecar was running");
             true
         } else if lives && !resumed.may_continue(LeaseInstant::now()) {
             error!(
@@ -356,7 +324,7 @@ impl ServiceLease {
     /// if its process is unknown.
     #[must_use]
     pub fn main_process(&self) -> Option<u32> {
-        let lease = self.page.lock().as_ref().filter(|page| !page.writer.is_observing())?.writer.current()?;
+        let lease = self.page.lock().as_ref()?.writer.current()?;
         Some(lease.main_process).filter(|pid| *pid != 0)
     }
 
@@ -400,10 +368,6 @@ impl ServiceLease {
     }
 
     fn count_self_fence(&self, page: Option<&dyn LeasePage>) {
-        // Count nothing in observe mode, where an expired lease ends no process.
-        if page.is_some_and(LeasePage::is_observing) {
-            return;
-        }
         self.self_fences.inc();
         page.into_iter().for_each(LeasePage::count_self_fence);
     }

@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use statedb::{ClusterVersion, Millis, Mode, RemediationLimit, Settings, SettingsChange, Timing};
+use statedb::{ClusterVersion, Millis, RemediationLimit, Settings, SettingsChange, Timing};
 use support::config::Problems;
 use tokio::sync::watch;
 use tracing::info;
@@ -24,8 +24,6 @@ pub struct Values {
     pub timing: config::TimingConfig,
     /// `[cluster.limits]`.
     pub limits: LimitsConfig,
-    /// `[cluster] observe`, as 0 or 1.
-    pub observe: u64,
     /// The most disruptive step that the cluster may take automatically against a faulty node, as an index
     /// into [`RemediationLimit::ALL`]. This setting cannot be given in the configuration file.
     pub remediation: u64,
@@ -38,15 +36,13 @@ impl Values {
         Self {
             timing: settings.timing.into(),
             limits: settings.limits.into(),
-            observe: (settings.mode == Mode::Observe).into(),
             remediation: settings.remediation as u64,
         }
     }
 
     fn fields(&mut self) -> impl Iterator<Item = (&'static str, &mut u64)> {
-        let Self { timing, limits, observe, remediation } = self;
+        let Self { timing, limits, remediation } = self;
         let others = [
-            ("observe", observe),
             ("remediation", remediation),
             ("heartbeat_interval_ms", &mut timing.heartbeat_interval_ms),
             ("leader_lease_ms", &mut timing.leader_lease_ms),
@@ -84,7 +80,6 @@ impl Values {
             }
         }
         self.timing = timing.change(self.timing);
-        problems.extend((self.observe > 1).then(|| "observe: must be true or false".to_owned()));
         if RemediationLimit::at(self.remediation).is_none() {
             problems.push("remediation: must be report, cordon, drain, end-smbd or fence".to_owned());
         }
@@ -111,7 +106,6 @@ impl From<Values> for SettingsChange {
         Self::Set {
             timing: values.timing.into(),
             limits: values.limits.into(),
-            observes: values.observe != 0,
             remediation: RemediationLimit::at(values.remediation).unwrap_or_default(),
         }
     }
@@ -263,23 +257,18 @@ mod tests {
     use super::*;
 
     fn defaults() -> Values {
-        Values {
-            timing: config::TimingConfig::default(),
-            limits: LimitsConfig::default(),
-            observe: 0,
-            remediation: 4,
-        }
+        Values { timing: config::TimingConfig::default(), limits: LimitsConfig::default(), remediation: 4 }
     }
 
     #[test]
     fn every_setting_of_the_file_has_a_name_here() {
         let text: String =
             defaults().named().iter().map(|(name, value)| format!("{name} = {value}\n")).collect();
-        let text = text.strip_prefix("observe = 0\nremediation = 4\n").expect("the modes are first");
+        let text = text.strip_prefix("remediation = 4\n").expect("it is first");
         let (timing, limits) = text.split_at(text.find("state_bytes_max").expect("the first limit"));
         let timing: config::TimingConfig = toml::from_str(timing).expect("all of them are timeouts");
         let limits: LimitsConfig = toml::from_str(limits).expect("all of them are limits");
-        assert_eq!(Values { timing, limits, observe: 0, remediation: 4 }, defaults());
+        assert_eq!(Values { timing, limits, remediation: 4 }, defaults());
     }
 
     #[test]
@@ -298,7 +287,7 @@ mod tests {
         let overridden = defaults().with([("leader_lease_ms", 500)]).expect("it fits");
         let difference = defaults().difference_from(overridden);
         assert_eq!(difference.as_deref(), Some("leader_lease_ms = 600, the cluster has 500"));
-        assert_eq!(overridden.with([("observe", 1)]).expect("a mode").timing, overridden.timing);
+        assert_eq!(overridden.with([("remediation", 1)]).expect("a step").timing, overridden.timing);
 
         let fast = config::Profile::Fast.timing();
         assert_eq!(overridden.with([("node_down_after_ms", 600)]).expect("a timeout").timing, fast);

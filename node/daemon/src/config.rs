@@ -63,8 +63,6 @@ pub struct ClusterConfig {
     /// The initial public addresses. They apply only until the cluster has a list of its own.
     #[serde(default)]
     pub public_addresses: Vec<PublicAddressConfig>,
-    /// Whether a new cluster starts in observe mode.
-    pub observe: Option<bool>,
     /// The initial timeouts of a new cluster.
     #[serde(default)]
     pub timing: WrittenTiming,
@@ -150,6 +148,12 @@ impl Config {
     /// Fails if the text cannot be parsed, or if [`Config::problems`] finds any problem.
     pub fn parse(path: &Path, text: &str, node_file: Option<NodeFile>) -> anyhow::Result<Self> {
         let mut file = path.display().to_string();
+        let sets_observe =
+            |all: toml::Table| all.get("cluster").is_some_and(|cluster| cluster.get("observe").is_some());
+        ensure!(
+            !toml::from_str(text).is_ok_and(sets_observe),
+            "observe mode no longer exists: remove [cluster] observe from {file}, and Holdfast protects handles as soon as it starts"
+        );
         let mut config: Self =
             toml::from_str(text).with_context(|| format!("the configuration {file} cannot be parsed"))?;
         config.path = path.to_owned();
@@ -200,12 +204,6 @@ impl Config {
 
     fn initial(&self) -> Option<&Initial> {
         self.node_file.as_ref()?.initial.as_ref()
-    }
-
-    /// Whether a new cluster starts in observe mode.
-    #[must_use]
-    pub fn observes_at_first(&self) -> bool {
-        self.cluster.observe == Some(true) || self.initial().is_some_and(|initial| initial.observe)
     }
 
     /// The public addresses that are written in the configuration file. This excludes the addresses that
@@ -383,6 +381,12 @@ mod tests {
     #[test]
     fn the_defaults_are_safe() {
         assert_eq!(config(|_| {}), Vec::<String>::new());
+    }
+
+    #[test]
+    fn the_key_of_observe_mode_is_refused_with_advice() {
+        let error = Config::parse(Path::new("holdfast.toml"), "[cluster]\nobserve = true", None).unwrap_err();
+        assert!(error.to_string().contains("remove [cluster] observe from holdfast.toml"), "{error}");
     }
 
     #[test]

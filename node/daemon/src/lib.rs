@@ -38,7 +38,6 @@ use smb_service::checks::rehearsal::Site;
 use smb_service::clusterd_link::Clusterd;
 use smb_service::history::History;
 use smb_service::lease_page::ShimPage;
-use smb_service::lifecycle::mode::{ModeFiles, Switch};
 use smb_service::process::processes::Processes;
 use smb_service::service::{self, SmbService};
 use statedb::{ClusterVersion, DurableFileId, NodeId, Owner};
@@ -227,7 +226,6 @@ async fn run_until_stopped(
         spawn_lasting("http", http::serve(listener, Arc::clone(&parts), stop.clone()));
     }
     start_tasks(&parts, &stop);
-    let switch = follow_mode(&parts, &stop);
     kept_addresses.inspect(JoinHandle::abort);
 
     let ended = tokio::select! {
@@ -240,7 +238,7 @@ async fn run_until_stopped(
         saved = parts.raft.forced_quorum.next_generation() => {
             saved.map(|()| Ended::ForNextGeneration).context("cannot record the new generation of the cluster")
         }
-        error = serve_smb(&parts, &point, switch, &stop) => Err(error),
+        error = serve_smb(&parts, &point, &stop) => Err(error),
     };
     // An error is not logged here, because the caller reports it.
     if let Ok(Ended::BySignal(reason)) = &ended {
@@ -299,7 +297,6 @@ async fn start_parts(
         cluster_id: config.cluster.parsed_id(),
         limits: config.cluster.limits.into(),
         newest_version,
-        observes: config.observes_at_first(),
         observers: vec![Arc::clone(&history) as _],
     })
     .await
@@ -457,27 +454,6 @@ fn start_tasks(parts: &Arc<Parts>, stop: &CancellationToken) {
     spawn_until(stop, "failover-reports", report);
 }
 
-/// Starts the tasks that implement observe mode. They run even on a node without Samba, because the cluster
-/// waits for every node when it switches observe mode off.
-fn follow_mode(parts: &Parts, stop: &CancellationToken) -> Arc<Switch> {
-    let Config { node, samba, .. } = &*parts.config;
-    let files = |run_dir| ModeFiles { data_dir: node.data_dir.clone(), run_dir };
-    let files = samba.as_ref().map(|samba| files(samba.run_dir.clone()));
-    let switch = Arc::new(Switch::new(parts.smbd.clone(), files));
-    // The configured `observe` applies only to a new cluster. Ignore it if this node joins an existing
-    // cluster, or after `holdfast quorum force`.
-    let observes = parts.config.observes_at_first()
-        && parts.raft.members().cluster_id == 0
-        && parts.raft.is_of_first_generation();
-    let running = Arc::clone(&switch);
-    let context = parts.smbd.clone();
-    let follow = async move {
-        tokio::join!(running.run(observes), context.observed.run(&context.replica, &context.lease));
-    };
-    spawn_until(stop, "mode", follow);
-    switch
-}
-
 /// Logs each SIGHUP and ignores it. Tools send SIGHUP after they have rotated log files. By default it would
 /// end this process, and the SMB service with it.
 async fn ignore_hang_ups(mut hang_ups: Signal) {
@@ -489,12 +465,7 @@ async fn ignore_hang_ups(mut hang_ups: Signal) {
 }
 
 /// Serves the local SMB server, whether that is Samba or another implementation. Returns only on failure.
-async fn serve_smb(
-    parts: &Arc<Parts>,
-    point: &AttachPoint,
-    switch: Arc<Switch>,
-    stop: &CancellationToken,
-) -> anyhow::Error {
+async fn serve_smb(parts: &Arc<Parts>, point: &AttachPoint, stop: &CancellationToken) -> anyhow::Error {
     let lease = Arc::clone(&parts.smbd.lease);
     if parts.smbd.clusterd.is_none() {
         spawn_until(
@@ -541,10 +512,7 @@ async fn serve_smb(
     let fenced = Arc::clone(&service);
     let self_fence = async move { lease.run_self_fence(|owner| fenced.self_fence(owner)).await };
     spawn_until(stop, "self-fence", self_fence);
-    spawn_lasting(
-        "smbd-socket",
-        service.run(listener, Arc::clone(&parts.own_addresses), switch, stop.clone()),
-    );
+    spawn_lasting("smbd-socket", service.run(listener, Arc::clone(&parts.own_addresses), stop.clone()));
     std::future::pending().await
 }
 

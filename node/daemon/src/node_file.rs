@@ -51,8 +51,6 @@ pub enum Role {
 #[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Initial {
-    /// Whether the cluster starts in observe mode.
-    pub observe: bool,
     /// How long a node may be silent before it is declared down. With `None`, `[cluster.timing]` applies.
     pub node_down_after_ms: Option<u64>,
     /// The public addresses that the cluster moves between its nodes.

@@ -79,9 +79,6 @@ impl fmt::Display for Wanted<'_> {
 pub(crate) fn wanted<'a>(cluster: &'a Cluster<'a>, id: NodeId) -> Vec<Wanted<'a>> {
     let Some(node) = cluster.state.node(id) else { return Vec::new() };
     let in_force = cluster.state.step_in_force(id);
-    if !cluster.state.protects() {
-        return Vec::from_iter(in_force.map(|_| Wanted::because(Step::Restore, "the cluster only observes")));
-    }
     let mut wanted = Vec::from_iter(fence_without_release(cluster, id));
     if let Some(report) = cluster.reports.get(&id) {
         let server = Server { cluster, id, node, report, in_force };

@@ -198,12 +198,9 @@ pub async fn stay_out(replica: Replica) {
 /// Explains why this node's `clusterd` may not join. Returns `None` if it may.
 fn why_kept_out(state: &State, status: &pb::Status) -> Option<&'static str> {
     let cluster = state.databases().cluster();
-    if cluster.origin.is_some()
+    let has_wrong_key = cluster.origin.is_some()
         && cluster.key_id != status.key_id
-        && !status.key_ids.contains(&cluster.key_id)
-    {
-        Some("its clusterd has the wrong key: copy [samba.clusterd] key from another file server")
-    } else {
-        (!state.protects()).then_some("clusterd needs fencing: run `holdfast settings set observe=false`")
-    }
+        && !status.key_ids.contains(&cluster.key_id);
+    has_wrong_key
+        .then_some("its clusterd has the wrong key: copy [samba.clusterd] key from another file server")
 }

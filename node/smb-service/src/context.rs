@@ -28,7 +28,6 @@ use crate::clusterd_link::Clusterd;
 use crate::history::History;
 use crate::hooks::Hooks;
 use crate::reporting::degraded::Degraded;
-use crate::reporting::observed::Observed;
 use crate::reporting::problems::Problems;
 use crate::reporting::timer_kills::TimerKills;
 
@@ -64,8 +63,6 @@ pub struct Context {
     /// Passes jobs and results between the task that rehearses takeovers and the `smbd` processes that run
     /// the jobs.
     pub rehearsals: Arc<Rehearsals>,
-    /// In observe mode, counts the self-fences that would have happened on this node if protection were on.
-    pub observed: Arc<Observed>,
     /// Counts the opens that are not protected.
     pub degraded: Arc<Degraded>,
     /// Counts the processes that the self-fence timer has killed while the service lease was still valid.
@@ -109,7 +106,6 @@ impl Context {
     ) -> Self {
         Self {
             hooks: Arc::new(Hooks::new(hooks_dir, data_dir, replica.clone())),
-            observed: Arc::new(Observed::load(data_dir)),
             degraded: Arc::new(Degraded::new(Arc::clone(&history))),
             replica,
             lease,
@@ -188,7 +184,6 @@ impl Context {
 
     /// Adds the metrics of the SMB service and its parts.
     pub fn register_metrics(&self, registry: &mut Registry) {
-        self.observed.register_metrics(registry, self.replica.read(statedb::State::protects));
         let help = "Time that smbd waits for this sidecar. Tree connects and reclaims can take seconds";
         registry.register("smbd_wait_seconds", help, self.waits.clone());
         let help = "Number of commits that an smbd process had to wait for";

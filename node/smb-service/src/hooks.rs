@@ -204,9 +204,9 @@ impl Hooks {
         }
     }
 
-    /// Runs the `monitor` hooks once, and stops at the first failure. No hook runs in observe mode.
+    /// Runs the `monitor` hooks once, and stops at the first failure.
     async fn run_monitors(&self, programs: &[PathBuf], deadline: Instant) -> (CheckResult, Option<Finding>) {
-        for program in programs.iter().filter(|_| self.replica.read(statedb::State::protects)) {
+        for program in programs {
             if let Err((result, why)) = run_monitor(program, deadline, self.replica.id()).await {
                 let name = program.file_name().unwrap_or_default().display();
                 let text = format!("the hook `{name} monitor` has failed {why}");
@@ -250,15 +250,6 @@ impl Hooks {
         *storage != Some(ended) || self.release(&mut storage).await
     }
 
-    /// Transfers the storage from the incarnation `from` to the incarnation `to`, without running a hook.
-    pub(crate) async fn pass_storage(&self, from: Incarnation, to: Incarnation) {
-        let mut storage = self.storage.lock().await;
-        if *storage == Some(from) {
-            *storage = Some(to);
-            note(&self.has_storage, Some(to.0));
-        }
-    }
-
     async fn release(&self, storage: &mut Option<Incarnation>) -> bool {
         let _unused =
             timeout(if self.exist() { IN_USE_TIMEOUT } else { Duration::ZERO }, self.in_use.lock()).await;
@@ -295,10 +286,6 @@ impl Hooks {
     }
 
     async fn run_all(&self, event: &HookEvent) -> bool {
-        // In observe mode the administrator manages the storage. Only the `undrained` hooks still run.
-        if *event != HookEvent::Undrained && !self.replica.read(statedb::State::protects) {
-            return true;
-        }
         let deadline = Instant::now() + event.timeout();
         let arguments = event.arguments();
         let mut results = Vec::new();

@@ -1,7 +1,7 @@
 //! Publishes the service lease in the page that the sidecar shares with the shim.
 
 use cluster::service_lease::{LeaseInstant, LeasePage, PublishedLease};
-use shim_protocol::{BoundService, LeaseWriter, Mode};
+use shim_protocol::{BoundService, LeaseWriter};
 use statedb::{Incarnation, Instance};
 
 /// Adapts the shim's page to [`LeasePage`], so that the cluster layer need not know the page's layout.
@@ -34,10 +34,6 @@ impl LeasePage for ShimPage {
             main_process_started_at: lease.main_process_started_at,
             until: LeaseInstant::from_ns(lease.deadline_ns),
         })
-    }
-
-    fn is_observing(&self) -> bool {
-        self.0.mode() == Some(Mode::Observe)
     }
 
     fn count_self_fence(&self) {

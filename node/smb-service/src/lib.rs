@@ -6,7 +6,7 @@
 //! |---|---|---|
 //! | `service` | starts the tasks, and accepts the processes of `smbd` | `SmbService` |
 //! | `checks` | whether this node can serve, and could take over | `rehearsal` |
-//! | `lifecycle` | registration, observe mode, drain and death; dispatches the requests | `incarnation` |
+//! | `lifecycle` | registration, drain and death; dispatches the requests | `incarnation` |
 //! | `opens` | capture, gate, orphans, and what only a Samba cluster needs | `capture` |
 //! | `process` | which processes belong to `smbd`, and the connection to each | `connection` |
 //! | `installation` | this node's Samba: its version, shares, topology and machine | `SmbdSetup` |

@@ -3,7 +3,5 @@
 pub(crate) mod departed_addresses;
 pub(crate) mod drain;
 pub(crate) mod incarnation;
-pub mod mode;
-pub(crate) mod observer;
 pub(crate) mod registrar;
 pub(crate) mod storage;

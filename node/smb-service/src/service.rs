@@ -20,7 +20,7 @@ use support::health_warning::HealthWarning;
 use support::mounts::MountTable;
 use support::{os, tasks};
 use tokio::net::{UnixListener, UnixSocket, UnixStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
@@ -31,7 +31,6 @@ use crate::installation::{SmbServiceError, SmbdSetup};
 use crate::key_filter::KeyFilter;
 use crate::lifecycle::drain::Drainer;
 use crate::lifecycle::incarnation::Incarnation;
-use crate::lifecycle::mode::{Route, Switch};
 use crate::lifecycle::registrar::Registrar;
 use crate::lifecycle::{departed_addresses, storage};
 use crate::opens::orphans::databases::with_databases;
@@ -156,10 +155,8 @@ impl SmbService {
         self: Arc<Self>,
         listener: UnixListener,
         addresses: Arc<OwnAddresses>,
-        switch: Arc<Switch>,
         stop: CancellationToken,
     ) {
-        let route = switch.serve(Arc::clone(&self.registrar));
         self.start_tasks(addresses, &stop);
         let pending_hello = Arc::new(Semaphore::new(PENDING_HELLO_MAX));
         let accept = async || {
@@ -170,11 +167,10 @@ impl SmbService {
             match accepted {
                 Ok((stream, _)) => {
                     let service = Arc::clone(&self);
-                    let route = route.clone();
                     tasks::spawn("smbd-connection", async move {
                         // A broken pipe is normal: if a client disconnects at once, its process may exit
                         // before the sidecar has replied to its hello.
-                        if let Err(error) = service.serve(stream, permit, route).await
+                        if let Err(error) = service.serve(stream, permit).await
                             && !error.is_broken_pipe()
                         {
                             warn!(error = %chain(&error), "closing a connection of smbd");
@@ -398,7 +394,6 @@ impl SmbService {
         &self,
         stream: UnixStream,
         pending_hello: OwnedSemaphorePermit,
-        mut routes: watch::Receiver<Route>,
     ) -> Result<(), ConnectionError> {
         let peer = stream.peer_cred()?;
         let pid = peer.pid().and_then(|pid| u32::try_from(pid).ok()).unwrap_or(0);
@@ -423,29 +418,9 @@ impl SmbService {
             ));
             return connection.reply(&Reply::Refuse { tdb_error: TdbError::Io }).await;
         }
-        let route =
-            routes.wait_for(|route| !matches!(route, Route::Nowhere)).await.map(|route| route.clone());
-        let served = async {
-            match route {
-                Ok(Route::Registrar { armed_at }) => {
-                    protect(&self.registrar, &mut connection, hello.since(armed_at), Some(pending_hello))
-                        .await
-                }
-                Ok(Route::Observer(observer)) => {
-                    drop(pending_hello);
-                    self.registrar.follow_version(&hello);
-                    observer.serve(&mut connection, &hello).await
-                }
-                Ok(Route::Nowhere) | Err(_) => Ok(()),
-            }
-        };
-        // The route changes when the cluster enters or leaves observe mode. Close the connection in that
-        // case, so that the `smbd` process reconnects and is served in the new mode.
-        tokio::select! {
-            biased;
-            Ok(()) = routes.changed() => Ok(()),
-            served = served => served,
-        }
+        // In a new cluster, register no `smbd` before the nodes have agreed on the timeouts and limits.
+        self.registrar.context.replica.until(|state| state.settings().is_some()).await;
+        protect(&self.registrar, &mut connection, hello, Some(pending_hello)).await
     }
 }
 

@@ -1,8 +1,8 @@
 //! Puts a new node into service under systemd, after `holdfast init` or `holdfast join`.
 //!
-//! Samba is changed only with the administrator's consent. Starting the sidecar can need consent too: unless
-//! the cluster is in observe mode, the sidecar terminates any `smbd` that runs without the shim. If the
-//! command does not carry out a step, it prints the step for the administrator.
+//! Samba is changed only with the administrator's consent. Starting the sidecar can need consent too, because
+//! the sidecar terminates any `smbd` that runs without the shim. If the command does not carry out a step, it
+//! prints the step for the administrator.
 
 use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
@@ -160,28 +160,24 @@ impl<'a> Activation<'a> {
                 "Restart Samba? Its clients lose their open files once. Say no if Pacemaker manages it.",
             )?;
         }
-        this.steps = this.steps_with_samba(site, conf.as_ref());
+        this.steps = this.steps_with_samba(conf.as_ref());
         this.steps.retain(|step| *step != Step::WriteSmbConf || !this.lines.is_empty());
         Ok(this)
     }
 
-    fn steps_with_samba(&self, site: &Site, conf: Option<&SambaConfig>) -> Vec<Step> {
-        // Orders the edit of `smb.conf` and the start of the sidecar. Execution stops at the first step that
-        // lacks consent, so an edit without consent goes last, where it cannot block the start. Starting
-        // before the edit is possible while CTDB is still in use, and in observe mode.
-        let with_lines = |start| {
-            if self.may_write { vec![Step::WriteSmbConf, start] } else { vec![start, Step::WriteSmbConf] }
-        };
+    fn steps_with_samba(&self, conf: Option<&SambaConfig>) -> Vec<Step> {
         if self.ctdb_serves {
             // Start the unit without enabling it. Enabling it would also start `clusterd`, which stops CTDB.
-            return with_lines(Step::StartHoldfast("start holdfast"));
+            let start = Step::StartHoldfast("start holdfast");
+            // Execution stops at the first step that lacks consent, so an edit without consent goes last,
+            // where it cannot block the start.
+            return if self.may_write {
+                vec![Step::WriteSmbConf, start]
+            } else {
+                vec![start, Step::WriteSmbConf]
+            };
         }
         let smbd = if systemctl_succeeds(&["cat", "smbd.service"]) { "smbd" } else { "smb" };
-        if site.observes {
-            let mut steps = with_lines(ENABLE);
-            steps.push(Step::ControlSamba(format!("restart {smbd}")));
-            return steps;
-        }
         let has_clusterd = self.config.clusterd().is_ok();
         let nmbd = if smbd == "smbd" { "nmbd" } else { "nmb" };
         // Include units that are enabled but not running, because an earlier attempt may have stopped them.

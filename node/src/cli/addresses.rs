@@ -111,21 +111,14 @@ fn add(arguments: &Add) -> anyhow::Result<()> {
         };
         change(node, Change::Add((&entry).into())).await
     })?;
-    let next = if response.observes {
-        "The cluster only observes, so no node takes it until protection begins."
-    } else {
-        "`holdfast addresses list` shows its node."
-    };
-    let text = format!("{} is a public address. {next}", arguments.entry.address);
+    let text =
+        format!("{} is a public address. `holdfast addresses list` shows its node.", arguments.entry.address);
     arguments.query.print(Listed::all(&response)?.iter().map(Listed::document), &text)
 }
 
 fn remove(entry: &PublicAddressConfig, query: &Query) -> anyhow::Result<()> {
     let response = query.ask(async |node| change(node, Change::Remove(entry.address.to_string())).await)?;
-    let mut text = format!("{} is no longer a public address.", entry.address);
-    if response.observes {
-        text += " The cluster only observes, so a machine that has it keeps it: see `ip address`.";
-    }
+    let text = format!("{} is no longer a public address.", entry.address);
     query.print(Listed::all(&response)?.iter().map(Listed::document), &text)
 }
 

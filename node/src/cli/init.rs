@@ -43,12 +43,8 @@ pub(super) struct Init {
     public_addresses: Vec<PublicAddressConfig>,
     /// Prepares a migration from a running CTDB cluster. Reads CTDB's nodes and public addresses, and checks
     /// this node.
-    #[arg(long, conflicts_with_all = ["topology", "observe", "address", "public_addresses", "restart_samba"])]
+    #[arg(long, conflicts_with_all = ["topology", "address", "public_addresses", "restart_samba"])]
     from_ctdb: bool,
-    /// Starts in observe mode. In this mode, Holdfast only counts the actions that it would otherwise take.
-    /// It neither protects handles nor interferes with clients.
-    #[arg(long)]
-    observe: bool,
     /// The timing profile, which sets how long a node may be unresponsive before its clients fail over.
     #[arg(long, value_enum)]
     profile: Option<Profile>,
@@ -78,7 +74,6 @@ pub(super) fn run(mut init: Init) -> anyhow::Result<()> {
     };
     let template = if init.machine.config.exists() { Template::default() } else { init.examine()? };
     let initial = Initial {
-        observe: init.observe,
         node_down_after_ms: init.profile.map(|profile| profile.timing().node_down_after_ms),
         public_addresses: init.public_addresses.clone(),
         expected_nodes,
@@ -90,7 +85,6 @@ pub(super) fn run(mut init: Init) -> anyhow::Result<()> {
         check_public_addresses(config)?;
     }
     let site = Site {
-        observes: config.observes_at_first(),
         has_public_addresses: !config.cluster.public_addresses.is_empty(),
         shares_opens: init.topology != Some(Topology::ActivePassive),
         ctdb_serves: init.from_ctdb,
@@ -132,7 +126,7 @@ fn activate(config: &Config, site: &Site, activation: &Activation<'_>) -> anyhow
 impl Init {
     /// Detects the storage and the local shares, prompts for the remaining choices, and prints the result.
     fn examine(&mut self) -> anyhow::Result<Template> {
-        if self.topology.is_none() && !self.observe && is_interactive() {
+        if self.topology.is_none() && is_interactive() {
             self.topology = Some(choose("How do the file servers work together?")?);
         }
         let topology = self.topology.unwrap_or_default();
@@ -193,10 +187,7 @@ fn check_public_addresses(config: &Config) -> anyhow::Result<()> {
         let interface = Interface::of(entry, entries).with_context(|| {
             format!("cannot use {}; add it later with `holdfast addresses add`", entry.address)
         })?;
-        // Skip this check in observe mode, where an existing file server may still be using the address.
-        if !config.observes_at_first() {
-            ask(check_is_unused(entry.address, interface))?;
-        }
+        ask(check_is_unused(entry.address, interface))?;
     }
     Ok(())
 }

@@ -26,16 +26,11 @@ pub(super) struct Ready {
     /// The path that is set as `operator_socket` in the sidecar's configuration.
     #[arg(long, value_name = "FILE", default_value = "/run/holdfast/operator.sock")]
     socket: PathBuf,
-    /// The path that is set as `data_dir` in the sidecar's configuration.
-    #[arg(long, value_name = "DIR", env = "HOLDFAST_DATA_DIR", default_value = "/var/lib/holdfast")]
-    data_dir: PathBuf,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 enum Answer {
     Ready,
-    /// The cluster is in observe mode, so `smbd` does not depend on the sidecar.
-    Observing,
     /// The node is impaired, but should be used because clients have no other node to go to. Its `smbd` has a
     /// service lease or can get one.
     LastServer,
@@ -48,7 +43,6 @@ pub(super) fn run(ready: &Ready) -> anyhow::Result<Severity> {
     let (is_ready, text) = loop {
         match ready.answer() {
             Answer::Ready => break (true, "ready".to_owned()),
-            Answer::Observing => break (true, "ready: Holdfast only observes".to_owned()),
             Answer::LastServer => break (true, "impaired, but no other file server is ready".to_owned()),
             Answer::Drained => {
                 break (false, "not ready: this node is drained; see `holdfast status`".to_owned());
@@ -65,9 +59,6 @@ pub(super) fn run(ready: &Ready) -> anyhow::Result<Severity> {
 
 impl Ready {
     fn answer(&self) -> Answer {
-        if self.data_dir.join(shim_protocol::OBSERVE_LINK).is_symlink() {
-            return Answer::Observing;
-        }
         match ask(async { status::fetch_from(&connect_to_socket(&self.socket).await?).await }) {
             Ok(status) => answer_from(&status),
             Err(error) => Answer::NotReady(error.to_string()),

@@ -20,10 +20,9 @@ pub(super) enum Settings {
         #[command(flatten)]
         query: Query,
         /// The settings to change. If any value is rejected, nothing changes. Settings whose names end in
-        /// `_ms` take milliseconds, and `observe` takes true or false. `remediation` sets the most severe
-        /// action that Holdfast may take automatically: report, cordon, drain, end-smbd or fence.
-        /// `node_down_after_ms` sets how long a node may be unresponsive. Changing it also recalculates any
-        /// timing settings that you do not specify.
+        /// `_ms` take milliseconds. `remediation` sets the most severe action that Holdfast may take
+        /// automatically: report, cordon, drain, end-smbd or fence. `node_down_after_ms` sets how long a node
+        /// may be unresponsive. Changing it also recalculates any timing settings that you do not specify.
         #[arg(required = true, value_name = "NAME=VALUE", value_parser = setting)]
         values: Vec<Setting>,
     },
@@ -36,8 +35,7 @@ fn setting(text: &str) -> Result<Setting, String> {
         let limit = limit.ok_or("it must be report, cordon, drain, end-smbd or fence")?;
         return Ok(Setting { name: name.to_owned(), value: limit as u64 });
     }
-    let flag = value.parse::<bool>().ok().filter(|_| name == "observe").map(u64::from);
-    let value = flag.or(value.parse().ok()).ok_or_else(|| format!("{value:?} is not a whole number"))?;
+    let value = value.parse().map_err(|_| format!("{value:?} is not a whole number"))?;
     Ok(Setting { name: name.to_owned(), value })
 }
 

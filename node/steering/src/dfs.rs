@@ -159,9 +159,7 @@ impl Services {
         };
         let is_up = |node: &u64| {
             let node = state.node(NodeId(*node)).filter(|_| !is_cordoned(NodeId(*node)));
-            // In observe mode, treat every node as up, so that declaring a node down does not reorder the
-            // targets of the DFS links.
-            !state.protects() || node.is_some_and(|node| node.can_serve() && node.drained_at.is_none())
+            node.is_some_and(|node| node.can_serve() && node.drained_at.is_none())
         };
         let serving = |link: &DfsLink| {
             let share = ShareName::new(link.share());

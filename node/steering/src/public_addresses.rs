@@ -23,10 +23,6 @@
 //! overlap is safe: the old node's `smbd` has self-fenced, and the new node keeps announcing the address
 //! until after the overlap has ended. If another machine still has the address after that, an administrator
 //! must remove it there.
-//!
-//! In observe mode, each address stays on its current machine, and does not expire. When the cluster leaves
-//! observe mode, a node that already has an address on one of its interfaces acquires that address before any
-//! other node can.
 
 mod announce;
 pub mod config;
@@ -45,7 +41,7 @@ use std::time::{Duration, Instant};
 use cluster::replica::Replica;
 use cluster::service_lease::{LeaseInstant, ServiceLease};
 use prometheus_client::registry::Registry;
-use statedb::{Arbiter, Command, Mode, NodeId, Owner, ShareName, State};
+use statedb::{Arbiter, Command, NodeId, Owner, ShareName, State};
 use support::health_warning::HealthWarning;
 use support::metrics::gauge;
 use support::os;
@@ -71,9 +67,6 @@ const EXTEND_INTERVAL: Duration = Duration::from_secs(1);
 /// The kernel lifetime of an address is this many seconds longer than the service lease. The margin consists
 /// of one second for the renewal interval, one for running `ip` on a busy machine, and one for rounding.
 const LIFETIME_SPARE_SECONDS: u64 = 3;
-
-/// The lifetime that the kernel treats as infinite.
-const FOREVER: Duration = Duration::from_secs(u32::MAX as u64);
 
 /// The nodes try to acquire a free address in order of their rank. Each node waits this much longer than the
 /// node ranked before it.
@@ -248,12 +241,8 @@ impl OwnAddresses {
     async fn do_what_is_due(&self) -> Duration {
         let mut machine = self.machine.lock().await;
         self.update(&mut machine).await;
-        // While the cluster is leaving observe mode, check the interfaces on every call. If this machine
-        // already has a public address, it must acquire that address before protection begins, or another
-        // node would take it.
-        let is_arming = self.replica.read(State::mode) == Mode::Arming;
         let is_due = machine.checked_at.is_none_or(|checked_at| checked_at.elapsed() >= EXTEND_INTERVAL);
-        if is_arming || is_due || machine.checked != self.list.get() {
+        if is_due || machine.checked != self.list.get() {
             self.check(&mut machine);
         }
         if let Some(command) = self.release_of_removed(&machine).or_else(|| self.next_command(&mut machine)) {
@@ -261,7 +250,7 @@ impl OwnAddresses {
             return RETRY_INTERVAL;
         }
         let done_at = machine.held.values().map(|held| held.extended_at).chain([machine.checked_at]);
-        let oldest = done_at.flatten().min().filter(|_| machine.free.is_empty() && !is_arming);
+        let oldest = done_at.flatten().min().filter(|_| machine.free.is_empty());
         oldest.map_or(RETRY_INTERVAL, |oldest| EXTEND_INTERVAL.saturating_sub(oldest.elapsed()))
     }
 
@@ -322,10 +311,6 @@ impl OwnAddresses {
         let is_drained = self.replica.read(|state| state.is_drained(self.replica.id()));
         let list = self.list.get();
         let mut wanted = if *is_withdrawn { BTreeSet::new() } else { self.own() };
-        if self.replica.read(State::mode) == Mode::Observe {
-            Self::make_permanent(held).await;
-            return;
-        }
         // A drained node may renew the addresses that it holds, but must not add any. Otherwise a sidecar
         // that restarts during a drain would bring back addresses that were already withdrawn.
         wanted.retain(|address| !is_drained || held.contains_key(address));
@@ -382,24 +367,6 @@ impl OwnAddresses {
                 && let Err(error) = interface.remove().await
             {
                 debug!(%address, %error, "failed to remove public address; it will expire");
-            }
-        }
-    }
-
-    /// Gives each address in `held` an infinite lifetime on its interface, and then removes it from `held`,
-    /// so that it is no longer managed. If the lifetime cannot be changed, the address stays in `held`, so
-    /// that the next call tries again.
-    async fn make_permanent(held: &mut BTreeMap<IpAddr, Held>) {
-        for address in held.keys().copied().collect::<Vec<_>>() {
-            let extended = match &held[&address].interface {
-                Some(interface) => interface.set_lifetime(FOREVER).await,
-                None => Ok(()),
-            };
-            match extended {
-                Ok(()) => drop(held.remove(&address)),
-                Err(error) => {
-                    debug!(%address, %error, "failed to make a public address permanent; retrying")
-                }
             }
         }
     }
@@ -592,11 +559,6 @@ impl OwnAddresses {
             |address: &IpAddr| Command::MoveAddress { address: key(address), from: None, to: Some(own) };
         let later = if *self.is_last_resort.borrow() { LAST_RESORT_AFTER } else { Duration::ZERO };
         self.replica.read(|state| {
-            if !state.protects() {
-                let address = machine.foreign.keys().find(|address| owner_of(state, address).is_none())?;
-                let is_armed = state.mode() == Mode::Arming && !state.is_drained(own.node);
-                return is_armed.then(|| acquire(address));
-            }
             let is_drained = state.is_drained(own.node);
             let groups = groups(state, &machine.checked);
             let has_failed = |group: &AddressGroup| {

@@ -63,7 +63,7 @@ impl Storage {
             let others = state.nodes().filter(|(id, _)| is_leader && members.get(id.0).is_some());
             findings.extend(others.filter_map(|(id, _)| about_fence_of(state, id)));
             let is_in_maintenance = state.is_drained(here) && state.step_in_force(here).is_none();
-            if self.driver().is_none() || !state.protects() || is_in_maintenance {
+            if self.driver().is_none() || is_in_maintenance {
                 return;
             }
             findings

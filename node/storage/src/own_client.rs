@@ -31,10 +31,9 @@ use crate::{POLL_INTERVAL, RELEASE_TIMEOUT, RETRY_INTERVAL, Storage, host_name};
 /// mounts.
 const MOUNTS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Whether fencing is enabled. It is disabled in observe mode, and until all nodes support it.
+/// Whether fencing is enabled. It is disabled until all nodes support it.
 pub(crate) fn is_active(state: &State) -> bool {
-    state.protects()
-        && state.settings().is_some_and(|settings| settings.version >= ClusterVersion::STORAGE_FENCE)
+    state.settings().is_some_and(|settings| settings.version >= ClusterVersion::STORAGE_FENCE)
 }
 
 fn may_have_clients(state: &State, node: NodeId) -> bool {
@@ -99,11 +98,6 @@ impl Storage {
         let replica = &self.context.replica;
         let survey = &self.context.survey;
         let id = self.context.replica.id();
-        // This loop normally pauses in observe mode. Keep it running after a fence, however, because the node
-        // still has to get its mounts back.
-        let is_fenced =
-            |own: &StorageClient| matches!(own.state, StorageState::Fenced | StorageState::Unfenced);
-        let is_active = |state: &State| is_active(state) || state.storage(id).is_some_and(is_fenced);
         if self.fencer.client(id).is_some_and(|own| own.awaits_fence()) {
             self.mounts.find_killed().await;
         }
@@ -124,7 +118,6 @@ impl Storage {
             let result = tokio::select! {
                 result = self.step(own.as_ref()) => result,
                 () = self.fencer.changed(id, own.as_ref()) => Ok(None),
-                () = replica.changed(&true, is_active) => Ok(None),
             };
             let failure = result
                 .as_ref()

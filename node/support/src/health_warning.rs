@@ -51,7 +51,6 @@ topics! {
     Commit "commit" Commit;
     Quorum "quorum" Unspecified;
     // Findings about the setup around Samba, which the administrator controls.
-    Observing "observing" Unspecified;
     Drained "drained" Unspecified;
     Hook "hook" Unspecified;
     Monitor "monitor" Monitor;

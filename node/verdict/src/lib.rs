@@ -58,8 +58,6 @@ pub struct Evidence<'a> {
     pub nodes: Vec<NodeStatus>,
     /// Whether this node reaches a leader with a quorum.
     pub has_quorum: bool,
-    /// Whether the cluster is in observe mode. In that mode, every node with a current report is ready.
-    pub observes: bool,
     /// Whether all nodes are active at once, and share their state about open files with each other. Such a
     /// cluster has no standby node.
     pub are_all_active: bool,
@@ -100,7 +98,7 @@ impl Verdict {
     /// Judges the cluster and each node.
     pub fn of(mut evidence: Evidence<'_>) -> Self {
         let mut nodes = std::mem::take(&mut evidence.nodes);
-        let Evidence { has_quorum, observes, .. } = evidence;
+        let has_quorum = evidence.has_quorum;
         let moves_addresses =
             !evidence.free_addresses.is_empty() || nodes.iter().any(|node| !node.public_addresses.is_empty());
         // Decide whether a node needs a running `smbd` to count as able to take over. A running `smbd` is
@@ -125,17 +123,13 @@ impl Verdict {
         steps::drop_consequences(&mut all, counts);
         steps::explain(evidence.differences, &mut all);
         let would_fail = all.iter().filter(counts).any(|found| !Topic::Unverified.is_of(found));
-        let is_sound = has_quorum
-            && !observes
-            && !all.iter().any(|found| counts(&found))
-            && !nodes.iter().any(is_silent);
+        let is_sound = has_quorum && !all.iter().any(|found| counts(&found)) && !nodes.iter().any(is_silent);
         let failure_tolerance = if is_sound { tolerance(&nodes, &mut all) } else { 0 };
         let is_unproved = |found: &Finding| {
             let is_of_spare = || nodes.iter().any(|node| concerns(found, node) && !is_out(node));
             Topic::Standby.is_of(found) || (Topic::Untried.is_of(found) && is_of_spare())
         };
         let condition = match () {
-            () if observes => Condition::Observing,
             () if !has_quorum || !serves => Condition::NotServing,
             () if would_fail => Condition::WouldFail,
             () if is_sound && failure_tolerance == 0 => Condition::NoSpare,
@@ -144,7 +138,7 @@ impl Verdict {
         };
         steps::sort_by_cause(&mut all);
         for node in &mut nodes {
-            finish_node(node, &all, observes);
+            finish_node(node, &all);
         }
         let mut verdict = Self {
             has_quorum,
@@ -235,7 +229,6 @@ impl Verdict {
             more => format!("{more} more nodes may fail"),
         };
         let verdict = match self.condition {
-            Condition::Observing => "No durable handle is protected: Holdfast only observes.",
             Condition::NotServing if !self.has_quorum => "NOT SERVING: the cluster has no quorum.",
             Condition::NotServing => "NOT SERVING: no node can serve clients.",
             Condition::WouldFail => "Serving, but A FAILOVER WOULD FAIL.",
@@ -267,7 +260,6 @@ impl Verdict {
             && node.public_addresses.is_empty()
             && self.nodes.iter().any(|other| other.serves_shares && other.up && other.drain.is_none());
         Some(match () {
-            () if self.condition == Condition::Observing && node.is_ready => return None,
             () if !self.has_quorum => "no leader with a quorum is reachable",
             () if node.drain.is_some() => "this node is drained",
             () if !node.is_ready && node.votes => {
@@ -308,11 +300,11 @@ fn endangers_handles(found: &Finding, nodes: &[NodeStatus], moves_addresses: boo
 }
 
 /// Fills in the fields of a node that depend on the final list of findings.
-fn finish_node(node: &mut NodeStatus, all: &[Finding], observes: bool) {
+fn finish_node(node: &mut NodeStatus, all: &[Finding]) {
     let own = all.iter().filter(|found| concerns(found, node) && cost(found) >= Cost::Protection);
     node.obstacles = own.map(|found| found.text.clone()).collect();
     node.can_take_over &= node.obstacles.is_empty();
-    node.is_ready = (node.is_ready && !node.is_sick) || (observes && has_reported(node));
+    node.is_ready &= !node.is_sick;
 }
 
 /// Collects the findings for the whole cluster, and stores the result of each takeover step in each node's
@@ -326,7 +318,7 @@ fn gather(nodes: &mut [NodeStatus], evidence: &Evidence<'_>, needs_smbd: bool) -
     }
     steps::add_unreached(nodes, &mut all);
     steps::add_differences(nodes, evidence, &mut all);
-    for node in nodes.iter_mut().filter(|_| !evidence.observes) {
+    for node in nodes.iter_mut() {
         node.steps = steps::results(node, &all);
         let is_own_standby = |found: &Finding| concerns(found, node) && Topic::Standby.is_of(found);
         let standby = all.extract_if(.., |draft| is_own_standby(&draft.finding)).last();

@@ -151,13 +151,6 @@ fn votes_alone_protect_nothing_if_no_other_node_can_serve() {
 }
 
 #[test]
-fn a_node_that_only_observes_is_ready_without_a_quorum() {
-    let nodes = [with_finding(1, Cost::Vote), dead(2), dead(3)];
-    let verdict = Verdict::of(Evidence { has_quorum: false, observes: true, ..evidence(&nodes) });
-    assert_eq!((verdict.failure_tolerance, verdict.admits_no_clients_because(1)), (0, None));
-}
-
-#[test]
 fn a_learner_serves_but_is_no_spare() {
     let verdict =
         judge(&[node(1), reporting(2, NodeReport { is_learner: true, ..NodeReport::default() }), node(3)]);

@@ -62,8 +62,7 @@ oneofs! {
     SettingsChange = Change {
         empty: Settle;
         value: Upgrade;
-        message: Set = pb::SetSettings { timing, limits, observes, remediation }
-            Armed = pb::Armed { rank, nodes }
+        message: Set = pb::SetSettings { timing, limits, remediation }
     }
 }
 oneof_messages! { Command = pb::Command { command } DatabaseChange = pb::DatabaseChange { change } }
@@ -81,7 +80,7 @@ messages! {
     Observation = pb::Observation { failover, kind; node = node_id }
     Silence = pb::Silence { ; lasted = lasted_ms, leader = leader_id, led_for = led_for_ms }
     Settings = pb::SettingsRecord {
-        changed_at, timing, earlier, limits, version, mode, armed_at, armed_nodes, remediation;
+        changed_at, timing, earlier, limits, version, remediation;
         leader_lease_min = leader_lease_min_ms
     }
     Timing = pb::Timing {

@@ -1,7 +1,7 @@
 //! Conversions of enumerations without data, with one table for each.
 
 use statedb::{
-    Arbiter, CloseReason, CreateAction, Durability, LeaseVersion, Mode, OplockState, RemediationLimit, Step,
+    Arbiter, CloseReason, CreateAction, Durability, LeaseVersion, OplockState, RemediationLimit, Step,
 };
 
 use super::ABOUT_0_1_0;
@@ -54,9 +54,6 @@ enumerations! {
     CreateAction or Opened = pb::CreateAction { Superseded, Opened, Created, Overwritten }
     Durability = pb::Durability { Resilient, Persistent; DurableV1 = V1, DurableV2 = V2 }
     LeaseVersion = pb::LeaseVersion { V1, V2 }
-    // `Protect` maps to protobuf's default value, which is not encoded. A cluster that has never used observe
-    // mode therefore stores no mode.
-    Mode = storage::Mode { Observe, Arming; Protect = Unspecified }
     OplockState = pb::OplockState { Held, Breaking }
     RemediationLimit = storage::RemediationLimit { Report, Cordon, Drain, EndSmbd; Fence = Unspecified }
     Step = pb::RemediationStep { Report, Restore, Cordon, Yield, Drain, EndSmbd, Remount, Fence }

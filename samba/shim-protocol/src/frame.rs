@@ -24,8 +24,6 @@
 //! After a lost connection, the process sends Hello again and retries its request. So the sidecar may get a
 //! request that it has already handled. A new request id cancels the previous request.
 //!
-//! In [observe mode](crate::Mode), a process sends no requests.
-//!
 //! # Obligations of the sidecar
 //!
 //! - It creates its page before it listens, because a process maps the page before it connects.

@@ -46,8 +46,8 @@ pub use file::{
 };
 pub use frame::{ANY_FILE, FrameBuffer, FrameError, Intent, Record, RecordKey, Reply, Request};
 pub use page::{
-    BoundService, FilterKey, LeaseWriter, Limits, Mode, NodeSlot, PageError, PageLease, PageReader,
-    PageWriter, Prelude, StorageTraits,
+    BoundService, FilterKey, LeaseWriter, Limits, NodeSlot, PageError, PageLease, PageReader, PageWriter,
+    Prelude, StorageTraits,
 };
 pub use run_dir::make_private_dir;
 pub use tdb::{CTDB_HEADER_LEN, CtdbFlags, Database, DatabaseFile, TdbError};
@@ -56,20 +56,9 @@ pub use version::{Layout, Release};
 /// The environment variable with the run directory. If it is not set, the shim passes all calls to libtdb.
 pub const RUN_DIR_ENV: &str = "HOLDFAST_RUN_DIR";
 
-/// The environment variable with the sidecar's data directory, if that is not [`DEFAULT_DATA_DIR`].
-pub const DATA_DIR_ENV: &str = "HOLDFAST_DATA_DIR";
-
 /// If this environment variable is set, the shim prints the fields of Samba's stored structures when it is
 /// loaded. See [`Release::differences`].
 pub const PRINT_FIELDS_ENV: &str = "HOLDFAST_PRINT_FIELDS";
-
-/// The usual data directory of the sidecar.
-pub const DEFAULT_DATA_DIR: &str = "/var/lib/holdfast";
-
-/// The name of a symbolic link in the data directory that marks observe mode. It tells `smbd` the mode after
-/// a reboot, before the sidecar has started. If the link points to the sidecar's run directory, `smbd`
-/// assumes [`Mode::Observe`] until the sidecar sets a mode in the shared page.
-pub const OBSERVE_LINK: &str = "observe";
 
 /// The name of the shim's thread in `ps -T`. An `smbd` with this thread is controlled by a sidecar.
 pub const THREAD_NAME: &std::ffi::CStr = c"holdfast-fence";

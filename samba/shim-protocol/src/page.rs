@@ -27,7 +27,6 @@
 //!    1120        8  expected_until_ns            until when an smbd without a lease holds its clients
 //!    1128        4  rehearsal_port               the source port of the sidecar's last SMB connection
 //!    1132        4  storage                      one bit for each field of StorageTraits
-//!    2048        4  mode                         see Mode; 0 until it is known
 //!    4088        8  times_fenced                 how often the self-fence has ended an instance
 //!    4096     rest  filter                       a Bloom filter with two bits for each tracked key
 //! ```
@@ -123,9 +122,7 @@ struct PageLayout {
     expected_until_ns: AtomicU64,
     rehearsal_port: AtomicU32,
     storage: AtomicU32,
-    zero_to_mode: [u8; 912],
-    mode: AtomicU32,
-    zero_to_page_end: [u8; 2036],
+    zero_to_page_end: [u8; 2952],
     times_fenced: AtomicU64,
 }
 
@@ -137,24 +134,6 @@ const _: () = {
     assert!(mem::offset_of!(PageLayout, incarnation) == 1088);
     assert!(HEADER_LEN == 4096);
 };
-
-/// The operating mode of the `smbd` processes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mode {
-    /// Processes run as if without the shim, and ignore the service lease.
-    Observe = 1,
-    /// Like `Observe`, but processes need a service lease.
-    Arming = 2,
-    /// Processes need a service lease, and ask the sidecar for permission.
-    Protect = 3,
-}
-
-impl PageLayout {
-    fn mode(&self) -> Option<Mode> {
-        let number = self.mode.load(Ordering::SeqCst);
-        [Mode::Observe, Mode::Arming, Mode::Protect].into_iter().find(|mode| *mode as u32 == number)
-    }
-}
 
 /// The properties of the shared storage that affect how `smbd` has to behave.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -635,16 +614,6 @@ impl LeaseWriter {
         self.mapping.layout().times_fenced.load(Ordering::SeqCst)
     }
 
-    /// Sets the operating mode of the `smbd` processes.
-    pub fn set_mode(&self, mode: Mode) {
-        self.mapping.layout().mode.store(mode as u32, Ordering::SeqCst);
-    }
-
-    /// The mode, if a sidecar has set one.
-    pub fn mode(&self) -> Option<Mode> {
-        self.mapping.layout().mode()
-    }
-
     /// The present lease; `None` if no instance may serve.
     pub fn current(&self) -> Option<PageLease> {
         let layout = self.mapping.layout();
@@ -703,16 +672,6 @@ impl PageReader {
     /// [`PageWriter::expect_lease_until`].
     pub fn lease_expected_until(&self) -> u64 {
         self.mapping.layout().expected_until_ns.load(Ordering::SeqCst)
-    }
-
-    /// The mode, if a sidecar has set one.
-    pub fn mode(&self) -> Option<Mode> {
-        self.mapping.layout().mode()
-    }
-
-    /// The incarnation that most recently got the service lease.
-    pub fn incarnation(&self) -> u64 {
-        self.mapping.layout().incarnation.load(Ordering::SeqCst)
     }
 
     /// How often to check [`Self::serving_until`].

@@ -93,13 +93,11 @@ pub(crate) fn ask(request: &Request) -> Option<Reply> {
 fn ask_now(request: &Request, expected: Vec<Record>) -> Option<Reply> {
     if !self_fence::is_passive() {
         let reply = ask_sidecar(request, expected);
-        // Check again, because the process may have become passive (for example, by a switch to observe mode)
-        // while it waited. A passive process ignores the reply and always proceeds.
+        // Check again, because the sidecar's reply to the hello may have made the process passive.
         if !self_fence::is_passive() {
             return reply;
         }
     }
-    self_fence::serves_passively();
     Some(Reply::Proceed)
 }
 
@@ -173,7 +171,7 @@ pub(crate) fn keep_connected() {
         if connection.is_broken() {
             connection.disconnect();
         }
-        if connection.welcomed && process.main_pid == instance::pid() && !self_fence::is_passive() {
+        if connection.welcomed && process.main_pid == instance::pid() {
             self_fence::kills::report(|pid| connection.send_timer_kill(pid));
         }
         let may_connect = self_fence::is_bound() || connection.refusal().is_none();
@@ -434,7 +432,7 @@ impl Connection {
         }
         if !self.welcomed {
             match self.hello_response() {
-                Some(Reply::SelfFence) if !self_fence::is_passive() => self_fence::end_process(),
+                Some(Reply::SelfFence) => self_fence::end_process(),
                 Some(reply) if self.end_hello(&reply).is_err() => return true,
                 _ => {}
             }
@@ -495,15 +493,14 @@ impl Connection {
     }
 
     /// Waits for the sidecar's next reply to `request_id`. Replies to earlier requests are skipped. A
-    /// `SelfFence` reply terminates the process regardless of its request id, unless the process is
-    /// passive.
+    /// `SelfFence` reply terminates the process regardless of its request id.
     fn receive(&mut self, request_id: u32, wait: &Wait) -> Result<Reply, Failure> {
         let mut chunk = [0_u8; 4096];
         loop {
             wait.check()?;
             if let Some(frame) = self.received.take_frame().map_err(|_| Failure::Lost)? {
                 match Reply::decode(&frame).map_err(|_| Failure::Lost)? {
-                    (_, Reply::SelfFence) if !self_fence::is_passive() => self_fence::end_process(),
+                    (_, Reply::SelfFence) => self_fence::end_process(),
                     (answered, reply) if answered == request_id => return Ok(reply),
                     _ => continue,
                 }

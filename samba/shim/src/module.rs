@@ -133,7 +133,6 @@ unsafe extern "C" fn lp_vfs_objects(share: c_int) -> *const *const c_char {
         || version::known().zip(table()).is_some_and(|(version, table)| table.register(NAME, version));
     if !IS_REGISTERED.get_or_init(register) {
         if self_fence::is_passive() {
-            self_fence::serves_passively();
             // SAFETY: the caller's arguments are passed through.
             return unsafe { smbd::lp_vfs_objects(share) };
         }

@@ -516,7 +516,6 @@ fn instead_of(
     databases::set_refused(database, None);
     keeping_errno(|| deferred::before_change(database, key, module::closes_only_open));
     if self_fence::is_passive() {
-        self_fence::serves_passively();
         return None;
     }
     if !concern::must_ask(self_fence::page(), database, key, change) || is_part_of_close(database, key) {

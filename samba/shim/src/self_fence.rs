@@ -21,8 +21,8 @@
 //! every tree connect waits for the sidecar. Once a process is bound, its timer is always set. If a bound
 //! process loses its shared page, the timer keeps its last deadline.
 //!
-//! In observe mode, the timer is not set (see [`mode`]). In the main process, which serves no client, the
-//! timer fires one minute after the lease has ended (see [`listener`]).
+//! In the main process, which serves no client, the timer fires one minute after the lease has ended (see
+//! [`listener`]).
 //!
 //! # The thread
 //!
@@ -58,7 +58,6 @@ pub(crate) mod exclusive;
 pub(crate) mod instance;
 pub(crate) mod kills;
 pub(crate) mod listener;
-mod mode;
 mod priority;
 
 use std::cell::UnsafeCell;
@@ -67,8 +66,8 @@ use std::mem::{self, MaybeUninit};
 use std::ptr;
 use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicUsize, Ordering};
 
+use shim_protocol::PageReader;
 use shim_protocol::page::{now_ns, on_own_clock};
-use shim_protocol::{Mode, PageReader};
 
 use self::event::{Event, NS_PER_SEC, timespec};
 use self::exclusive::Exclusive;
@@ -97,7 +96,7 @@ const CHECKS_IN_A_LEASE: u64 = 4;
 const RESERVE_PERCENT: u64 = 77;
 
 /// Caps the sleep that [`RESERVE_PERCENT`] allows, so that even with a long service lease the self-fence
-/// thread soon notices a restart of the sidecar or a change of the mode.
+/// thread soon notices a restart of the sidecar.
 const SLEEP_MAX_NS: u64 = 600_000_000;
 
 /// The niceness of the self-fence thread, as a fallback if real-time [`priority`] is not permitted.
@@ -133,9 +132,8 @@ static BOUND: AtomicBool = AtomicBool::new(false);
 /// replaced.
 static HAS_SERVED: AtomicBool = AtomicBool::new(false);
 
-/// Whether this process may be serving a client without a service lease. If it still has no lease when
-/// observe mode ends, the process is killed.
-static SERVES_UNBOUND: AtomicBool = AtomicBool::new(false);
+/// Whether the sidecar has replied that this `smbd` does not belong to its node.
+static IS_STRANGER: AtomicBool = AtomicBool::new(false);
 
 /// Whether both the kill timer and the self-fence thread were created successfully in this process.
 static ARMED: AtomicBool = AtomicBool::new(false);
@@ -155,11 +153,10 @@ pub(crate) fn begin(after_check: fn()) {
     listener::resign();
     changes::begin();
     kills::begin();
-    if mode::is_stranger() {
+    if is_passive() {
         return;
     }
     priority::raise();
-    mode::refresh(page());
     let is_armed = create_timer().is_some_and(|timer| {
         TIMER.store(timer, Ordering::Relaxed);
         // Set the kill timer now instead of leaving that to the new thread. A forked child is subject to its
@@ -195,25 +192,11 @@ pub(crate) fn is_without_service() -> bool {
     !is_passive() && !HAS_SERVED.load(Ordering::Relaxed) && now_ns() >= expected_until_ns
 }
 
-/// Whether this process is passive, which means that it behaves as though this library were not loaded. See
-/// [`mode`].
+/// Whether this process is passive, because its `smbd` does not belong to this node. A passive process
+/// behaves as though this library were not loaded: it has no self-fence, never waits for the sidecar, and
+/// protects no share.
 pub(crate) fn is_passive() -> bool {
-    match mode::current(page()) {
-        Mode::Observe => true,
-        Mode::Arming => matches!(lease(), Lease::Until(_)),
-        Mode::Protect => false,
-    }
-}
-
-/// The incarnation that this process belongs to. Returns `None` if the process is passive.
-pub(crate) fn incarnation() -> Option<u64> {
-    page().filter(|_| !is_passive()).map(PageReader::incarnation)
-}
-
-/// Notes that this process serves a client without having asked the sidecar.
-pub(crate) fn serves_passively() {
-    SERVES_UNBOUND.store(true, Ordering::Relaxed);
-    check();
+    IS_STRANGER.load(Ordering::Relaxed)
 }
 
 /// Removes the delay from the main process's kill timer. Call this before a tree connect. The delay is safe
@@ -229,39 +212,18 @@ pub(crate) fn before_tree_connect() {
 /// hold protected opens.
 pub(crate) fn become_stranger() {
     if !is_bound() {
-        mode::set_stranger();
+        IS_STRANGER.store(true, Ordering::Relaxed);
     }
 }
 
 /// The current shared page, if one is mapped and this `smbd` belongs to the node.
 pub(crate) fn page() -> Option<&'static PageReader> {
-    PAGES.newest().filter(|_| !mode::is_stranger())
+    PAGES.newest().filter(|_| !is_passive())
 }
 
-/// The state of this process's service lease, according to the page.
-enum Lease {
-    NotNeeded,
-    Until(u64),
-    Missing,
-}
-
-fn lease() -> Lease {
-    let page = page();
-    let before = mode::current(page);
-    let until =
-        page.zip(instance::current()).and_then(|(page, process)| page.serving_until(&process.instance));
-    // Read the mode both before and after reading the lease. Otherwise, if the mode changed at the same time,
-    // this process could wrongly conclude that it has lost its lease. Two reads are enough because of the
-    // sidecar's order: it grants the lease before it leaves observe mode, and it revokes the lease only after
-    // it has entered observe mode.
-    if [before, mode::current(page)].contains(&Mode::Observe) {
-        return Lease::NotNeeded;
-    }
-    until.map_or(Lease::Missing, Lease::Until)
-}
-
-fn needs_lease() -> bool {
-    is_bound() || SERVES_UNBOUND.load(Ordering::Relaxed)
+/// The end of this process's service lease, or `None` if the page grants it no lease.
+fn lease_deadline_ns() -> Option<u64> {
+    page()?.serving_until(&instance::current()?.instance)
 }
 
 /// Maps the shared page at `path`, unless it is mapped already. Returns whether that page is now the current
@@ -283,12 +245,12 @@ pub(crate) fn follow_page(path: &CStr) -> bool {
 /// Kills this process if it has lost its service lease. If the process has a valid lease, makes sure that the
 /// kill timer is set.
 pub(crate) fn check() {
-    match lease() {
-        Lease::Until(deadline_ns) if now_ns() >= deadline_ns => end_process(),
-        Lease::Until(_) if !is_bound() => drop(follow_lease()),
-        Lease::Missing if needs_lease() => end_process(),
+    match lease_deadline_ns() {
+        Some(deadline_ns) if now_ns() >= deadline_ns => end_process(),
+        Some(_) if !is_bound() => drop(follow_lease()),
+        None if is_bound() => end_process(),
         // There is nothing to do here, because the self-fence thread keeps the timer up to date.
-        Lease::Until(_) | Lease::Missing | Lease::NotNeeded => {}
+        Some(_) | None => {}
     }
 }
 
@@ -309,23 +271,15 @@ pub(crate) fn end_process() -> ! {
 }
 
 /// Sets the kill timer to the end of the service lease, or kills this process if it has lost the lease.
-/// Returns the remaining lease time in nanoseconds, or `None` if the process needs no lease at present.
+/// Returns the remaining lease time in nanoseconds, or `None` if the process is not bound.
 fn follow_lease() -> Option<u64> {
     DEADLINE_NS.with(|set_to| {
-        // Call `lease` while the lock on `DEADLINE_NS` is held. If two threads get here at once, the one that
-        // sets the timer last has then also read the newest deadline from the shared page.
-        let deadline_ns = match lease() {
-            Lease::Until(deadline_ns) => deadline_ns,
-            Lease::Missing if needs_lease() => end_process(),
-            Lease::Missing => return None,
-            Lease::NotNeeded => {
-                if mem::take(set_to) != 0 {
-                    set_timer(None);
-                    BOUND.store(false, Ordering::Relaxed);
-                    SERVES_UNBOUND.store(true, Ordering::Relaxed);
-                }
-                return None;
-            }
+        // Read the lease while the lock on `DEADLINE_NS` is held. If two threads get here at once, the one
+        // that sets the timer last has then also read the newest deadline from the shared page.
+        let deadline_ns = match lease_deadline_ns() {
+            Some(deadline_ns) => deadline_ns,
+            None if is_bound() => end_process(),
+            None => return None,
         };
         let left_ns = deadline_ns.saturating_sub(now_ns());
         if left_ns == 0 {
@@ -333,12 +287,11 @@ fn follow_lease() -> Option<u64> {
         }
         let timer_ns = deadline_ns.saturating_add(listener::timer_delay_ns());
         if *set_to != timer_ns {
-            set_timer(Some(timer_ns));
+            set_timer(timer_ns);
             *set_to = timer_ns;
         }
         BOUND.store(true, Ordering::Relaxed);
         HAS_SERVED.store(true, Ordering::Relaxed);
-        SERVES_UNBOUND.store(false, Ordering::Relaxed);
         Some(left_ns)
     })
 }
@@ -354,12 +307,11 @@ extern "C" fn run_thread(after_check: *mut c_void) -> *mut c_void {
         libc::setpriority(libc::PRIO_PROCESS, 0, NICENESS);
     }
     let mut whole_lease_ns = 0;
-    while !mode::is_stranger() {
+    while !is_passive() {
         let wanted = WAKE.times();
-        mode::refresh(page());
         let left_ns = follow_lease();
         after_check();
-        changes::note(incarnation(), page().is_some_and(|page| page.storage().has_sessions));
+        changes::note(page().is_some_and(|page| page.storage().has_sessions));
         whole_lease_ns = whole_lease_ns.max(left_ns.unwrap_or(0));
         let spare_ns = left_ns.unwrap_or(0).saturating_sub(whole_lease_ns / 100 * RESERVE_PERCENT);
         WAKE.wait(wanted, tick_ns(left_ns.unwrap_or(u64::MAX)).max(spare_ns.min(SLEEP_MAX_NS)));
@@ -409,17 +361,14 @@ fn create_timer() -> Option<libc::timer_t> {
     }
 }
 
-/// Sets the kill timer to this deadline. `None` disarms it.
-fn set_timer(deadline_ns: Option<u64>) {
-    let time = libc::itimerspec {
-        it_interval: timespec(0),
-        it_value: timespec(deadline_ns.map_or(0, on_own_clock)),
-    };
+/// Sets the kill timer to this deadline.
+fn set_timer(deadline_ns: u64) {
+    let time = libc::itimerspec { it_interval: timespec(0), it_value: timespec(on_own_clock(deadline_ns)) };
     // SAFETY: the timer exists in this process, and `time` outlives the call.
     unsafe {
         libc::timer_settime(TIMER.load(Ordering::Relaxed), libc::TIMER_ABSTIME, &time, ptr::null_mut())
     };
-    kills::note_deadline(deadline_ns);
+    kills::note_deadline(Some(deadline_ns));
 }
 
 /// Returns the minimum time that the self-fence thread sleeps between two checks. `lease_ns` is the remaining

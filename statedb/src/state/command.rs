@@ -417,7 +417,7 @@ impl Command {
         match self {
             Self::ChangeSettings(change) => match change.change {
                 SettingsChange::Upgrade(version) => Some(version),
-                SettingsChange::Set { .. } | SettingsChange::Settle | SettingsChange::Armed { .. } => None,
+                SettingsChange::Set { .. } | SettingsChange::Settle => None,
             },
             _ => None,
         }
@@ -519,7 +519,6 @@ mod tests {
         let set = SettingsChange::Set {
             timing: fixtures::TIMING,
             limits: Limits::DEFAULT,
-            observes: false,
             remediation: Default::default(),
         };
         let address = PublicAddress::new("192.0.2.10");

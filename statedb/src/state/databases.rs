@@ -115,8 +115,8 @@ pub type RowKey = (Arc<str>, [u8; 16]);
 /// A change of the cluster databases. Each is idempotent, and has no effect unless its conditions hold.
 #[derive(Clone, Debug, PartialEq, Eq, Display)]
 pub enum DatabaseChange {
-    /// Adds a member. The node must not have a member yet, and the cluster must not be in observe mode. From
-    /// cluster version 4 on, the node's SMB service must also be down.
+    /// Adds a member. The node must not have a member yet. From cluster version 4 on, the node's SMB service
+    /// must also be down.
     #[display("join-databases {node} view={view}")]
     Join {
         /// Its node.
@@ -322,7 +322,7 @@ impl State {
                     None => cluster.members.is_empty(),
                 };
                 let is_early = self.has_version(ClusterVersion::STORAGE_FENCE) && self.is_service_up(*node);
-                if is_welcome && !is_early && cluster.view == *view && self.protects() {
+                if is_welcome && !is_early && cluster.view == *view {
                     self.join_databases(*node, *instance, key_id);
                 }
             }
@@ -576,12 +576,8 @@ mod tests {
     fn no_late_decision_expels_a_member() {
         let mut log = Log::serving();
         let node = NodeId(3);
-        let set = SettingsChange::Set {
-            timing: TIMING,
-            limits: Limits::DEFAULT,
-            observes: false,
-            remediation: Default::default(),
-        };
+        let set =
+            SettingsChange::Set { timing: TIMING, limits: Limits::DEFAULT, remediation: Default::default() };
         for change in [set, SettingsChange::Upgrade(ClusterVersion::NEWEST)] {
             let after = log.0.settings().map(|settings| settings.changed_at);
             log.apply(&Command::ChangeSettings(Box::new(ChangeSettings { after, change })));

@@ -236,7 +236,6 @@ impl State {
     pub(super) fn node_down(&mut self, id: NodeId, incarnation: Incarnation) -> Outcome {
         let owner = Owner { node: id, incarnation };
         let now = self.now;
-        let protects = self.protects();
         let Ok(node) = self.live_node(owner) else {
             return Outcome::NodeDown { disconnected: Vec::new(), closed: Vec::new() };
         };
@@ -245,20 +244,16 @@ impl State {
         // All further requests of this incarnation are refused, so these responses are not needed any more.
         node.responses.clear();
 
-        let is_released = !protects || self.fence_target(id).is_some_and(FenceTarget::is_released_in_advance);
+        let is_released = self.fence_target(id).is_some_and(FenceTarget::is_released_in_advance);
         self.restate_attached(id, if is_released { StorageState::Released } else { StorageState::Due });
         if self.fence_terms(id).orders_writes {
             self.free_addresses_of(owner);
         }
         let (disconnected, closed) =
             if self.may_write(owner) { <_>::default() } else { self.hand_over(owner) };
-        // Emit the `NodeDown` event only in protect mode. In the other modes, no hook may run and no failover
-        // may be reported.
-        if protects {
-            let [waiting, gone, left] =
-                [disconnected.len(), closed.len(), self.open_counts(owner).len()].map(|len| len as u64);
-            self.emit(None, EventKind::NodeDown { owner, disconnected: waiting, closed: gone, left });
-        }
+        let [waiting, gone, left] =
+            [disconnected.len(), closed.len(), self.open_counts(owner).len()].map(|len| len as u64);
+        self.emit(None, EventKind::NodeDown { owner, disconnected: waiting, closed: gone, left });
         Outcome::NodeDown { disconnected, closed }
     }
 
@@ -270,9 +265,6 @@ impl State {
         }
         self.release_shares_of(dead);
         self.free_addresses_of(dead);
-        if !self.protects() {
-            return (Vec::new(), self.forget_opens_of(dead));
-        }
         let are_few = self.open_counts(dead).len() as u64 <= self.limits.opens_per_entry_max;
         let opens = if are_few { self.opens.held_by(dead) } else { Vec::new() };
         let opens = opens.into_iter().partition(|open| self.disconnect_open(*open, None).is_some());

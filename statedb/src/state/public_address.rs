@@ -45,8 +45,8 @@ impl State {
 
     /// Moves `address` from the owner `from` to the owner `to`. In both, `None` stands for a free address.
     /// Nothing changes if the address no longer belongs to `from`, or if `to` may not take it. `to` must be
-    /// up and not drained, and in protect mode it must also be able to serve. A free address can be taken
-    /// only while fewer than `PublicAddress::COUNT_MAX` addresses have owners.
+    /// up, able to serve and not drained. A free address can be taken only while fewer than
+    /// `PublicAddress::COUNT_MAX` addresses have owners.
     pub(super) fn move_address(
         &mut self,
         address: &PublicAddress,
@@ -56,7 +56,7 @@ impl State {
         let is_full = from.is_none() && self.public_addresses.len() >= PublicAddress::COUNT_MAX;
         let may_have_it = |to: Owner| {
             self.is_up(to)
-                && self.node(to.node).is_some_and(|node| node.can_serve() || !self.protects())
+                && self.node(to.node).is_some_and(|node| node.can_serve())
                 && !self.is_drained(to.node)
                 && !is_full
         };

@@ -97,8 +97,7 @@ impl State {
         let id = remedy.owner.node;
         let node = self.node(id).ok_or(Rejection::NodeNotFound(id))?;
         let is_current = remedy.after == self.remediated_at() && remedy.owner.incarnation == node.incarnation;
-        let is_allowed =
-            self.remediation_limit().allows(remedy.step) && (self.protects() || remedy.step <= Step::Restore);
+        let is_allowed = self.remediation_limit().allows(remedy.step);
         let is_possible = match remedy.step {
             Step::Report | Step::Restore => true,
             Step::Cordon | Step::Yield => !self.is_drained(id),

@@ -27,16 +27,10 @@ impl State {
             return Err(Rejection::DurableFileIdInUse(id));
         }
         let arbiter = self.arbiter_of(owner);
-        // Check for conflicts only in protect mode. In observe mode, an open is recorded once and never
-        // updated, so a lease that has since been broken would show up as a false conflict.
-        if self.protects() {
-            self.check_serving_node(owner, &description.share)?;
-            self.refuse_conflict(owner, arbiter, description)?;
-        }
+        self.check_serving_node(owner, &description.share)?;
+        self.refuse_conflict(owner, arbiter, description)?;
         self.check_room_for(description)?;
-        if self.protects() {
-            self.record_contradictions(owner, arbiter, description);
-        }
+        self.record_contradictions(owner, arbiter, description);
         let state = OpenState::Connected { owner };
         self.keep_reopened_file(description.file);
         self.put_open(Open { description: description.clone(), arbiter, state, opened_at: self.now });

@@ -130,19 +130,6 @@ impl Timing {
     }
 }
 
-/// Whether the cluster protects handles.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Mode {
-    /// The cluster protects handles.
-    #[default]
-    Protect,
-    /// The cluster only records and counts opens.
-    Observe,
-    /// The cluster is switching to `Protect`. It waits until every node has armed its self-fence, which kills
-    /// `smbd` when the node's service lease expires.
-    Arming,
-}
-
 /// The settings on which the cluster has agreed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settings {
@@ -159,13 +146,6 @@ pub struct Settings {
     pub limits: Limits,
     /// The cluster version, which determines the commands, rules and fields that the nodes may use.
     pub version: ClusterVersion,
-    /// Whether handles are protected.
-    pub mode: Mode,
-    /// The log index at which the mode last became [`Mode::Arming`]; 0 if it never did.
-    pub armed_at: u64,
-    /// A bitmap of the nodes that have armed their self-fence since `armed_at`. The bit number is the node's
-    /// slot in the membership.
-    pub armed_nodes: u32,
     /// The most disruptive step that remediation may take without an operator.
     pub remediation: RemediationLimit,
 }
@@ -211,19 +191,9 @@ pub enum SettingsChange {
         timing: Timing,
         /// The limits.
         limits: Limits,
-        /// Whether to use observe mode. If false, the cluster protects handles as soon as every node has
-        /// armed its self-fence.
-        observes: bool,
         /// The most disruptive step that remediation may take. Any value but the default needs
         /// [`ClusterVersion::REMEDIATION`].
         remediation: RemediationLimit,
-    },
-    /// A node has armed its self-fence: its `smbd` processes now serve only while they have a service lease.
-    Armed {
-        /// The node's slot in the membership, from 0.
-        rank: u32,
-        /// The number of nodes.
-        nodes: u32,
     },
     /// Completes a change of the timeouts by dropping the previous values. Only the leader may propose this,
     /// because only it can tell that all leases granted under those values have expired. See the module's
@@ -245,7 +215,7 @@ impl State {
             return Err(Rejection::SettingsOutdated);
         }
         let settings = match (change.change, self.settings) {
-            (SettingsChange::Set { timing, limits, observes, remediation }, before) => {
+            (SettingsChange::Set { timing, limits, remediation }, before) => {
                 if !timing.is_safe() {
                     return Err(Rejection::UnsafeTiming);
                 }
@@ -254,41 +224,13 @@ impl State {
                 let leader_lease_min = before.map_or(timing.leader_lease, |before| before.leader_lease_min);
                 let leader_lease_min = leader_lease_min.min(timing.leader_lease);
                 let version = before.map(|before| before.version).unwrap_or_default();
-                let armed = before.map(|before| (before.armed_at, before.armed_nodes)).unwrap_or_default();
-                let (mode, (armed_at, armed_nodes)) = match self.mode() {
-                    _ if observes => (Mode::Observe, armed),
-                    Mode::Observe => (Mode::Arming, (changed_at, 0)),
-                    mode => (mode, armed),
-                };
-                if observes && self.protects() {
-                    self.end_protection();
-                }
-                Settings {
-                    changed_at,
-                    timing,
-                    earlier,
-                    leader_lease_min,
-                    limits,
-                    version,
-                    mode,
-                    armed_at,
-                    armed_nodes,
-                    remediation,
-                }
-            }
-            (SettingsChange::Armed { rank, nodes }, Some(before)) if before.mode == Mode::Arming => {
-                let armed_nodes = before.armed_nodes | 1_u32.checked_shl(rank).unwrap_or_default();
-                let mode = if armed_nodes.count_ones() < nodes { Mode::Arming } else { Mode::Protect };
-                if mode == Mode::Protect {
-                    self.prepare_protection(before.armed_at);
-                }
-                Settings { mode, armed_nodes, ..before }
+                Settings { changed_at, timing, earlier, leader_lease_min, limits, version, remediation }
             }
             (SettingsChange::Settle, Some(before)) => Settings { earlier: None, ..before },
             (SettingsChange::Upgrade(version), Some(before)) if version > before.version => {
                 Settings { version, ..before }
             }
-            (SettingsChange::Settle | SettingsChange::Upgrade(_) | SettingsChange::Armed { .. }, _) => {
+            (SettingsChange::Settle | SettingsChange::Upgrade(_), _) => {
                 return Err(Rejection::SettingsOutdated);
             }
         };
@@ -308,16 +250,13 @@ impl fmt::Display for ChangeSettings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let verb = match self.change {
             SettingsChange::Set { .. } => "change-settings",
-            SettingsChange::Armed { .. } => "armed",
             SettingsChange::Settle => "settle-settings",
             SettingsChange::Upgrade(_) => "upgrade-cluster",
         };
         f.write_str(verb)?;
         self.after.map_or(Ok(()), |after| write!(f, " after={after}"))?;
         match self.change {
-            SettingsChange::Set { timing, observes: false, .. } => write!(f, " {timing}"),
-            SettingsChange::Set { timing, observes: true, .. } => write!(f, " {timing} observe=1"),
-            SettingsChange::Armed { rank, nodes } => write!(f, " rank={rank} nodes={nodes}"),
+            SettingsChange::Set { timing, .. } => write!(f, " {timing}"),
             SettingsChange::Settle => Ok(()),
             SettingsChange::Upgrade(version) => write!(f, " version={version}"),
         }
@@ -352,7 +291,6 @@ mod tests {
         SettingsChange::Set {
             timing,
             limits: Limits { state_bytes_max: 7, ..Limits::DEFAULT },
-            observes: false,
             remediation: Default::default(),
         }
     }

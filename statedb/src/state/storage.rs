@@ -185,14 +185,6 @@ impl State {
         }
     }
 
-    /// Abandons all unfinished storage fences. Called when the cluster switches to observe mode.
-    pub(super) fn abandon_fences(&mut self) {
-        for Owner { node, .. } in self.awaiting_fence().collect::<Vec<_>>() {
-            let after = self.storage(node).map_or(0, |client| client.changed_at);
-            self.change_storage(node, after, &StorageChange::AbandonFence);
-        }
-    }
-
     /// Whether the open is held by a dead incarnation that could not be fenced from the storage.
     pub(super) fn is_unfenced(&self, open: &Open) -> bool {
         open.holder().is_some_and(|Owner { node, incarnation }| {

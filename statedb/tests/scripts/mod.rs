@@ -111,7 +111,6 @@ scripts! {
     limits,
     node_down_and_reclaim,
     node_down_in_steps,
-    observe_mode,
     ordered_fence,
     persistent_and_resilient,
     public_addresses,
@@ -311,16 +310,10 @@ impl Runner {
                 let state_bytes_max = args.take("bytes", number)?.unwrap_or(limits.state_bytes_max);
                 let locks_max = args.take("locks", number)?.unwrap_or(limits.locks_max);
                 let limits = Limits { state_bytes_max, locks_max, ..limits };
-                let observes = args.take("observe", number)? == Some(1);
                 let limit = |name: &str| arguments::one_of(&statedb::RemediationLimit::ALL, name);
                 let remediation = args.take("remediation", limit)?.unwrap_or_default();
-                let change = SettingsChange::Set { timing, limits, observes, remediation };
+                let change = SettingsChange::Set { timing, limits, remediation };
                 change_settings(args, change)?
-            }
-            "armed" => {
-                let rank = args.required("rank", number)?;
-                let nodes = args.required("nodes", number)?;
-                change_settings(args, SettingsChange::Armed { rank, nodes })?
             }
             "settle-settings" => change_settings(args, SettingsChange::Settle)?,
             "upgrade-cluster" => {

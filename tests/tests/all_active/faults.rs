@@ -363,8 +363,6 @@ async fn a_clusterd_that_hangs_dies_or_has_the_wrong_key_costs_only_its_node() {
     until_warning(&mut cluster, "its clusterd has the wrong key").await;
     (0..3).for_each(|node| cluster.kill_clusterd(node));
     wait_for_metric(&cluster, 0, MEMBERS, 0.0).await;
-    let refused = cluster.run(0, &["settings", "set", "observe=true"]).await.unwrap_err();
-    assert!(refused.to_string().contains("needs fencing"), "{refused}");
 }
 
 #[test(Samba, Long)]

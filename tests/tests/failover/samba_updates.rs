@@ -185,20 +185,6 @@ async fn a_samba_with_one_more_private_member_serves_without_protection() {
     }
 }
 
-#[test(Samba, Long)]
-async fn a_client_of_an_unknown_samba_keeps_its_share_when_protection_begins() {
-    let options = ClusterOptions::with_samba(PROGRAM, unknown(samba()));
-    let mut cluster = Cluster::start(ClusterOptions { observe: true, ..options }).await.unwrap();
-    let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
-    let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
-    assert!(open.is_durable(), "in observe mode, Samba works as without Holdfast");
-
-    cluster.run(0, &["settings", "set", "observe=false"]).await.unwrap();
-    cluster.wait_until("the share served", 0, |status| !status.shares.is_empty()).await.unwrap();
-    assert!(!enters(&cluster, 1).await, "two nodes serve the share");
-    open.write(0, b"data").await.unwrap();
-}
-
 /// Clients that write without a pause, through an address that moves between the nodes.
 struct Load {
     nodes: Vec<(SocketAddr, String)>,

@@ -141,48 +141,6 @@ fn an_address_leaves_an_unhealthy_node_at_least_as_fast_as_with_ctdb() {
     }
 }
 
-/// The processor time of a process and of its children that have exited.
-fn time_with_children(pid: i32) -> Duration {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
-    let ticks = stat.rsplit(')').next().unwrap().split_whitespace().skip(11).take(4);
-    Duration::from_millis(ticks.map(|ticks| 10 * ticks.parse::<u64>().unwrap()).sum())
-}
-
-/// Compares the CPU use of a normal cluster with that of a cluster in observe mode, which runs no rehearsals.
-/// A sidecar reads the TCP table whenever any new connection appears in its network namespace. Each node
-/// therefore has its own network namespace, so that unrelated connections do not distort the measurement.
-///
-/// Run this test with `--release`, on an idle machine.
-#[test(Samba, Networks, Manual, Alone)]
-fn rehearsals_cost_an_idle_node_less_than_a_percent_of_a_core() {
-    const PERIOD: Duration = Duration::from_secs(40);
-    let measure = |observes: bool| {
-        let mut percent = 0.0;
-        in_network(async {
-            let mut site = Site::start(separate()).await;
-            let _client = site.client().await;
-            let cluster = &site.cluster.0;
-            cluster.run(0, &["settings", "set", &format!("observe={observes}")]).await.unwrap();
-            let pids = (0..3)
-                .flat_map(|node| [cluster.smbd(node).pid().unwrap(), cluster.sidecar_processes(node)[0]]);
-            let pids = Vec::from_iter(pids);
-            let used = |pids: &[i32]| pids.iter().copied().map(time_with_children).sum::<Duration>();
-            wait::let_pass("the short intervals", AT_REST_AFTER).await;
-            let before = used(&pids);
-            wait::let_pass("the measurement", PERIOD).await;
-            percent = (used(&pids) - before).div_duration_f64(3 * PERIOD) * 100.0;
-        });
-        percent
-    };
-    let [with, without] = std::thread::scope(|scope| {
-        [false, true]
-            .map(|observes| scope.spawn(move || measure(observes)))
-            .map(|thread| thread.join().unwrap())
-    });
-    eprintln!("an idle node takes {with:.2} % of a core, and {without:.2} % without rehearsals");
-    assert!(with - without < 1.0);
-}
-
 #[test(Samba, Networks)]
 fn nothing_moves_while_all_nodes_are_equally_unhealthy_and_a_healthy_node_returns() {
     in_network(async {

@@ -89,45 +89,6 @@ async fn move_a_public_address(machines: &[Arc<Machine>]) {
     wait::until!(!machines[last].has_address(address), "the kernel has removed the address");
 }
 
-#[test(Samba, Networks)]
-fn an_address_stays_while_the_cluster_observes_and_when_it_protects_again() {
-    on_machines(3, observe_with_a_public_address);
-}
-
-async fn observe_with_a_public_address(machines: &[Arc<Machine>]) {
-    /// How long the sidecar stays dead. This is longer than the cluster needs to detect a failure. It is also
-    /// longer than the lifetime after which the kernel normally removes a public address.
-    const DEAD_FOR: Duration = Duration::from_secs(10);
-
-    let address = Machine::free_address();
-    let options = separate().on(machines);
-    let public_addresses = format!("{{ address = \"{address}\" }}");
-    let options = ClusterOptions { smbd: at_all_addresses(), public_addresses, ..options };
-    let mut cluster = Cluster::start(options).await.unwrap();
-    let holder = node_with_address(&mut cluster, 0, address, |_| true).await;
-    wait::until!(machines[holder].has_address(address), "the machine has the address");
-    let has_stayed = || (0..3).all(|node| machines[node].has_address(address) == (node == holder));
-
-    cluster.run(0, &["settings", "set", "observe=true"]).await.unwrap();
-    cluster.wait_for_log(holder, "observing: no handle").await.unwrap();
-    wait::let_pass("the renewal of the address without a lifetime", RESTART_TIMEOUT).await;
-    cluster.kill_sidecar(holder).unwrap();
-    wait::let_pass("failure detection and the lifetime of the address", DEAD_FOR).await;
-    assert!(has_stayed());
-
-    cluster.start_sidecar(holder).unwrap();
-    cluster.wait_until("the restarted sidecar", holder, |_| true).await.unwrap();
-    cluster.run(0, &["settings", "set", "observe=false"]).await.unwrap();
-    let next = node_with_address(&mut cluster, 0, address, |_| true).await;
-    assert_eq!(next, holder, "{}\n{}", cluster.sidecar_log(holder), cluster.sidecar_log(next));
-    wait::let_pass("the time for a wrong move", RESTART_TIMEOUT).await;
-    assert!(has_stayed());
-
-    // The address has a limited lifetime again, so the kernel removes it after the node is killed.
-    cluster.kill(holder).unwrap();
-    wait::until!(!machines[holder].has_address(address), "the kernel has removed the address");
-}
-
 /// The second share, and its directory.
 const PLANS: &str = "plans";
 

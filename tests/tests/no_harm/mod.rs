@@ -1,7 +1,6 @@
 //! Holdfast is never worse than plain Samba.
 
 mod budgets;
-mod observing;
 mod random_requests;
 mod refusals;
 mod scripts;

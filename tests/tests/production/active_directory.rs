@@ -38,7 +38,7 @@ fn wrong_members_are_named_and_kerberos_clients_survive_a_power_cut() {
         domain.follow("Join");
         domain.follow("Copy the machine password");
         domain.plain_samba_loses_the_handles();
-        domain.install_holdfast(dir.path(), "install.md", &["Install", "Protect"]);
+        domain.install_holdfast(dir.path(), "install.md", "Install");
         domain.a_join_under_another_name_is_named();
         domain.a_changed_password_is_named();
         domain.other_ids_are_named();
@@ -57,7 +57,7 @@ fn with_clusterd_a_changed_machine_password_survives_a_power_cut() {
         let dir = tempfile::tempdir().unwrap();
         let mut domain = Domain::boot(dir.path());
         domain.follow("Join");
-        domain.install_holdfast(dir.path(), "all-active.md", &["Set up"]);
+        domain.install_holdfast(dir.path(), "all-active.md", "Set up");
         domain.follow("Change the machine password");
         let [files1, files2, vote] = &domain.machines;
         vote.run("test ! -e /etc/holdfast/clusterd.key");
@@ -154,9 +154,9 @@ impl Domain {
         self.machines[1].run(&delete);
     }
 
-    fn install_holdfast(&self, dir: &Path, guide: &str, sections: &[&str]) {
+    fn install_holdfast(&self, dir: &Path, guide: &str, section: &str) {
         package(dir);
-        for mut step in sections.iter().flat_map(|section| steps(guide, section)) {
+        for mut step in steps(guide, section) {
             // Leave out the public address here. It is added below, with a preferred node.
             step.block = step.block.replace(&format!("--public-address {ADDRESS}"), "");
             follow(&step, &self.machines);

@@ -135,32 +135,26 @@ impl Pair {
         self.machines[from].run(come_back);
     }
 
-    /// Installs Holdfast while a client stays connected. Stops before the step that restarts Samba, and
-    /// returns that step.
-    async fn install(&self) -> Step {
+    /// Installs the package while a client stays connected. Returns the steps that create the cluster.
+    async fn install(&self) -> Vec<Step> {
         let file = self.open("installing").await;
         let mut install = steps("install.md", "Install");
-        let restart = install.iter().position(|step| step.block.contains("restart smbd")).unwrap();
-        self.follow(&install[..restart]);
+        self.follow(&[install.remove(0)]);
         file.open.close().await.unwrap();
-        install.remove(restart)
+        // Skip the last step. It only runs `holdfast status`, which would warn that the standby has never
+        // taken over.
+        install.pop();
+        install
     }
 
-    /// Follows the rest of the guide, and switches to protection. Asserts that neither these steps nor
-    /// harmless faults of the sidecar disconnect a client.
-    async fn protect(&self, rest_of_guide: &[Step]) {
-        let file = self.open("observed").await;
+    /// Follows the rest of the guide. Asserts that neither these steps nor harmless faults of the sidecar
+    /// disconnect a client.
+    async fn finish(&self, rest_of_guide: &[Step]) {
+        let file = self.open("finishing").await;
         self.follow(rest_of_guide);
-        let active = &self.machines[self.active()];
-        active.run("systemctl stop holdfast");
-        wait::blocking_let_pass("the reaction time of the cluster manager", REACTION_TIME);
-        file.open.close().await.expect("in observe mode, smbd needs no sidecar");
-        active.run("systemctl start holdfast");
-        wait::blocking_until!(active.output("holdfast settings show").status.success(), "it answers");
-        // Skip the last step of the guide's section. It only runs `holdfast status`, which would warn that
-        // the standby has never taken over.
-        self.follow(&steps("install.md", "Protect")[..1]);
+        file.open.close().await.unwrap();
 
+        let active = &self.machines[self.active()];
         active.run(RESTART);
         self.wait_for_protection();
         active.run(TYPO);
@@ -256,13 +250,18 @@ fn under_pacemaker_every_fault_ends_at_the_other_node() {
         let unstandby = "pcs node unstandby --wait=180";
         pair.plain_samba_loses_the_handle(standby, unstandby).await;
 
-        pair.install().await;
+        let mut setup = pair.install().await;
+        for step in &mut setup {
+            step.block = step.block.replace(" --restart-samba", "");
+        }
+        pair.follow(&steps(pair.guide, "Install"));
+        pair.follow(&setup);
         let guide = steps(pair.guide, "Add Holdfast");
         pair.follow(&guide[..1]);
         pair.machines[0].run("ocf-tester -n test /usr/lib/ocf/resource.d/holdfast/ready");
         let active = pair.active();
         assert_eq!(pair.machines[active].run("systemctl show --property Restart smbd"), "Restart=no\n");
-        pair.protect(&guide[1..]).await;
+        pair.finish(&guide[1..]).await;
         assert_eq!(pair.machines[1 - active].main_pid("smbd"), "0\n");
         let status = pair.machines[0].run("crm_mon -1; corosync-quorumtool");
         assert!(!status.contains("Failed") && status.contains("Quorate Qdevice"), "{status}");
@@ -299,9 +298,9 @@ fn under_keepalived_every_fault_ends_at_the_other_node() {
         }
         pair.plain_samba_loses_the_handle("systemctl stop keepalived", "systemctl start keepalived").await;
 
-        pair.follow(&[pair.install().await]);
+        pair.follow(&pair.install().await);
         let guide = steps(pair.guide, "Add Holdfast");
-        pair.protect(&guide).await;
+        pair.finish(&guide).await;
 
         let file = &mut pair.open("report").await;
         pair.survives_faults_of_the_sidecar(file).await;

@@ -9,7 +9,7 @@ use std::{
 use node::cluster::net::{pki::Authority, tls::Tls};
 
 use crate::{
-    booted::{follow, package, steps},
+    booted::package,
     installation::{install, with_addresses},
     prelude::{SambaSite, samba},
 };
@@ -25,7 +25,6 @@ fn outlive_the_certificates() {
     let site = SambaSite::new(samba()).unwrap();
     package(site.dir());
     let machines = install(&site, "");
-    steps("install.md", "Protect").iter().for_each(|step| follow(step, &machines));
     let files1 = &machines[0];
     files1.until_healthy();
 

@@ -164,7 +164,7 @@ fn responded(shared: &Shared, peer: u64, sent: Sent, response: pb::HeartbeatResp
     }
     if let (Some(service), Some(timeouts), true) = (sent.service, sent.interim, response.endorses) {
         let until = shared.interim().endorsed(peer, sent.at + timeouts.self_fence_after());
-        until.into_iter().for_each(|until| shared.lease.renewed().prolong(service, until));
+        until.into_iter().for_each(|until| shared.lease.prolong(service, until));
     }
     let (Some(service), Some(response)) = (sent.service, response.service.map(LeaseResponse::from)) else {
         return;
@@ -244,7 +244,7 @@ impl Shared {
         let at = LeaseInstant::now();
         let timeouts = self.identity.timeouts.now();
         let owner = self.service();
-        let asks = owner.is_some() && self.lease.renewed().runs() && self.interim().asks(at, &timeouts);
+        let asks = owner.is_some() && self.lease.runs() && self.interim().asks(at, &timeouts);
         let service = owner.filter(|_| asks || self.asks_for_lease(peer, at));
         Sent { at, leads_in: self.leads_in(), service, interim: asks.then_some(timeouts), forwarded: None }
     }

@@ -4,7 +4,6 @@
 use std::io;
 use std::sync::Arc;
 
-use statedb::Mode;
 use tonic::Status;
 use tracing::warn;
 
@@ -111,8 +110,5 @@ pub(super) fn inherited_settings(applied: &AppliedState) -> Option<StoredGenerat
         timing: Some(values.timing),
         limits: Some(values.limits),
         remediation: Some(values.remediation),
-        // If the switch from observe mode to protect mode was not complete, restart in observe mode, because
-        // `smbd` on an unreachable node may still be running without a service lease.
-        observes: Some(settings.mode != Mode::Protect),
     })
 }

@@ -91,8 +91,6 @@ pub struct RaftNodeConfig {
     pub cluster_id: Option<u64>,
     /// The size limits of the replicated state, used until this node knows the cluster's replicated settings.
     pub limits: Limits,
-    /// Whether a new cluster starts in observe mode.
-    pub observes: bool,
     /// The newest cluster version that this node supports.
     pub newest_version: ClusterVersion,
     /// The observers, which see every applied entry.
@@ -134,7 +132,6 @@ impl RaftNodeConfig {
         let stored = os::run_blocking(move || StoredGeneration::open(&data_dir)).await;
         let stored = stored.context(cannot("read the generation of the cluster in", &self.data_dir))?;
         self.timing = stored.timing.unwrap_or(self.timing);
-        self.observes = stored.observes.unwrap_or(self.observes);
         self.limits = stored.limits.map_or(self.limits, Into::into);
         Ok(stored)
     }
@@ -258,12 +255,7 @@ impl RaftNode {
         let Self { base, stop, .. } = &**self;
         base.liveness.participate(Arc::<Self>::downgrade(self));
         tasks::spawn_lasting("progress", base.liveness.report_progress());
-        let first = SettingsChange::Set {
-            timing: config.timing.into(),
-            limits: config.limits,
-            observes: config.observes,
-            remediation,
-        };
+        let first = SettingsChange::Set { timing: config.timing.into(), limits: config.limits, remediation };
         spawn_until(stop, "settings", Arc::clone(&self.settings_changes).propose_settings(first));
         spawn_until(stop, "recovery", Recoverer::new(base, &self.elections, &self.snapshots).participate());
         spawn_until(stop, "compare-starts", Arc::clone(&self.starts).compare_starts());
@@ -289,7 +281,7 @@ impl RaftNode {
 
     /// Whether the cluster is still in its first generation, which means that no node was ever forced to
     /// serve alone, as far as this node knows.
-    pub fn is_of_first_generation(&self) -> bool {
+    fn is_of_first_generation(&self) -> bool {
         self.base.identity.generation == Generation::default()
     }
 

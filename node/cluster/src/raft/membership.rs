@@ -11,7 +11,7 @@ use proto::convert::required;
 use proto::pb::ops::v1::change_nodes_request::Change;
 use proto::pb::ops::v1::{ChangeNodesRequest, ChangeNodesResponse};
 use proto::pb::raft::v1 as pb;
-use statedb::{Mode, NodeId, NodeState, State};
+use statedb::{NodeId, NodeState};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 use tracing::{debug, info, warn};
@@ -208,11 +208,6 @@ impl MembershipChanges {
         if self.membership.is_forced() {
             return Err(Status::failed_precondition(
                 "a node serves alone: run `holdfast quorum restore` first",
-            ));
-        }
-        if self.applied.read(State::mode) == Mode::Arming {
-            return Err(Status::failed_precondition(
-                "the nodes are arming their fences: wait for that, or run `holdfast settings set observe=true`",
             ));
         }
         let mut members = self.updated(&self.membership.members());

@@ -222,7 +222,6 @@ impl Cluster {
             cluster_id: None,
             limits: Limits::DEFAULT,
             newest_version: self.newest_version,
-            observes: false,
             observers: Vec::new(),
         }
     }

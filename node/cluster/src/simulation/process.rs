@@ -93,7 +93,6 @@ impl Process {
             cluster_id: None,
             limits: Limits::DEFAULT,
             newest_version: ClusterVersion::NEWEST,
-            observes: false,
             observers: Vec::new(),
         };
         let (runtime, started_at) = machine.run(now_ms, || {

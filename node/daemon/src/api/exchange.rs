@@ -242,20 +242,6 @@ impl Parts {
         }
     }
 
-    /// Whether any node is configured with `clusterd`. If the cluster has ever used `clusterd`, a node that
-    /// has sent no report is assumed to have it.
-    pub(super) fn has_clusterd(&self) -> bool {
-        let verdict = self.verdict();
-        let was_used = self.raft.read(|state| state.databases().cluster().view > 0);
-        let reports_it =
-            |report: &pb::NodeReport| report.findings.iter().any(|found| Topic::Clusterd.is_of(found));
-        self.smbd.clusterd.is_some()
-            || verdict
-                .nodes
-                .iter()
-                .any(|node| node.shares_databases || node.report.as_ref().map_or(was_used, reports_it))
-    }
-
     /// The nodes that could take over clients now.
     pub(crate) fn able_to_take_over(&self) -> Vec<NodeId> {
         self.verdict().able().map(NodeId).collect()
@@ -294,7 +280,6 @@ impl Parts {
         Verdict::of(Evidence {
             nodes,
             has_quorum: liveness.has_quorum(),
-            observes: !self.raft.read(State::protects),
             are_all_active: self.raft.read(are_all_active),
             disk_sync_max: self.raft.timeouts().now().disk_sync_max(),
             differences,

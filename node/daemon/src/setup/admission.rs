@@ -21,7 +21,7 @@ use proto::join::{Applicant, Refusal, Request, Response};
 use proto::pb::join::v1::{Grant, Node, Site, Welcome};
 use proto::pb::ops::v1::change_nodes_request::Change;
 use proto::pb::ops::v1::{ChangeNodesRequest, NewNode};
-use statedb::{Mode, State};
+use statedb::State;
 use steering::public_addresses::ClusterAddresses;
 use support::config::Problems;
 use support::os;
@@ -152,11 +152,7 @@ impl Admission {
         }
         // Read all files before changing the membership, so that a read error does not leave a new member
         // behind.
-        let site = Site {
-            observes: self.raft.read(State::mode) == Mode::Observe,
-            has_public_addresses: !self.addresses.get().is_empty(),
-            ..Site::default()
-        };
+        let site = Site { has_public_addresses: !self.addresses.get().is_empty(), ..Site::default() };
         let common = self.blocking(move |config| common_welcome(config, site, is_file_server)).await?;
         let node_id = match (earlier_id, token.terms.replaces) {
             (Some(id), _) => self.repeat(id, &applicant).await?,
@@ -323,7 +319,7 @@ fn for_all_nodes(text: String) -> anyhow::Result<String> {
         address.is_some_and(|address| !address.ip().is_loopback() && !address.ip().is_unspecified())
     };
     if let Some(Value::Table(cluster)) = common.get_mut("cluster") {
-        cluster.retain(|key, _| !matches!(key, "id" | "nodes" | "observe"));
+        cluster.retain(|key, _| !matches!(key, "id" | "nodes"));
     }
     if let Some(Value::Table(node)) = common.get_mut("node") {
         node.retain(|key, value| key != "id" && !is_of_this_machine(value));
@@ -340,7 +336,7 @@ mod tests {
     fn a_new_node_inherits_nothing_that_belongs_to_one_node() {
         assert_eq!(for_all_nodes(SAMPLE.to_owned()).unwrap(), SAMPLE);
         let common = "cluster.name = 'files'\nnode.data_dir = '/d'\nnode.http = '0.0.0.0:7480'\n";
-        let own = "cluster.nodes = []\ncluster.observe = true\nnode.id = 1\nnode.listen = '192.0.2.1:7400'";
+        let own = "cluster.nodes = []\nnode.id = 1\nnode.listen = '192.0.2.1:7400'";
         let inherited = for_all_nodes(format!("{common}{own}")).unwrap();
         assert_eq!(inherited.parse::<Table>().unwrap(), common.parse::<Table>().unwrap());
     }

@@ -126,10 +126,6 @@ impl Founding {
         let config = Config::parse(path, &text, Some(node_file.clone()))?;
         ensure!(!config.node.plain_text, "joining needs TLS: remove plain_text from {}", path.display());
         ensure!(
-            !(config.observes_at_first() && config.clusterd().is_ok()),
-            "observe mode is possible only with the topology `unchanged`"
-        );
-        ensure!(
             config.samba.is_some() || initial_addresses == 0,
             "public addresses need Samba, which the configuration lacks"
         );

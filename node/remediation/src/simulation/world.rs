@@ -137,12 +137,7 @@ impl World {
 
     pub(super) fn set_limit(&mut self, remediation: RemediationLimit) {
         let timing = fixtures::TIMING;
-        self.change_settings(SettingsChange::Set {
-            timing,
-            limits: Limits::DEFAULT,
-            observes: false,
-            remediation,
-        });
+        self.change_settings(SettingsChange::Set { timing, limits: Limits::DEFAULT, remediation });
     }
 
     fn change_settings(&mut self, change: SettingsChange) {

@@ -115,15 +115,6 @@ pub(crate) async fn run(registrar: Arc<Registrar>, site: Site) {
     let context = &registrar.context;
     let mut phase = registrar.phase();
     loop {
-        if !context.replica.read(State::protects) {
-            context.replica.until(State::protects).await;
-            // Observe mode has just ended. The clients that are already connected must now be admitted to
-            // their shares, which can take a while. Let their requests finish before the first rehearsal.
-            sleep(INTERVAL / 2).await;
-            while context.requests.age() > POLL_INTERVAL {
-                sleep(POLL_INTERVAL).await;
-            }
-        }
         let Some(smbd) = registrar.running().filter(|incarnation| !incarnation.ended().is_cancelled()) else {
             let _ = timeout(POLL_INTERVAL, phase.changed()).await;
             continue;

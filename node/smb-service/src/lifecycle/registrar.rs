@@ -210,19 +210,6 @@ impl Registrar {
         }
     }
 
-    /// Ends the incarnation for a switch to observe mode. Its processes keep running, but no further process
-    /// may join it.
-    pub(crate) async fn release(&self) {
-        let _registration = self.registration.lock().await;
-        if let Phase::Registered(current) = self.phase.send_replace(Phase::Unregistered) {
-            current.processes.spare();
-        }
-        // End whichever incarnation owns the lease. It need not be the registered one: it may date from
-        // before a restart of the sidecar, or from a cancelled registration.
-        let owner = *self.context.lease.owner().borrow();
-        owner.into_iter().for_each(|owner| self.end_incarnation(owner));
-    }
-
     /// Adds a process to its incarnation, and first registers the incarnation if it is new. Returns `None` if
     /// the process must exit. An error tells the operator why the process was refused.
     pub(crate) async fn join(
@@ -357,7 +344,7 @@ impl Registrar {
 
     /// Switches to the record layout of the Samba version in `hello`. Call this only after the sidecar has
     /// stopped serving all processes of earlier `smbd` instances.
-    pub(crate) fn follow_version(&self, hello: &Hello) {
+    fn follow_version(&self, hello: &Hello) {
         let release = samba::version::running(&hello.samba_version, &hello.differences);
         let problem = |error| {
             let text = format!("it protects no handle, and serves only while no other node does: {error}");

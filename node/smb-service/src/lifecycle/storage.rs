@@ -47,17 +47,6 @@ pub(crate) async fn run(registrar: Arc<Registrar>, stop: CancellationToken) {
             () = hooks.storage_taken_over() => continue,
             () = stop.cancelled() => return,
         };
-        // Do not release the storage in observe mode. The switch to that mode ends the incarnation, but smbd
-        // keeps running and still needs the storage.
-        let replica = &registrar.context.replica;
-        if !replica.read(State::protects) {
-            if stop.run_until_cancelled(replica.until(State::protects)).await.is_none() {
-                return;
-            }
-            if let Some(running) = registrar.running() {
-                hooks.pass_storage(ended, running.owner().incarnation).await;
-            }
-        }
         if !hooks.release_after(ended).await {
             stop.run_until_cancelled(sleep(HOOK_RETRY_INTERVAL)).await;
         }

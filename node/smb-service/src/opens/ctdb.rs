@@ -96,7 +96,7 @@ impl Coordination for Ctdb {
         if !self.has_ctdbd() {
             return;
         }
-        let stale_records = stale_records::watch(socket.to_path_buf(), replica.clone(), Arc::clone(&lease));
+        let stale_records = stale_records::watch(socket.to_path_buf(), Arc::clone(&lease));
         spawn_until(stop, "ctdb-stale-records", stale_records);
         spawn_until(stop, "ctdb-dead-peers", dead_peers::watch(replica, socket.to_path_buf()));
         let on_loss = move |why: &str, advice: &str| {

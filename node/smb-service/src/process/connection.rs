@@ -83,17 +83,6 @@ pub(crate) struct Hello {
     pub differences: String,
 }
 
-impl Hello {
-    /// Derives a new `instance` id for each period of protection. An `smbd` that kept running through observe
-    /// mode has to register again, and the cluster would refuse its old id. `armed_at` is the log index at
-    /// which observe mode last ended. The first 8 bytes of the id stay unchanged, because the shared page
-    /// identifies the instance by them.
-    pub(crate) fn since(mut self, armed_at: u64) -> Self {
-        self.instance[8..].iter_mut().zip(armed_at.to_le_bytes()).for_each(|(byte, other)| *byte ^= other);
-        self
-    }
-}
-
 /// Formats a client's address. An IPv4-mapped address from a dual-stack socket, such as `::ffff:10.1.2.3`, is
 /// shown as plain IPv4.
 fn text_of_address(bytes: &[u8]) -> String {

@@ -7,7 +7,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{fs, io};
 
@@ -37,8 +36,6 @@ pub struct Processes {
     host: &'static dyn Host,
     /// The live processes. Waiting on this channel cannot fail, because `self` owns the sender.
     living: watch::Sender<BTreeMap<u32, Watched>>,
-    /// Whether [`Self::spare`] has been called, after which no signals are sent.
-    is_spared: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -51,7 +48,7 @@ impl Processes {
     }
 
     pub(crate) fn on(host: &'static dyn Host, main_process: u32) -> Self {
-        Self { host, main_process, living: watch::Sender::default(), is_spared: AtomicBool::new(false) }
+        Self { host, main_process, living: watch::Sender::default() }
     }
 
     /// Watches a process from now on. Returns a future that resolves when it has exited, or `None` if it is
@@ -121,11 +118,6 @@ impl Processes {
         while tokio::time::timeout(timeout, living.changed()).await.is_ok() {}
     }
 
-    /// Lets the processes outlive their incarnation: they get no signal from now on.
-    pub(crate) fn spare(&self) {
-        self.is_spared.store(true, Ordering::Relaxed);
-    }
-
     /// Sends SIGKILL to all processes, so that they cannot serve clients any more.
     pub(crate) fn kill_all(&self) {
         self.send(Signal::KILL, |_| true);
@@ -133,8 +125,7 @@ impl Processes {
 
     /// Sends a signal to the processes for which `is_wanted` is true.
     pub(crate) fn send(&self, signal: Signal, is_wanted: impl Fn(u32) -> bool) {
-        let is_spared = self.is_spared.load(Ordering::Relaxed);
-        for (pid, process) in self.living.borrow().iter().filter(|(pid, _)| !is_spared && is_wanted(**pid)) {
+        for (pid, process) in self.living.borrow().iter().filter(|(pid, _)| is_wanted(**pid)) {
             if let Err(error) = process.0.signal(signal) {
                 debug!(pid, %error, "the process has already exited");
             }

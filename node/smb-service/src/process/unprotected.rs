@@ -98,17 +98,14 @@ pub(crate) struct Watch<F> {
 }
 
 impl<F: Fn(u32) -> bool> Watch<F> {
-    /// Checks for an unprotected `smbd` periodically, and never returns. In observe mode, flaws are only
-    /// reported.
+    /// Checks for an unprotected `smbd` periodically, and never returns.
     pub(crate) async fn run(self, Context { replica, problems, .. }: Context) {
         let mut before: Option<RunningSmbd> = None;
         let mut asked_to_end = false;
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            let (protects, was_protected) =
-                replica.read(|state| (state.protects(), state.node(replica.id()).is_some()));
-            let found =
-                self.unregistered().filter(|smbd| protects || Flaw::of(smbd, &self.run_dir).is_some());
+            let was_protected = replica.read(|state| state.node(replica.id()).is_some());
+            let found = self.unregistered();
             // Act only if two checks in a row find the same `smbd`: a new one may still be loading its
             // libraries, or be about to send its hello.
             if found.is_none() || found != before {
@@ -125,7 +122,7 @@ impl<F: Fn(u32) -> bool> Watch<F> {
                 continue;
             };
             let should_be_protected =
-                protects && (smbd.has_shim || smbd.preloads_shim || smbd.run_dir.is_some() || was_protected);
+                smbd.has_shim || smbd.preloads_shim || smbd.run_dir.is_some() || was_protected;
             let consequence = match flaw.lets_clients_in() {
                 false => "it refuses its clients",
                 true if !should_be_protected => "its clients are not protected until it is restarted",

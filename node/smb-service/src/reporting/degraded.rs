@@ -125,7 +125,7 @@ impl Degraded {
     pub fn problems(&self) -> Vec<String> {
         let opens = self.in_use_len();
         let in_use = (opens > 0).then(|| {
-            format!("{opens} of its durable handles have lost their protection until they are opened again; `holdfast events` names recent ones, unless they were open in observe mode")
+            format!("{opens} of its durable handles have lost their protection until they are opened again; `holdfast events` names recent ones")
         });
         self.recent(false).into_iter().chain(in_use).collect()
     }

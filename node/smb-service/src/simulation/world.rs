@@ -212,7 +212,6 @@ impl World {
         let set = SettingsChange::Set {
             timing: statedb::Timing::from(Profile::Fast.timing()),
             limits,
-            observes: false,
             remediation: Default::default(),
         };
         for change in [set, SettingsChange::Upgrade(ClusterVersion::NEWEST)] {

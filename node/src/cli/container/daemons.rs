@@ -211,7 +211,6 @@ impl Daemons<'_> {
                 }
                 let mut command = of_samba(&self.image.smbd);
                 command.env("LD_PRELOAD", libraries).env("HOLDFAST_RUN_DIR", &samba.run_dir);
-                command.env(shim_protocol::DATA_DIR_ENV, &self.config.node.data_dir);
                 command
             }
         }

@@ -107,7 +107,7 @@ impl Interface {
     }
 
     /// Gives the public address a lifetime, and adds the address if it is missing.
-    pub(super) async fn set_lifetime(&self, lifetime: Duration) -> io::Result<()> {
+    async fn set_lifetime(&self, lifetime: Duration) -> io::Result<()> {
         let lifetime = lifetime.as_secs().to_string();
         let has_subnet = self.public.prefix_len() < self.public.max_prefix_len();
         if has_subnet && self.public.addr().is_ipv4() {

@@ -208,10 +208,7 @@ impl ClusterAddresses {
         ensure!(problems.is_empty(), "{}", problems.join("; "));
         let interface = Interface::of(entry, &entries)
             .with_context(|| format!("clients could not connect to {address} at this node"))?;
-        // Check that a newly added address is not in use yet. Skip the check in observe mode: a file server
-        // may then already have the address, and it keeps the address when Holdfast starts to protect
-        // handles.
-        if position.is_none() && self.replica.read(State::protects) {
+        if position.is_none() {
             check_is_unused(address, interface).await?;
         }
         Ok(entries)

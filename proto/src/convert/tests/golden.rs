@@ -207,12 +207,7 @@ pub(super) fn commands() -> Named<Command> {
     let other_owner = Owner { node: NodeId(2), incarnation: Incarnation(1) };
     let silence = Silence { lasted: Millis(600), leader: NodeId(3), led_for: Millis(90) };
     let observe = |kind| Command::Observe(Observation { failover: 9, node: NodeId(2), kind });
-    let set = |limits, observes| SettingsChange::Set {
-        timing: timing(0),
-        limits,
-        observes,
-        remediation: Default::default(),
-    };
+    let set = |limits| SettingsChange::Set { timing: timing(0), limits, remediation: Default::default() };
     let budgets = Limits { state_bytes_max: 134, user_bytes_max: 135, ..limits() };
     let mut commands = vec![
         ("register-node", register(Arbiter::SmbServer)),
@@ -223,9 +218,8 @@ pub(super) fn commands() -> Named<Command> {
         ("observe-admitted", observe(ObservationKind::Admitted)),
         ("expire-opens", Command::ExpireOpens),
         ("orphan-opens", Command::OrphanOpens { opens: vec![OPEN, OTHER_OPEN] }),
-        ("change-settings", change_settings(None, set(limits(), false))),
-        ("change-budgets", change_settings(None, set(budgets, false))),
-        ("observe", change_settings(Some(96), set(limits(), true))),
+        ("change-settings", change_settings(None, set(limits()))),
+        ("change-budgets", change_settings(None, set(budgets))),
         (
             "limit-remediation",
             change_settings(
@@ -233,12 +227,10 @@ pub(super) fn commands() -> Named<Command> {
                 SettingsChange::Set {
                     timing: timing(0),
                     limits: limits(),
-                    observes: false,
                     remediation: statedb::RemediationLimit::Cordon,
                 },
             ),
         ),
-        ("armed", change_settings(Some(96), SettingsChange::Armed { rank: 2, nodes: 3 })),
         ("settle-settings", change_settings(Some(96), SettingsChange::Settle)),
         ("close-open", Command::CloseOpen { open: OPEN }),
         ("compute-digest", Command::ComputeDigest),
@@ -402,7 +394,6 @@ pub(super) fn records() -> Named<Record> {
         DeletePending { arbiter: Arbiter::SmbCluster, state: DeleteState::Due(Some(OWNER)), ..pending() };
     let due = DeletePending { image: (*b"image").into(), state: DeleteState::Due(None), ..pending() };
     let with_machine = statedb::FenceTarget { machine: target_change_with_tags().machine, ..fence_target() };
-    let arming = Settings { mode: statedb::Mode::Arming, armed_at: 96, armed_nodes: 5, ..settings() };
     vec![
         ("meta", meta(0)),
         (
@@ -463,7 +454,6 @@ pub(super) fn records() -> Named<Record> {
         ("settings", Record::Settings(settings())),
         ("settings-earlier", Record::Settings(Settings { earlier: Some(timing(10)), ..settings() })),
         ("settings-version", Record::Settings(Settings { version: ClusterVersion(133), ..settings() })),
-        ("settings-arming", Record::Settings(arming)),
         ("open-opened-at", open_since(with_address, Arbiter::SmbServer, connected, Timestamp(99))),
     ]
 }
@@ -532,9 +522,6 @@ fn settings() -> Settings {
         leader_lease_min: Millis(98),
         limits: limits(),
         version: ClusterVersion(0),
-        mode: statedb::Mode::Protect,
-        armed_at: 0,
-        armed_nodes: 0,
         remediation: Default::default(),
     }
 }

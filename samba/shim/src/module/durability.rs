@@ -476,7 +476,7 @@ pub(super) fn is_synced(file: FileId) -> bool {
 
 /// Whether the changes of a file are synced before they are acknowledged.
 pub(super) fn is_strict(file: FileId) -> bool {
-    files::with(file, |known| known.is_strict) == Some(true) && !self_fence::is_passive()
+    files::with(file, |known| known.is_strict) == Some(true)
 }
 
 /// Announces a change that will be complete within `within_ns`, unless an earlier announcement already covers

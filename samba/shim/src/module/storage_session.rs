@@ -39,7 +39,7 @@ thread_local! {
 }
 
 fn is_wanted() -> bool {
-    self_fence::page().is_some_and(|page| page.storage().has_sessions) && !self_fence::is_passive()
+    self_fence::page().is_some_and(|page| page.storage().has_sessions)
 }
 
 /// Forgets which devices of a share have been checked for CephFS sessions. This is needed whenever the share

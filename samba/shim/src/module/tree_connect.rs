@@ -11,10 +11,6 @@
 //!
 //! Because Samba's own access checks come first, the sidecar never hears of a client that they refuse.
 //! Printer shares have no VFS modules, so they do not pass through the gate.
-//!
-//! In observe mode, no share is protected, and tree connects are not reported to the sidecar. When protection
-//! begins, each process asks the sidecar about the shares that its client is already using. If another node
-//! serves one of those shares, the client's connection is reset.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -70,10 +66,6 @@ struct TreeConnect {
     tree_id: u32,
     share: Vec<u8>,
     gate: Cell<Gate>,
-    /// The incarnation (the cluster's number for this run of `smbd`) under which this tree connect was
-    /// reported to the sidecar. `None` if the tree connect has not been reported, for example because the
-    /// node was in observe mode.
-    known_to: Cell<Option<u64>>,
     /// Whether the client has opened or renamed any file through this tree connect. Reclaiming a durable
     /// handle does not count as opening a file.
     has_opened: Cell<bool>,
@@ -87,20 +79,13 @@ impl TreeConnect {
         // when it frees the connection.
         let conn = unsafe { conn.kept() };
         TREE_CONNECTS.with(|all| all.borrow_mut().insert(tree_id, conn));
-        Self {
-            tree_id,
-            share,
-            gate: Cell::new(Gate::Unprotected),
-            known_to: Cell::default(),
-            has_opened: Cell::default(),
-        }
+        Self { tree_id, share, gate: Cell::new(Gate::Unprotected), has_opened: Cell::default() }
     }
 
     /// Reports the tree connect to the sidecar, which replies once the share's storage is available.
     fn announce(&self, conn: Conn) -> Result<(), Unavailable> {
         let tree_id = self.tree_id;
         let share = self.share.clone();
-        let was_passive = self_fence::is_passive();
         let request =
             Request::TreeConnect { tree_id, share, is_home: conn.is_home(), is_smb1: conn.is_smb1() };
         self.gate.set(match connection::ask(&request) {
@@ -108,20 +93,14 @@ impl TreeConnect {
             Some(Reply::Skip) => Gate::Unprotected,
             refusal => return Err(Unavailable::of(refusal.as_ref())),
         });
-        self.known_to.set(self_fence::incarnation().filter(|_| !was_passive));
         Ok(())
-    }
-
-    /// Whether the tree connect has yet to be reported to the sidecar under the current incarnation.
-    fn is_unknown(&self) -> bool {
-        self_fence::incarnation().is_some_and(|now| self.known_to.get() != Some(now))
     }
 }
 
 impl Drop for TreeConnect {
     fn drop(&mut self) {
         TREE_CONNECTS.with(|all| all.borrow_mut().remove(&self.tree_id));
-        if !matches!(self.gate.get(), Gate::Unprotected) && !self.is_unknown() {
+        if !matches!(self.gate.get(), Gate::Unprotected) {
             keeping_errno(|| connection::ask(&Request::LeaveShare { tree_id: self.tree_id }));
         }
     }
@@ -186,7 +165,7 @@ pub(super) fn protection(conn: Conn) -> Option<Protected> {
 }
 
 /// Tells the sidecar about the CephFS sessions that the shares' VFS modules use. This covers sessions that
-/// were not reported during their tree connect, for example because the node was in observe mode.
+/// were not reported during their tree connect, for example because the sidecar did not ask for them then.
 fn report_storage_sessions() {
     IS_EXAMINATION_DUE.set(false);
     TREE_CONNECTS.with(|all| all.borrow().clone()).into_values().for_each(examine_module);
@@ -241,26 +220,18 @@ fn tree_connect_of(conn: Conn<'_>) -> Option<&TreeConnect> {
     unsafe { conn.top().data() }
 }
 
-/// Registers [`follow_incarnation`] with the event loop. Retries later if the process is out of descriptors.
+/// Registers [`follow_storage`] with the event loop. Retries later if the process is out of descriptors.
 fn begin_following() {
     let Some(events) = Events::main() else { return };
-    if !self_fence::changes::watch().is_some_and(|changes| events.when_readable(changes, follow_incarnation))
-    {
+    if !self_fence::changes::watch().is_some_and(|changes| events.when_readable(changes, follow_storage)) {
         events.after(RETRY_INTERVAL, begin_following);
     }
 }
 
-/// Finds the tree connects that have not been reported under the current incarnation, and asks the sidecar to
-/// admit each of them. If the sidecar refuses one, resets the client's connection. The event loop calls this
-/// whenever the incarnation changes, so the check also happens if the client sends no requests.
-fn follow_incarnation() {
+/// Called by the event loop when the sidecar begins to ask for CephFS sessions, so that they are reported
+/// even if the client sends no requests.
+fn follow_storage() {
     self_fence::changes::acknowledge();
-    let all = TREE_CONNECTS.with(|all| all.borrow().clone());
-    let mut unknown =
-        all.into_iter().filter(|(_, conn)| tree_connect_of(*conn).is_some_and(TreeConnect::is_unknown));
-    if unknown.any(|(_, conn)| entered(conn).is_err()) {
-        client::reset();
-    }
     report_storage_sessions();
 }
 
@@ -283,14 +254,6 @@ pub(super) fn note_open(conn: Conn) -> Option<Vec<u8>> {
 pub(super) fn entered(conn: Conn) -> Result<Option<Protected>, Status> {
     let Some(connect) = tree_connect_of(conn).filter(|_| !self_fence::is_passive()) else { return Ok(None) };
     let gate = &connect.gate;
-    if connect.is_unknown() {
-        connect.announce(conn).map_err(|_| SHARE_UNAVAILABLE)?;
-        if !matches!(gate.get(), Gate::Unprotected) && enter(conn, gate, conn.directory()).is_err() {
-            // Reset the client, because it may have open files in a share that this node cannot serve.
-            client::reset();
-            return Err(SHARE_UNAVAILABLE);
-        }
-    }
     match gate.get() {
         Gate::Unprotected => Ok(None),
         Gate::Entered(share) => Ok(Some(share)),

@@ -16,32 +16,22 @@ use std::cell::{Cell, RefCell};
 use std::ffi::{CStr, c_char, c_int};
 use std::mem::ManuallyDrop;
 use std::ptr;
-use std::time::Duration;
 
 use shim_protocol::{Reply, Request};
 
 use super::tree_connect;
-use crate::abi::tevent::Events;
 use crate::abi::{smbd, version};
-use crate::connection::{self, client};
+use crate::connection;
 use crate::self_fence::{self, instance};
-
-/// How often an idle process checks whether the node has left observe mode and begun to protect its shares.
-const MODE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The `vfs objects` list that we give Samba in order to refuse a tree connect. It names a module that does
 /// not exist, so the tree connect fails.
 const REFUSING: &[*const c_char] = &[c"holdfast_refuses_this_tree_connect".as_ptr(), ptr::null()];
 
 /// A share that the client of this process has entered.
-#[derive(Clone)]
 struct Share {
     name: Vec<u8>,
-    is_home: bool,
     is_protected: bool,
-    /// The incarnation that was current when the sidecar admitted the client to this share. `None` if the
-    /// sidecar was not asked, for example in observe mode.
-    known_to: Option<u64>,
 }
 
 thread_local! {
@@ -50,7 +40,6 @@ thread_local! {
     static SHARES: ManuallyDrop<RefCell<Vec<Share>>> = const { ManuallyDrop::new(RefCell::new(Vec::new())) };
     /// Whether the last entry of `SHARES` was added during the current SMB request.
     static HAS_ADDED: Cell<bool> = const { Cell::new(false) };
-    static IS_POLLING: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Asks the sidecar to admit the client to a share, and returns the share's `vfs objects`. If the sidecar
@@ -63,24 +52,21 @@ pub(super) unsafe fn vfs_objects(number: c_int) -> *const *const c_char {
     self_fence::before_tree_connect();
     HAS_ADDED.set(false);
     let Some(name) = name_of(number) else { return REFUSING.as_ptr() };
-    let mut shares = SHARES.with(|shares| shares.borrow().clone());
-    let index = shares.iter().position(|share| share.name == name).unwrap_or(shares.len());
-    let is_new = index == shares.len();
+    let (is_new, index) = SHARES.with(|shares| {
+        let shares = shares.borrow();
+        (shares.iter().all(|share| share.name != name), shares.len())
+    });
     if is_new {
         // SAFETY: the function accepts any share number.
         let is_home = smbd::lp_autoloaded::SYMBOL.exists() && unsafe { smbd::lp_autoloaded(number) };
-        shares.push(Share { name, is_home, is_protected: false, known_to: None });
-    }
-    if (is_new || shares[index].is_unknown())
-        && let Err(reply) = shares[index].enter(index)
-    {
-        tree_connect::note_refusal(reply.as_ref());
-        return REFUSING.as_ptr();
-    }
-    SHARES.with(|all| all.replace(shares));
-    HAS_ADDED.set(is_new);
-    if !IS_POLLING.replace(true) {
-        poll_mode();
+        match Share::enter(name, is_home, tree_id_of(index)) {
+            Ok(share) => SHARES.with(|shares| shares.borrow_mut().push(share)),
+            Err(reply) => {
+                tree_connect::note_refusal(reply.as_ref());
+                return REFUSING.as_ptr();
+            }
+        }
+        HAS_ADDED.set(true);
     }
     // SAFETY: the caller's arguments are passed through.
     unsafe { smbd::lp_vfs_objects(number) }
@@ -125,23 +111,16 @@ extern "C" fn lp_durable_handles(number: c_int) -> bool {
 }
 
 impl Share {
-    fn is_unknown(&self) -> bool {
-        self_fence::incarnation().is_some_and(|now| self.known_to != Some(now))
-    }
-
     /// Asks the sidecar to let the client in. If the sidecar refuses, its reply is returned as the error.
-    fn enter(&mut self, index: usize) -> Result<(), Option<Reply>> {
-        let tree_id = tree_id_of(index);
-        let was_passive = self_fence::is_passive();
+    fn enter(name: Vec<u8>, is_home: bool, tree_id: u32) -> Result<Self, Option<Reply>> {
         let ask = |request| connection::ask(&request);
-        let share = self.name.clone();
-        let is_home = self.is_home;
-        self.is_protected = match ask(Request::TreeConnect { tree_id, share, is_home, is_smb1: false }) {
+        let share = name.clone();
+        let is_protected = match ask(Request::TreeConnect { tree_id, share, is_home, is_smb1: false }) {
             Some(Reply::Proceed) => true,
             Some(Reply::Skip) => false,
             refusal => return Err(refusal),
         };
-        if self.is_protected {
+        if is_protected {
             let reply = ask(Request::EnterShare {
                 tree_id,
                 directory: b"/".into(),
@@ -153,26 +132,8 @@ impl Share {
                 return Err(reply);
             }
         }
-        self.known_to = self_fence::incarnation().filter(|_| !was_passive);
-        Ok(())
+        Ok(Self { name, is_protected })
     }
-}
-
-/// Periodically asks the sidecar to admit the client to any shares that it entered before protection began.
-/// If the sidecar refuses, for example because another node serves a share, the client's connection is reset.
-fn poll_mode() {
-    if SHARES.with(|shares| shares.borrow().iter().any(Share::is_unknown)) {
-        let mut shares = SHARES.with(|shares| shares.borrow().clone());
-        if shares
-            .iter_mut()
-            .enumerate()
-            .any(|(index, share)| share.is_unknown() && share.enter(index).is_err())
-        {
-            client::reset();
-        }
-        SHARES.with(|all| all.replace(shares));
-    }
-    Events::main().map(|events| events.after(MODE_POLL_INTERVAL, poll_mode));
 }
 
 fn tree_id_of(index: usize) -> u32 {

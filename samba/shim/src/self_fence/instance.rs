@@ -45,11 +45,6 @@ pub(crate) struct Process {
     /// The names of the functions that the shim has failed to interpose. Samba's calls to these functions
     /// bypass the shim.
     pub(crate) unbound_hooks: Vec<u8>,
-    /// The path of [`shim_protocol::OBSERVE_LINK`].
-    observe_link: CString,
-    /// The sidecar's run directory. The symbolic link at `observe_link` enables observe mode only if it
-    /// points to this directory.
-    run_dir: PathBuf,
 }
 
 static PROCESS: OnceLock<Process> = OnceLock::new();
@@ -127,7 +122,6 @@ fn clean_environment() {
     // SAFETY: `smbd` has only one thread when it starts, so no other thread reads the environment meanwhile.
     unsafe {
         env::remove_var(shim_protocol::RUN_DIR_ENV);
-        env::remove_var(shim_protocol::DATA_DIR_ENV);
         match others {
             Some(others) if others.is_empty() => env::remove_var(PRELOAD),
             Some(others) => env::set_var(PRELOAD, OsStr::from_bytes(&others)),
@@ -160,14 +154,9 @@ impl Process {
         let instance = random_bytes().ok_or(Problem::NoRandom)?;
         // SAFETY: the function takes no arguments.
         let user = unsafe { libc::geteuid() };
-        let data_dir = env::var_os(shim_protocol::DATA_DIR_ENV)
-            .unwrap_or_else(|| shim_protocol::DEFAULT_DATA_DIR.into());
-        let link = Path::new(&data_dir).join(shim_protocol::OBSERVE_LINK).into_os_string().into_vec();
         Ok(Self {
             smb_conf: smb_conf().map(|path| path.into_os_string().into_vec()).unwrap_or_default(),
             unbound_hooks: bindings::unbound_hooks(),
-            observe_link: CString::new(link).unwrap_or_default(),
-            run_dir: OsStr::from_bytes(run_dir.to_bytes()).into(),
             instance,
             main_pid: pid(),
             started_at_ns: shim_protocol::page::now_ns(),
@@ -175,17 +164,6 @@ impl Process {
             socket,
             user,
         })
-    }
-
-    /// Whether the symbolic link that enables observe mode exists and points to this instance's run
-    /// directory. Does not allocate memory.
-    pub(super) fn has_observe_link(&self) -> bool {
-        let mut target = [0_u8; 256];
-        // SAFETY: the function takes a C string, and a buffer that is writable for its length.
-        let len =
-            unsafe { libc::readlink(self.observe_link.as_ptr(), target.as_mut_ptr().cast(), target.len()) };
-        let target = usize::try_from(len).ok().and_then(|len| target.get(..len));
-        target.is_some_and(|target| Path::new(OsStr::from_bytes(target)) == self.run_dir)
     }
 
     /// Switches only the calling thread back to the user that started `smbd`. This matters only if a module

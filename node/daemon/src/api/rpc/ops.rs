@@ -76,7 +76,6 @@ impl OpsService {
             // default may have changed since the cluster was created.
             timing: cluster.timing.or(settings.timing.into()),
             limits: cluster.limits.or(settings.limits.into()),
-            observe: cluster.observe.unwrap_or(settings.mode == statedb::Mode::Observe).into(),
             ..Values::of_cluster(settings)
         };
         let difference = here.difference_from(Values::of_cluster(settings));
@@ -157,14 +156,12 @@ impl OpsService {
         }
     }
 
-    /// Whether a node has clients, or may get some. This is always false in observe mode, where clients do
-    /// not depend on the sidecar.
+    /// Whether a node has clients, or may get some.
     fn may_have_clients(&self, id: u64) -> bool {
         let has_shares = self.raft.read(|state| state.shares().any(|(_, serving)| serving.node.0 == id));
         let is_in_use =
             |node: &pb::NodeStatus| node.up && (node.drain.is_none() || node.opens > 0 || has_shares);
-        self.raft.read(State::protects)
-            && self.parts.verdict().nodes.iter().any(|node| node.node_id == id && is_in_use(node))
+        self.parts.verdict().nodes.iter().any(|node| node.node_id == id && is_in_use(node))
     }
 
     fn settings(&self) -> Result<Settings, Status> {
@@ -274,9 +271,6 @@ impl Ops for OpsService {
             let changed = wanted.iter().map(|setting| (setting.name.as_str(), setting.value));
             let values = Values::of_cluster(&before).with(changed);
             let values = values.map_err(|problems| Status::invalid_argument(problems.to_string()))?;
-            if values.observe != 0 && before.mode != statedb::Mode::Observe && self.parts.has_clusterd() {
-                return Err(Status::invalid_argument("observe: not with clusterd, which needs fencing"));
-            }
             if values.remediation != before.remediation as u64 && !self.raft.read(State::has_remediation) {
                 return Err(Status::invalid_argument(
                     "remediation: not until all nodes run this release; see `holdfast status`",
@@ -336,9 +330,6 @@ impl Ops for OpsService {
     async fn drain_node(&self, request: Request<pb::DrainNodeRequest>) -> RpcResult<pb::DrainNodeResponse> {
         let pb::DrainNodeRequest { node_id, dry_run, force, opens_are_checked } = request.into_inner();
         let id = NodeId(node_id);
-        if !self.raft.read(State::protects) {
-            return Err(Status::failed_precondition("cannot drain a node: the cluster only observes"));
-        }
         // Finding the non-durable opens takes seconds on a busy node, so a forced drain skips it.
         let looks_for_opens = !force && !opens_are_checked;
         let search = async { if looks_for_opens { self.non_durable_opens(id).await } else { None } };

@@ -169,7 +169,6 @@ impl Parts {
             (Topic::Smbd, Service, smbd.problems.of_smbd()),
             (Topic::ShareOptions, Protection, smbd.problems.of_shares()),
             (Topic::Clients, Protection, of(smbd.hanging_request())),
-            (Topic::Observing, Protection, of(self.observation())),
             (Topic::OtherSmbd, Protection, strangers),
             (Topic::NotDurable, Protection, smbd.degraded.problems()),
             (Topic::NotDurable, Protection, of(smbd.problems.not_granted(has_opens))),
@@ -197,12 +196,6 @@ impl Parts {
         let others =
             others.into_iter().flat_map(|(topic, all)| all.into_iter().map(move |found| topic.mark(found)));
         others.chain(texts).chain(smbd.survey.findings()).collect()
-    }
-
-    /// The finding that summarizes observe mode. Returns `None` if the cluster is not in observe mode.
-    fn observation(&self) -> Option<String> {
-        let settings = self.raft.read(|state| state.settings().copied())?;
-        self.smbd.observed.finding(&settings, &self.raft.members(), self.config.samba.is_some())
     }
 
     /// Returns a warning about the `[cluster] nodes` list in this node's configuration in two cases: the list

@@ -77,7 +77,6 @@ impl Sidecar {
             cluster_id: None,
             limits,
             newest_version: ClusterVersion::NEWEST,
-            observes: false,
             observers: Vec::new(),
         })
         .await

@@ -6,7 +6,7 @@ use std::time::Duration;
 use samba::databases::{LocalDatabases, PlaceError};
 use samba::records::{SharedRecord, open_of_key};
 use shim_protocol::{Database, Reply, Request};
-use statedb::{DurableFileId, State};
+use statedb::DurableFileId;
 use support::error_chain::chain;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
@@ -99,22 +99,9 @@ enum SearchError {
     Unreadable(#[from] PlaceError),
 }
 
-/// Finds the durable opens that are not protected: those that were created in observe mode, and those that
-/// lost their protection before this sidecar restarted.
-async fn find_unprotected(opens: &LocalOpens, main_process: u32) -> Result<(), SearchError> {
-    if !opens.replica.read(State::protects) {
-        opens.replica.until(State::protects).await;
-        // An error can be ignored, because the search is repeated below.
-        let _ = note_unknown_opens(opens, main_process).await;
-        // Give every process time to see the new mode before the second search.
-        sleep(2 * POLL_INTERVAL).await;
-    }
-    note_unknown_opens(opens, main_process).await
-}
-
 /// Searches the records of `smbd` for durable opens that are in a protected share but unknown to the cluster.
-/// Notes each of them as an unprotected open.
-async fn note_unknown_opens(opens: &LocalOpens, main_process: u32) -> Result<(), SearchError> {
+/// They lost their protection before this sidecar restarted. Notes each of them as an unprotected open.
+async fn find_unprotected(opens: &LocalOpens, main_process: u32) -> Result<(), SearchError> {
     // Skip the search if the Samba version is unknown, because its records can never be read. The status
     // reports that problem separately.
     if opens.smbd.layout().is_err() {
@@ -165,7 +152,7 @@ pub(crate) async fn forget_unprotected(opens: Arc<LocalOpens>, main_process: u32
     let mut next = DurableFileId(0);
     while ended.run_until_cancelled(sleep(POLL_INTERVAL)).await.is_some() {
         if search_failed_at.is_some_and(|failed_at| failed_at.elapsed() >= SEARCH_RETRY_INTERVAL) {
-            search_failed_at = note_unknown_opens(&opens, main_process).await.is_err().then(Instant::now);
+            search_failed_at = find_unprotected(&opens, main_process).await.is_err().then(Instant::now);
         }
         let mut ids = opens.degraded.in_use_from(next, LOOKED_UP_MAX);
         let last = ids.last().filter(|_| ids.len() == LOOKED_UP_MAX);

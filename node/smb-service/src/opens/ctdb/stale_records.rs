@@ -17,7 +17,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::replica::Replica;
 use cluster::service_lease::ServiceLease;
 use samba::CtdbError;
 use samba::ctdb::{Connection, Membership};
@@ -38,7 +37,7 @@ const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const BAN: Duration = Duration::from_secs(5);
 
 /// Checks the local ctdbd for stale records whenever the service lease has expired. Never returns.
-pub(super) async fn watch(socket: PathBuf, replica: Replica, lease: Arc<ServiceLease>) {
+pub(super) async fn watch(socket: PathBuf, lease: Arc<ServiceLease>) {
     let mut until = lease.until();
     let mut is_doubtful = true;
     let mut bans = 0_u32;
@@ -46,8 +45,6 @@ pub(super) async fn watch(socket: PathBuf, replica: Replica, lease: Arc<ServiceL
         let leased = until.borrow_and_update().filter(|until| !until.left().is_zero());
         let pause = match leased {
             Some(until) if !is_doubtful => until.left(),
-            // In observe mode, smbd serves clients without a lease, so its ctdbd must not be banned.
-            _ if !replica.read(statedb::State::protects) => SLOW_POLL_INTERVAL,
             _ => {
                 let membership = ban_if_stale(&socket).await;
                 // Keep polling quickly while the records may be stale. That includes any error, which can

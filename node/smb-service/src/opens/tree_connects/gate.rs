@@ -189,7 +189,7 @@ impl Gate {
                         || self.replica.timeouts().version() < ClusterVersion::STORAGE_FENCE
                 }
             };
-            (is_attached && !self.policy.waits_for_fence(state, client)) || !state.protects()
+            is_attached && !self.policy.waits_for_fence(state, client)
         };
         self.replica.until(is_ready).await;
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use proto::pb::ops::v1 as pb;
 use proto::pb::ops::v1::change_addresses_request::Change;
-use statedb::{Command, Mode, State};
+use statedb::{Command, State};
 use steering::public_addresses::PublicAddressConfig;
 use steering::public_addresses::config::{key, text};
 use tokio::time::timeout;
@@ -31,7 +31,6 @@ impl OpsService {
             pb::AddressesResponse {
                 addresses: list.iter().map(Into::into).collect(),
                 holders: list.iter().filter_map(holder).collect(),
-                observes: state.mode() == Mode::Observe,
             }
         })
     }
