@@ -47,6 +47,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .boxed(".holdfast.storage.v1.NodeRecord.remediation")
         .boxed(".holdfast.storage.v1.FromSmbServer.request.grant")
         .boxed(".holdfast.handles.v1.HandleRequest.request.grant")
+        .boxed(".holdfast.join.v1.Grant.preview")
         .compile_fds(descriptors)?;
     Ok(())
 }

@@ -32,6 +32,7 @@ mod names;
 mod nodes;
 mod output;
 mod pki;
+mod preflight;
 mod query;
 mod quorum;
 mod ready;

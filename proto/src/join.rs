@@ -82,6 +82,8 @@ pub struct Request {
     pub attempt: Secret<32>,
     /// The machine that wants to join. `None` if an existing member only asks for the file servers' key.
     pub applicant: Option<Applicant>,
+    /// Whether the machine only asks for a [`pb::Preview`].
+    pub is_preview: bool,
 }
 
 /// A machine that wants to become a node. Its name and address are short and printable, so they are safe to
@@ -102,6 +104,7 @@ impl From<&Request> for pb::JoinRequest {
             secret: request.secret.0.into(),
             is_file_server: request.is_file_server,
             attempt: request.attempt.0.into(),
+            is_preview: request.is_preview,
             applicant: request.applicant.clone().map(|Applicant { name, address, public_key }| {
                 pb::Applicant { name, address, public_key: public_key.into() }
             }),
@@ -124,6 +127,7 @@ impl TryFrom<pb::JoinRequest> for Request {
             is_file_server: request.is_file_server,
             attempt: Secret(array(&request.attempt, "JoinRequest", "attempt")?),
             applicant: applicant.transpose()?,
+            is_preview: request.is_preview,
         })
     }
 }

@@ -229,6 +229,11 @@ impl ShareSection {
         self.modules.iter().any(|module| module == name)
     }
 
+    /// The share's VFS modules that take part in generating its file ids.
+    pub fn file_id_modules(&self) -> impl Iterator<Item = &str> {
+        self.modules.iter().map(String::as_str).filter(|name| FILE_ID_MODULES.contains(name))
+    }
+
     /// Whether the share is available to clients, and is not among the `unprotected` shares.
     #[must_use]
     pub fn needs_protection(&self, unprotected: &BTreeSet<ShareName>) -> bool {

@@ -1,4 +1,4 @@
-//! `holdfast init`, `holdfast token` and `holdfast join`, with real sidecars, but without Samba and systemd.
+//! `holdfast init`, `holdfast token` and `holdfast join`, with real sidecars, but without `smbd` and systemd.
 //! `installation.rs` covers Samba and systemd.
 
 use std::process::{Command, Stdio};
@@ -167,6 +167,46 @@ fn an_expired_revoked_or_misused_token_and_a_false_cluster_are_refused() {
     assert!(new.join(&first.token("file-server")).unwrap_err().contains("this machine is a voter"));
 }
 
+/// `/proc` and `/sys` stand for two mounts of a cluster file system: they have different device numbers, and
+/// are no local disks.
+#[test(Samba)]
+fn a_file_server_with_other_file_ids_is_refused_before_anything_is_changed() {
+    let tools = samba();
+    let configure = |host: &Host, shares: &str| {
+        let dir = host.dir.path();
+        let section = format!(
+            "[samba]\nrun_dir = {:?}\nsmb_conf = {:?}\nsmbd = {:?}\ntestparm = {:?}\n",
+            host.path("run"),
+            host.path("smb.conf"),
+            tools.smbd(),
+            tools.testparm()
+        );
+        fs::write(host.path("holdfast.toml"), configuration(dir) + &section).unwrap();
+        let global = format!("[global]\nprivate dir = {}\n", dir.display());
+        fs::write(host.path("smb.conf"), global + "[unmounted]\npath = /none\n[data]\n" + shares).unwrap();
+    };
+    // The sidecar starts without Samba. It reads its configuration again for each machine that asks.
+    let first = Host::founder("");
+    configure(&first, "path = /proc\n");
+    let token = first.token("file-server");
+    let new = Host::new("new");
+    for (shares, why) in [
+        ("path = /sys\n", r#"this machine has "path /sys" and "device number"#),
+        ("path = /proc\nvfs objects = fileid\n", r#"this machine has "the module fileid""#),
+        ("path = /proc\n[more]\npath = /proc\n", "the available share more differs"),
+    ] {
+        configure(&new, shares);
+        new.assert_refused(&token, why);
+        assert!(!joining::is_unfinished(&new.path("holdfast.toml")));
+    }
+    assert_eq!(first.documents("nodes list").len(), 1);
+
+    configure(&new, "path = /proc\n");
+    let printed = new.join(&token).unwrap();
+    assert!(printed.contains("not checked  the file ids of share unmounted:"), "{printed}");
+    assert!(printed.contains("is node 2"), "{printed}");
+}
+
 /// The token is valid for 1,000 joins. Otherwise it would be used up, and the damaged requests would not
 /// reach the code after the token check.
 #[test]
@@ -176,9 +216,16 @@ async fn no_damaged_request_gets_a_voter_the_key_or_stops_the_sidecar() {
     Host::new("control").join(&token).unwrap();
     let applicant =
         Applicant { name: "new".to_owned(), address: net::free_endpoint().to_string(), public_key: [4; 97] };
-    let mut request =
-        Request { secret: token.secret, is_file_server: false, attempt: Secret([1; 32]), applicant: None };
+    let mut request = Request {
+        secret: token.secret,
+        is_file_server: false,
+        attempt: Secret([1; 32]),
+        applicant: None,
+        is_preview: false,
+    };
     join::ask(&token, &(&request).into()).await.unwrap().0.expect_err("it asks for the key");
+    let preview = Request { is_preview: true, ..request.clone() };
+    join::ask(&token, &(&preview).into()).await.unwrap().0.expect_err("it asks for the accounts");
     request.applicant = Some(applicant);
     let sound = JoinRequest::from(&request).encode_to_vec();
     let mut granted = 0;

@@ -11,6 +11,7 @@
 pub(crate) mod admission;
 pub mod founding;
 pub mod from_secret;
+pub mod inspection;
 pub mod joining;
 pub mod smb_conf;
 pub mod tokens;

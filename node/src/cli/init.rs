@@ -20,6 +20,7 @@ use super::connect::ask;
 use super::local_shares::LocalShares;
 use super::machine::{self, Machine};
 use super::output::print;
+use super::preflight::Preflight;
 use super::{from_ctdb, token};
 
 /// Printed after the help of this command.
@@ -55,6 +56,8 @@ pub(super) struct Init {
     machine: Machine,
     #[command(flatten)]
     consent: Consent,
+    #[command(flatten)]
+    preflight: Preflight,
 }
 
 pub(super) fn run(mut init: Init) -> anyhow::Result<()> {
@@ -81,6 +84,9 @@ pub(super) fn run(mut init: Init) -> anyhow::Result<()> {
     let founding = Founding::plan(&init.machine.config, &template, own.clone(), initial)?;
     let config = &founding.config;
     init.require_to_fit(config)?;
+    if let Some(samba) = &config.samba {
+        init.preflight.run(samba, None).context("nothing was written")?;
+    }
     if !init.from_ctdb {
         check_public_addresses(config)?;
     }

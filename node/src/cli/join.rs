@@ -11,6 +11,7 @@ use super::connect::ask;
 use super::from_ctdb;
 use super::machine::{self, Machine};
 use super::output::print;
+use super::preflight::Preflight;
 
 #[derive(Debug, Args)]
 pub(super) struct Join {
@@ -22,9 +23,11 @@ pub(super) struct Join {
     machine: Machine,
     #[command(flatten)]
     consent: Consent,
+    #[command(flatten)]
+    preflight: Preflight,
 }
 
-pub(super) fn run(Join { token, machine, consent }: &Join) -> anyhow::Result<()> {
+pub(super) fn run(Join { token, machine, consent, preflight }: &Join) -> anyhow::Result<()> {
     let token: Token = token.parse()?;
     let path = &machine.config;
     if joining::is_member(path)? && !joining::is_unfinished(path) {
@@ -39,6 +42,13 @@ pub(super) fn run(Join { token, machine, consent }: &Join) -> anyhow::Result<()>
     }
     let name = machine.name()?;
     let address = machine.address(|| own_address(&token))?;
+    // An unfinished join has been through the checks, and may have used its token up.
+    if token.is_file_server
+        && !joining::is_unfinished(path)
+        && let (preview, Some(samba)) = ask(joining::preview(path, &token))?
+    {
+        preflight.run(&samba, Some(&preview)).context("nothing was changed, and the token is still valid")?;
+    }
     let joined = ask(joining::join(path, &token, name.clone(), address.clone()))?;
     let config = &joined.config;
     print(&format!(

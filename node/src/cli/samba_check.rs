@@ -95,7 +95,7 @@ impl Findings {
     }
 
     /// Checks the version of smbd, and whether the shim can interpose libtdb.
-    fn smbd(&mut self, samba: &SambaConfig, shim: &Path) {
+    pub(super) fn smbd(&mut self, samba: &SambaConfig, shim: &Path) {
         match samba::version::installed(&samba.smbd, Some(shim)) {
             Ok((release, version)) => {
                 let smbd = samba.smbd.display();

@@ -331,16 +331,13 @@ fn undeclared(shares: &[Recognised]) -> Option<Finding> {
     ))
 }
 
-fn about_share(config: &StorageConfig, Recognised { share, kind, mount, .. }: &Recognised) -> Option<String> {
+fn about_share(config: &StorageConfig, found: &Recognised) -> Option<String> {
+    let Recognised { share, kind, .. } = found;
     let name = &share.name;
     if kind.needs_fence() && *kind != config.kind && !config.kind.covers_any_file_system() {
         return Some(format!("share {name} is not on {}: set kind = \"{kind}\" in [storage]", config.kind));
     }
-    mount.as_ref().filter(|_| kind.needs_fence())?;
-    let module = kind.file_id_module();
-    (!share.has_module(module)).then(|| {
-        format!("the file ids of share {name} change with each mount: add {module} to its \"vfs objects\"")
-    })
+    found.unstable_file_ids()
 }
 
 /// Returns a finding if this sidecar could not replace a share's mount after a fence. `own` is the sidecar's

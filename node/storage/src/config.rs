@@ -221,6 +221,20 @@ pub struct Recognised {
     pub(crate) is_from_automount_map: bool,
 }
 
+impl Recognised {
+    /// Returns the problem and its remedy if the share lacks the VFS module that keeps its file ids stable.
+    #[must_use]
+    pub fn unstable_file_ids(&self) -> Option<String> {
+        let name = &self.share.name;
+        let module = self.kind.file_id_module();
+        (self.mount.is_some() && self.kind.needs_fence() && !self.share.has_module(module)).then(|| {
+            format!(
+                "the file ids of share {name} change with each mount: add {module} to its \"vfs objects\""
+            )
+        })
+    }
+}
+
 /// For each section of `smb.conf` whose path differs between clients, the expanded paths ("roots") in which
 /// clients have handles. They are taken from the handles, because only `smbd` can expand a variable such as
 /// `%H`. Symbolic links are already resolved.

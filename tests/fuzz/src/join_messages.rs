@@ -24,8 +24,13 @@ pub fn seeds() -> Vec<Seed> {
     let secret = Secret([1; 16]);
     let token = Token { is_file_server: true, secret, fingerprint: [2; 32], address: address() };
     let applicant = Applicant { name: "files2".to_owned(), address: address(), public_key: [4; 97] };
-    let request =
-        Request { secret, is_file_server: true, attempt: Secret([3; 32]), applicant: Some(applicant) };
+    let request = Request {
+        secret,
+        is_file_server: true,
+        attempt: Secret([3; 32]),
+        applicant: Some(applicant),
+        is_preview: false,
+    };
     let welcome = pb::Welcome {
         node_id: 2,
         cluster_id: 7,
@@ -33,7 +38,7 @@ pub fn seeds() -> Vec<Seed> {
         site: Some(pb::Site { netbios_name: "FILES".to_owned(), ..pb::Site::default() }),
         ..pb::Welcome::default()
     };
-    let grant = pb::Grant { key: vec![5; 32], is_key_required: true, welcome: Some(welcome) };
+    let grant = pb::Grant { key: vec![5; 32], is_key_required: true, welcome: Some(welcome), preview: None };
     let response = |result| pb::JoinResponse::from(&Response(result)).encode_to_vec();
     vec![
         ("token".to_owned(), token.to_string().into_bytes()),

@@ -18,7 +18,7 @@ use cluster::net::pki::{Authority, Holder, node_certificate};
 use cluster::net::tls::{CA_FILE, REVOKED_FILE};
 use cluster::raft::RaftNode;
 use proto::join::{Applicant, Refusal, Request, Response};
-use proto::pb::join::v1::{Grant, Node, Site, Welcome};
+use proto::pb::join::v1::{Grant, Node, Preview, Site, Welcome};
 use proto::pb::ops::v1::change_nodes_request::Change;
 use proto::pb::ops::v1::{ChangeNodesRequest, NewNode};
 use statedb::State;
@@ -32,6 +32,7 @@ use tonic::{Code, Status};
 use tracing::warn;
 
 use super::founding::reservation;
+use super::inspection::Inspection;
 use super::tokens::{ADVICE, Tokens};
 use crate::api::parts::Parts;
 use crate::config::Config;
@@ -137,6 +138,12 @@ impl Admission {
         let token = self.blocking(move |config| Tokens::of(config)?.verify(&presented)).await?;
         let who = format!("token {}", token.id());
         let is_file_server = request.is_file_server;
+        if request.is_preview {
+            ensure!(is_file_server, "a voter does not get the settings of the file servers");
+            let preview = Box::new(self.blocking(preview).await?);
+            audit::changing(&who, "a request for the settings of the file servers", "sent");
+            return Ok(Grant { preview: Some(preview), ..Grant::default() });
+        }
         let grant = if is_file_server { self.blocking(grant_with_key).await? } else { Grant::default() };
         let key = grant.key.clone();
         let earlier_id = token.earlier_id(&request, &key)?;
@@ -283,8 +290,17 @@ fn grant_with_key(config: &Config) -> anyhow::Result<Grant> {
     Ok(Grant {
         key: fs::read(path)?,
         is_key_required: config.key_required_file().try_exists()?,
-        welcome: None,
+        ..Grant::default()
     })
+}
+
+fn preview(config: &Config) -> anyhow::Result<Preview> {
+    let configuration = for_all_nodes(read(&config.path)?)
+        .with_context(|| format!("its {} cannot be parsed", config.path.display()))?;
+    // Go by the file, as the joining machine does. It may have been edited since this sidecar started.
+    let samba = toml::from_str::<Config>(&configuration)?.samba;
+    let Inspection { facts, unchecked, .. } = samba.as_ref().map(Inspection::of).unwrap_or_default();
+    Ok(Preview { node_id: config.node.id, configuration, facts, unchecked })
 }
 
 /// Builds the part of the `Welcome` message that depends only on the role of the joining machine.

@@ -15,7 +15,8 @@ use cluster::net::join::{self, fingerprints, sha256};
 use cluster::net::pki;
 use cluster::net::tls::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, REVOKED_FILE, Tls};
 use proto::join::{Applicant, Refusal, Request, Secret, Token};
-use proto::pb::join::v1::{Grant, Node, Site};
+use proto::pb::join::v1::{Grant, Node, Preview, Site};
+use smb_service::config::SambaConfig;
 use tokio::time::sleep;
 
 use crate::config::Config;
@@ -89,6 +90,26 @@ pub fn own_address(token: &Token) -> anyhow::Result<IpAddr> {
     let server = &token.address;
     let mut resolved = server.to_socket_addrs().with_context(|| format!("cannot resolve {server}"))?;
     resolved.find_map(source).with_context(|| format!("this machine has no route to {server}"))
+}
+
+/// Asks the cluster what a new file server has to match. Also returns the `[samba]` section that this machine
+/// would have after a join. Nothing is changed, and the token stays usable.
+///
+/// # Errors
+///
+/// Fails if the server does not match the token or refuses it, or if the configuration cannot be parsed.
+pub async fn preview(path: &Path, token: &Token) -> anyhow::Result<(Preview, Option<SambaConfig>)> {
+    let request = Request {
+        secret: token.secret,
+        is_file_server: token.is_file_server,
+        attempt: Secret([0; 32]),
+        applicant: None,
+        is_preview: true,
+    };
+    let preview = *send(token, &request).await?.preview.context("the response has no preview")?;
+    let text = read_if_there(path)?.unwrap_or_else(|| preview.configuration.clone());
+    let config: Config = toml::from_str(&text).context("the configuration cannot be parsed")?;
+    Ok((preview, config.samba))
 }
 
 /// Joins the cluster with this name and address (`host:port`), and writes all of the node's files. An
@@ -178,10 +199,15 @@ async fn ask(token: &Token, private_key: &str, applicant: Option<Applicant>) -> 
         is_file_server: token.is_file_server,
         attempt: Secret(sha256(private_key.as_bytes())),
         applicant,
+        is_preview: false,
     };
+    send(token, &request).await
+}
+
+async fn send(token: &Token, request: &Request) -> anyhow::Result<Grant> {
     let began_at = Instant::now();
     loop {
-        match join::ask(token, &(&request).into()).await?.0 {
+        match join::ask(token, &request.into()).await?.0 {
             Ok(grant) => return Ok(grant),
             Err(Refusal::Temporary(_)) if began_at.elapsed() < RETRY_FOR => sleep(RETRY_INTERVAL).await,
             // Strip control characters, because the text may come from an untrusted leader and is printed to

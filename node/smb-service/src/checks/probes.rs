@@ -191,14 +191,9 @@ fn options(
 ) -> Found {
     let read_at = shares.read_at().filter(|_| shares.error().is_none());
     let config = shares.config();
-    // With DFS the servers may have different names, so `netbios name` is not compared.
-    let of_server =
-        config.server_options.iter().filter(|(option, _)| !(has_dfs && *option == "netbios name"));
-    let of_server = of_server.map(|(option, value)| (format!("\"{option}\""), value));
     let protected = config.shares.iter().filter(|share| shares.is_offered(share));
-    let of_logon = config.logon_options.iter().map(|(option, value)| (format!("\"{option}\""), value));
-    let of_shares = protected.clone().map(|share| (&share.name, &share.options));
-    let of_paths = protected.clone().map(|share| (&share.name, variables_in_path(share)));
+    // With DFS the servers may have different names.
+    let of_options = facts_of_options(&config, &Vec::from_iter(protected.clone()), !has_dfs);
     let names =
         shares.is_complete().then(|| {
             SHARE.facts(protected.map(|share| {
@@ -234,20 +229,55 @@ fn options(
         overlaps.map(|overlap| finding(Cost::Attention, format!("{overlap}: {}", Overlap::ADVICE)));
     Found {
         findings: findings.chain(in_database).chain(changed).chain(moved).chain(unusable).collect(),
-        facts: [
-            SERVER_OPTION.facts(of_server),
-            LOGON_OPTION.facts(of_logon),
-            SHARE_OPTIONS.facts(of_shares),
-            PATH_VARIABLES.facts(of_paths),
-            TOPOLOGY.facts([("", topology)]),
-        ]
-        .into_iter()
-        .chain(names)
-        .chain(pam_rules(&config))
-        .collect(),
+        facts: of_options.into_iter().chain([TOPOLOGY.facts([("", topology)])]).chain(names).collect(),
         faults: 0,
         read_at,
     }
+}
+
+fn facts_of_options(
+    config: &samba::config::SambaConfig,
+    protected: &[&ShareSection],
+    compares_name: bool,
+) -> Vec<Facts> {
+    let of_server =
+        config.server_options.iter().filter(|(option, _)| compares_name || *option != "netbios name");
+    let of_server = of_server.map(|(option, value)| (format!("\"{option}\""), value));
+    let of_logon = config.logon_options.iter().map(|(option, value)| (format!("\"{option}\""), value));
+    let mut facts = vec![
+        SERVER_OPTION.facts(of_server),
+        LOGON_OPTION.facts(of_logon),
+        SHARE_OPTIONS.facts(protected.iter().map(|share| (&share.name, &share.options))),
+        PATH_VARIABLES.facts(protected.iter().map(|share| (&share.name, variables_in_path(share)))),
+    ];
+    facts.extend(pam_rules(config));
+    facts
+}
+
+/// Collects the facts that need no running Samba, and that joining a cluster does not change.
+pub fn before_start(
+    samba: &SambaConfig,
+    config: &samba::config::SambaConfig,
+    protected: &[&ShareSection],
+    unchecked: &mut Vec<String>,
+) -> Vec<Facts> {
+    // With `clusterd`, a new server takes the name, the SID and the users of the cluster.
+    let keeps_identity = samba.clusterd.is_none();
+    let mut facts = facts_of_options(config, protected, keeps_identity && samba.dfs.is_none());
+    // Only the names: hiding the commands in `refusals` needs the key of the file servers.
+    facts.push(SHARE.facts(protected.iter().map(|share| (&share.name, "\n"))));
+    if let Some(joined) = &config.domain {
+        facts.push(domain::ID_MAPPING.facts([("in smb.conf", &joined.idmap)]));
+    }
+    if keeps_identity && config.clustering.is_none() {
+        let tools = Tools::beside(&samba.testparm, &samba.smb_conf);
+        let found = Sids { tools, smb_conf: samba.smb_conf.clone(), read: None }.probe(config);
+        if found.facts.is_empty() {
+            unchecked.push("the SID and the users: Samba's databases cannot be read now".to_owned());
+        }
+        facts.extend(found.facts);
+    }
+    facts
 }
 
 /// Describes the part of a share's path that depends on the client, such as `…/%U/mail`.

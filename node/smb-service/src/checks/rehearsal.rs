@@ -41,6 +41,7 @@ use self::job::Attempt;
 use self::plan::{Key, Plan};
 pub use self::reach::is_reachable;
 use self::reach::{Reach, Unreached};
+pub use self::shares::ROOT;
 use crate::context::{Context, OwnResults, RehearsalRequest};
 use crate::lifecycle::incarnation::Incarnation;
 use crate::lifecycle::registrar::Registrar;

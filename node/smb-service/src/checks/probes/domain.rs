@@ -24,7 +24,7 @@ const MACHINE_PASSWORD: Kind = Kind {
     cost: Cost::Protection,
     is_complete: false,
 };
-const ID_MAPPING: Kind = Kind {
+pub(super) const ID_MAPPING: Kind = Kind {
     what: "the id mapping",
     advice: "give all file servers the same \"idmap config\", restart winbindd, and run `net cache flush`",
     ..MACHINE_PASSWORD

@@ -22,7 +22,8 @@ use support::survey::Found;
 
 use super::job::{Attempt, Job, Urgency};
 
-const ROOT: Kind = Kind {
+/// Lets the nodes compare the identity of the root directory of each share.
+pub const ROOT: Kind = Kind {
     topic: Topic::Share,
     what: "the root of share",
     advice: "handles and share modes need the same file ids on all nodes: mount the same storage in the same way (`findmnt`)",

@@ -1,0 +1,118 @@
+//! The checks of `holdfast init` and `holdfast join`, which run before anything is changed. Mending the same
+//! problems later would take another restart of Samba.
+
+use std::path::Path;
+
+use anyhow::ensure;
+use clap::Args;
+use daemon::setup::inspection::Inspection;
+use proto::pb::join::v1::Preview;
+use proto::pb::ops::v1::Cost;
+use smb_service::config::SambaConfig;
+use smb_service::installation::SHIM;
+use verdict::facts::{Difference, compare};
+
+use super::findings::{Findings, Grade, text};
+use super::output::print;
+
+const UNCHECKED: &str = "not checked";
+
+/// Stands for this machine in a comparison, because it has no node id yet.
+const THIS_MACHINE: u64 = u64::MAX;
+
+#[derive(Debug, Args)]
+pub(super) struct Preflight {
+    /// Goes on even if the checks of Samba and its shares find a problem.
+    #[arg(long)]
+    ignore_problems: bool,
+}
+
+impl Preflight {
+    /// Prints what is wrong or unchecked, and fails if there is a problem. The first node has no `preview`.
+    pub(super) fn run(&self, samba: &SambaConfig, preview: Option<&Preview>) -> anyhow::Result<()> {
+        let mut findings = judge(&Inspection::of(samba), preview);
+        if Path::new(SHIM).exists() {
+            findings.smbd(samba, Path::new(SHIM));
+        } else {
+            let found = format!("smbd: {SHIM} is missing");
+            findings.warning(UNCHECKED, found, "name the library with `holdfast samba check --shim FILE`");
+        }
+        findings.0.retain(|finding| finding.grade != Grade::Ok);
+        if !findings.0.is_empty() {
+            print(&text(&findings.0))?;
+        }
+        ensure!(
+            self.ignore_problems || findings.0.iter().all(|finding| finding.grade != Grade::Problem),
+            "handles would not be protected. Correct each PROBLEM above, and repeat the command"
+        );
+        Ok(())
+    }
+}
+
+fn judge(own: &Inspection, preview: Option<&Preview>) -> Findings {
+    let mut findings = Findings::default();
+    let mut problems = Vec::from_iter(own.unstable_file_ids.iter().map(|found| ("file ids", found.clone())));
+    for problem in &own.share_problems {
+        findings.warning("smb.conf", problem, "change it, or name the share in [samba] unprotected_shares");
+    }
+    for what in &own.unchecked {
+        findings.warning(UNCHECKED, what, "");
+    }
+    if let Some(Preview { node_id, facts, unchecked, .. }) = preview {
+        for what in unchecked.iter().filter(|what| !own.unchecked.contains(what)) {
+            findings.warning(UNCHECKED, format!("on node {node_id}, {what}"), "");
+        }
+        for Difference { finding, .. } in compare([(*node_id, &facts[..]), (THIS_MACHINE, &own.facts[..])]) {
+            let found = finding.text.replace(&format!(" node {THIS_MACHINE}"), " this machine");
+            match finding.cost() {
+                Cost::Nothing | Cost::Attention => findings.warning("comparison", found, ""),
+                _ => problems.push(("comparison", found)),
+            }
+        }
+    }
+    for (what, found) in problems {
+        if own.leaves_ctdb {
+            findings.warning(what, found, "correct it while Samba is stopped for the move from CTDB");
+        } else if own.shares_registry && preview.is_some() {
+            findings.warning(what, found, "correct it, unless it is a setting of the cluster's registry");
+        } else {
+            findings.problem(what, found, "");
+        }
+    }
+    findings
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::pb::ops::v1::Facts;
+
+    use super::*;
+
+    #[test]
+    fn only_what_would_certainly_cost_protection_is_a_problem() {
+        let facts = |cost: Cost, value: &str| {
+            let values = [("data".to_owned(), value.to_owned())].into();
+            vec![Facts { cost: cost.into(), values, ..Facts::default() }]
+        };
+        let own = |value: &str| Inspection { facts: facts(Cost::Protection, value), ..Inspection::default() };
+        let unstable = || Inspection { unstable_file_ids: vec!["data".to_owned()], ..own("7") };
+        let standby = Inspection { unchecked: vec!["data".to_owned()], ..Inspection::default() };
+        let harmless = Inspection { facts: facts(Cost::Nothing, "8"), ..Inspection::default() };
+        let serving = Preview { facts: facts(Cost::Protection, "7"), ..Preview::default() };
+        let lenient = Preview { facts: facts(Cost::Nothing, "7"), ..Preview::default() };
+        let unmounted = Preview { unchecked: vec!["data".to_owned()], ..Preview::default() };
+        for (inspection, preview, expected) in [
+            (own("7"), Some(&serving), None),
+            (own("8"), Some(&serving), Some(Grade::Problem)),
+            (own("8"), Some(&unmounted), Some(Grade::Warning)),
+            (standby, Some(&serving), Some(Grade::Warning)),
+            (harmless, Some(&lenient), Some(Grade::Warning)),
+            (Inspection { shares_registry: true, ..own("8") }, Some(&serving), Some(Grade::Warning)),
+            (Inspection { shares_registry: true, ..unstable() }, None, Some(Grade::Problem)),
+            (Inspection { leaves_ctdb: true, ..unstable() }, None, Some(Grade::Warning)),
+        ] {
+            let grades = Vec::from_iter(judge(&inspection, preview).0.iter().map(|finding| finding.grade));
+            assert_eq!(grades, Vec::from_iter(expected), "{inspection:?} {preview:?}");
+        }
+    }
+}
