@@ -75,6 +75,32 @@ async fn a_pause_of_two_seconds_self_fences_no_node_of_a_samba_cluster() {
     assert!(survives(all_active(), &pauses).await);
 }
 
+#[test(Samba, Alone)]
+async fn doctor_recommends_a_timeout_that_covers_the_pause_of_another_node() {
+    let mut cluster =
+        Cluster::start(ClusterOptions { timing: TimingConfig::default(), ..separate() }).await.unwrap();
+    cluster.wait_for_protection(0).await.unwrap();
+    let advice_with = |cluster: &Cluster, verdict: &str| {
+        let ended = cluster.holdfast(0, &["doctor", "--output", "json"]).output().unwrap();
+        let document: serde_json::Value = serde_json::from_slice(&ended.stdout).unwrap();
+        let finding = document["findings"].as_array()?.iter().find(|finding| finding["what"] == "timeout")?;
+        (finding["verdict"] == verdict).then(|| finding["advice"].as_str().unwrap().to_owned())
+    };
+    wait::until!(advice_with(&cluster, "ok").is_some(), "the timeout suffices");
+
+    cluster.lead(0).await.unwrap();
+    cluster.pause_sidecar(1);
+    wait::let_pass("the pause", PAUSE).await;
+    cluster.resume(1);
+
+    let advice = wait::until!(advice_with(&cluster, "warning"), "the advice");
+    let (_, setting) = advice.split_once("holdfast settings set ").unwrap();
+    let timeout_ms = setting.strip_prefix("node_down_after_ms=").unwrap().parse().unwrap();
+    assert!(Duration::from_millis(timeout_ms) > 2 * PAUSE, "{advice}");
+    assert!(cluster.holdfast(0, &["settings", "set", setting]).output().unwrap().status.success());
+    wait::until!(advice_with(&cluster, "ok").is_some(), "the new timeout suffices");
+}
+
 /// This test really drops packets, so the nodes have to reconnect. Other tests cut a link with a relay
 /// between the nodes, and that relay only delays the data.
 #[test(Samba, Networks, Long, Alone)]

@@ -240,9 +240,6 @@ impl ServiceLease {
         let lease = writer.current()?;
         let until = lease.until;
         let lives = is_running(lease.main_process, lease.main_process_started_at);
-        if lives {
-            self.pauses().renewed(0, until.0);
-        }
         let is_lost = if until.left().is_zero() {
             warn!("the SMB service was fenced while no sidecar was running");
             true
@@ -335,6 +332,7 @@ impl ServiceLease {
         // previous incarnation's lease cannot come in between.
         let _page = self.page.lock();
         if *self.owner.borrow() != Some(owner) {
+            self.pauses().stop();
             self.until.send_replace(None);
             self.owner.send_replace(Some(owner));
         }
@@ -359,6 +357,7 @@ impl ServiceLease {
         let until = self.until.send_replace(None);
         let has_lapsed = page.as_ref().is_some_and(|page| page.has_lapsed);
         if is_declared_down || has_lapsed || until.is_some_and(|until| until.left().is_zero()) {
+            self.pauses().end_pause(lease_clock_ns());
             self.count_self_fence(page.as_ref().map(|page| &*page.writer));
         }
         if let Some(page) = page.as_mut().filter(|page| page.bound == Some(owner)) {

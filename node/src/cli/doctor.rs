@@ -1,11 +1,12 @@
 //! `holdfast doctor`: prints the cluster's status. If the status shows a problem or cannot be fetched, the
-//! command also runs the Samba checks that work without a sidecar.
+//! command also runs the Samba checks that work without a sidecar. It advises on the timeout too.
 
 use std::path::PathBuf;
 
 use clap::Args;
+use cluster::pauses::{BRIEF_MAX_MS, recommended_timeout_ms};
 use daemon::config::Config;
-use proto::pb::ops::v1::Cost;
+use proto::pb::ops::v1::{Cost, NodeStatus};
 use serde_json::json;
 use support::error_chain::chain;
 
@@ -60,6 +61,7 @@ fn examine(doctor: &Doctor, findings: &mut Findings) -> Result<(Severity, String
     {
         findings.ok(&status::step_name(step.step()), status::last_success(step));
     }
+    advise_on_timeout(&status.nodes, findings);
     for found in &status.findings {
         match found.cost() {
             Cost::Nothing => {}
@@ -68,4 +70,29 @@ fn examine(doctor: &Doctor, findings: &mut Findings) -> Result<(Severity, String
         }
     }
     Ok((status::severity(&status), super::output::printable(&status.summary)))
+}
+
+/// Compares the timeout with the longest pause of any node. Says nothing if no node has measured one.
+fn advise_on_timeout(nodes: &[NodeStatus], findings: &mut Findings) {
+    let all = nodes.iter().filter_map(|node| Some((node.node_id, node.report.as_ref()?.lease_pauses?)));
+    let Some((node, pauses)) = all.clone().max_by_key(|(_, pauses)| pauses.longest_ms) else { return };
+    let found = format!(
+        "the longest pause since the sidecars started was {} ms, on {}; a node self-fences after {} ms",
+        pauses.longest_ms,
+        names::of(node),
+        pauses.lease_ms
+    );
+    match recommended_timeout_ms(pauses) {
+        Some(timeout) => {
+            let advice =
+                format!("unless that was a failure: holdfast settings set node_down_after_ms={timeout}");
+            findings.warning("timeout", found, advice);
+        }
+        None => findings.ok("timeout", found),
+    }
+    for (node, pauses) in all.filter(|(_, pauses)| pauses.outages > 0) {
+        let found =
+            format!("pauses of more than {BRIEF_MAX_MS} ms on {}: {}", names::of(node), pauses.outages);
+        findings.warning("outages", found, "remove the cause, or drain the node before such a pause");
+    }
 }

@@ -97,6 +97,8 @@ impl Parts {
             false => Demand::InUse,
         };
         let service = self.smb_service.get();
+        let lease = self.smbd.replica.timeouts().now().self_fence_after();
+        let lease_pauses = self.smbd.lease.pauses().report(lease);
         NodeReport {
             version: crate::VERSION.to_owned(),
             role: self.raft.status().role.to_owned(),
@@ -132,6 +134,7 @@ impl Parts {
             own_handles: own.own_handles.clone(),
             key_id: self.smbd.replica.authenticator().key_id(),
             smb_conf_age_ms: Millis::from(smb_conf_age).0,
+            lease_pauses,
         }
     }
 
