@@ -546,13 +546,16 @@ fn alerts_and_dashboards_fit_the_metrics_and_the_runbook() {
 
 /// Checks a patch file that plants a deliberate bug. Returns a description of the problem if the file is
 /// outdated. The first line of a patch file says what the bug breaks. The second line is a test command that
-/// must fail once the patch is applied. The rest is the diff.
+/// must fail once the patch is applied, and the third is the message of that failure. The rest is the diff.
 fn wrong_patch(patch: &str) -> Option<String> {
-    let [_, command, ..] = patch.lines().collect::<Vec<_>>()[..] else {
+    let [_, command, message, ..] = patch.lines().collect::<Vec<_>>()[..] else {
         return Some("is empty".to_owned());
     };
     if let Some(wrong) = wrong_command(command) {
         return Some(wrong);
+    }
+    if message.strip_prefix("Fails with: ").is_none_or(str::is_empty) {
+        return Some("has no message".to_owned());
     }
     let mut git = Command::new("git");
     git.args(["apply", "--check", "-"]).current_dir(root()).stdin(Stdio::piped()).stderr(Stdio::piped());
@@ -588,8 +591,8 @@ fn the_gate_has_a_test_of_each_promise() {
 #[test(Git)]
 fn planted_bugs_fit_the_sources() {
     assert_rule(&["patch"], |_, patch| wrong_patch(patch).into_iter().collect());
-    let patch =
-        "It breaks.\ncargo test --test tidy\n--- a/Makefile\n+++ b/Makefile\n@@ -1,2 +1,1 @@\n-x\n y\n";
+    let patch = "It breaks.\ncargo test --test tidy\nFails with: x\n--- a/Makefile\n+++ b/Makefile\n@@ -1,2 +1,1 @@\n-x\n y\n";
     assert!(wrong_patch(patch).is_some_and(|why| why.contains("does not fit")));
-    assert!(wrong_patch("It breaks.\ncargo test --test coffee\n").is_some_and(|why| why.contains("coffee")));
+    assert!(wrong_patch(&patch.replace("Fails with: x\n", "")).is_some_and(|why| why.contains("no message")));
+    assert!(wrong_patch(&patch.replace("tidy", "coffee")).is_some_and(|why| why.contains("coffee")));
 }

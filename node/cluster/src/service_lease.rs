@@ -490,7 +490,7 @@ mod tests {
             // The expiry is computed from `asked_at`, so it does not depend on when the response arrives and
             // `extend` is called.
             lease.extend(OWNER, asked_at, age, LENGTH);
-            assert_eq!(until(&lease), Some(asked_at - age + LENGTH));
+            assert_eq!(until(&lease), Some(asked_at - age + LENGTH), "with a quorum that is {age:?} old");
         }
     }
 

@@ -73,9 +73,7 @@ use seeds::{assert_all_pass, run};
 
 use self::world::{GRAY_SEEDS, RESIZE_SEEDS, SLOW_ELECTION_SEED, World};
 
-/// The seeds that `cargo test` runs. There are only a few, because each takes about 15 s in a debug build. To
-/// check the tests themselves, we inject bugs on purpose. Seed 12 detects two of those bugs:
-/// `entries-not-in-tail` and `purged-before-stored`.
+/// The seeds that `cargo test` runs. There are only a few, because each takes about 15 s in a debug build.
 const SEEDS: [u64; 2] = [2, 12];
 
 /// The seeds that `make test-long` runs in addition to the seeds with gray faults. One of them has faults
