@@ -49,7 +49,10 @@ jobs:
     container: rust:1.95-bookworm
     steps:
       - uses: actions/checkout@v5
-      - run: .ci/job oldest-rust
+      - run: |
+          oldest=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
+          rustup toolchain install --profile minimal --no-self-update "$oldest"
+          cargo "+$oldest" build --locked --workspace --all-targets
 
   subjects-and-notices:
     runs-on: ubuntu-latest

@@ -1,5 +1,5 @@
-# When a tag is pushed, this workflow builds the packages and their signed repositories, pushes the images, and
-# drafts a release. When a maintainer publishes the draft, the workflow puts the repositories online.
+# When a tag is pushed, this workflow builds and checks the packages, signs their repositories, pushes the
+# images, and drafts a release. When a maintainer publishes the draft, the repositories go online.
 # "Releases" in CONTRIBUTING.md lists the secrets and variables that it uses.
 name: Release
 
@@ -45,8 +45,62 @@ jobs:
           name: ${{ matrix.platform }}
           path: target/packages
 
-  repositories:
+  release-check:
     needs: packages
+    runs-on: ubuntu-24.04
+    timeout-minutes: 240
+    container:
+      image: rust:1.95-bookworm
+      # nightly.yml explains these options.
+      options: >-
+        --privileged --init --cgroupns host --volume /dev:/dev --volume /lib/modules:/lib/modules:ro
+        --volume /tmp --volume /var/cache/holdfast
+    steps:
+      - uses: actions/checkout@v5
+      - run: git config --global --add safe.directory '*'
+      - run: rustup component add clippy rustfmt
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+      - uses: actions/download-artifact@v4
+        with:
+          name: linux-64
+          path: target/packages
+      - run: .ci/run release-check PACKAGES=target/packages
+      - run: cat target/release-check/report.md >>"$GITHUB_STEP_SUMMARY"
+        if: always()
+      - uses: actions/upload-artifact@v4
+        if: failure()
+        with:
+          name: logs-${{ github.run_attempt }}
+          path: |
+            target/release-check/*.log
+            /tmp/holdfast-chaos-*
+            /var/cache/holdfast/containers/logs
+
+  # The whole check needs User Mode Linux, which does not exist for arm64.
+  failovers-on-arm64:
+    needs: packages
+    runs-on: ubuntu-24.04-arm
+    timeout-minutes: 60
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init
+    steps:
+      - uses: actions/checkout@v5
+      - run: git config --global --add safe.directory '*'
+      - run: |
+          apt-get update -qq
+          apt-get install -y -qq --no-install-recommends samba samba-testsuite samba-vfs-modules iproute2
+      - uses: actions/download-artifact@v4
+        with:
+          name: linux-aarch64
+          path: target/packages
+      - run: make release-check PACKAGES=target/packages PARTS='smbtorture-*'
+
+  repositories:
+    needs: [release-check, failovers-on-arm64]
     runs-on: ubuntu-latest
     timeout-minutes: 15
     container: debian:bookworm

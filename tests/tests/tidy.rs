@@ -591,7 +591,8 @@ fn the_gate_has_a_test_of_each_promise() {
 #[test(Git)]
 fn planted_bugs_fit_the_sources() {
     assert_rule(&["patch"], |_, patch| wrong_patch(patch).into_iter().collect());
-    let patch = "It breaks.\ncargo test --test tidy\nFails with: x\n--- a/Makefile\n+++ b/Makefile\n@@ -1,2 +1,1 @@\n-x\n y\n";
+    let patch = "It breaks.\ncargo test --test tidy\nFails with: x\n\
+                 --- a/Makefile\n+++ b/Makefile\n@@ -1,2 +1,1 @@\n-x\n y\n";
     assert!(wrong_patch(patch).is_some_and(|why| why.contains("does not fit")));
     assert!(wrong_patch(&patch.replace("Fails with: x\n", "")).is_some_and(|why| why.contains("no message")));
     assert!(wrong_patch(&patch.replace("tidy", "coffee")).is_some_and(|why| why.contains("coffee")));

@@ -76,7 +76,7 @@ use self::world::{GRAY_SEEDS, RESIZE_SEEDS, SLOW_ELECTION_SEED, World};
 /// The seeds that `cargo test` runs. There are only a few, because each takes about 15 s in a debug build.
 const SEEDS: [u64; 2] = [2, 12];
 
-/// The seeds that `make test-long` runs in addition to the seeds with gray faults. One of them has faults
+/// The seeds that `make release-check` runs in addition to the seeds with gray faults. One of them has faults
 /// that last more than a minute.
 const LONG_SEEDS: [u64; 5] = [8, 49, 50, 152, 2_001_839];
 
@@ -102,7 +102,7 @@ fn a_cluster_grows_and_shrinks_during_faults() {
 }
 
 #[test]
-#[ignore = "long: `make test-long` runs it"]
+#[ignore = "long: `make release-check` runs it"]
 fn long_run_with_each_kind_of_fault() {
     assert_all_pass(LONG_SEEDS.into_iter().chain(GRAY_SEEDS.skip(2)).collect());
 }

@@ -18,7 +18,7 @@ pub fn root_versions() -> impl Iterator<Item = &'static str> {
 }
 
 /// The name of an environment variable. Normally a test is ignored if it lacks a privilege, or lacks software
-/// that `.ci/run` installs. If this variable is 1, such a test fails instead.
+/// that `.ci/install` installs. If this variable is 1, such a test fails instead.
 const REQUIRE_SAMBA: &str = "HOLDFAST_REQUIRE_SAMBA";
 
 /// If this variable is 1, a test fails instead of being ignored when it lacks one of the [`root_versions`].
@@ -31,12 +31,12 @@ const REQUIRE_SAMBA_ROOTS: &str = "HOLDFAST_REQUIRE_SAMBA_ROOTS";
 pub enum Need {
     /// CI runs the test. Use this if no other CI test covers the same guarantee in the same topology.
     Ci,
-    /// The test runs in `make test-long`. Use this if the test takes more than about ten seconds, or starts a
-    /// cluster just to cover a special case. A test that needs privileges or is marked `Alone` is treated as
-    /// `Long` automatically, unless it is marked `Ci` or `Manual`.
+    /// The test runs in `make release-check`. Use this if the test takes more than about ten seconds, or
+    /// starts a cluster just to cover a special case. A test that needs privileges or is marked `Alone` is
+    /// treated as `Long` automatically, unless it is marked `Ci` or `Manual`.
     Long,
-    /// The test is too long for `make test-long`. It runs only if the command line has both `--ignored` and a
-    /// filter that names the test.
+    /// The test runs in `make search`. With `cargo test`, it runs only if the command line has both
+    /// `--ignored` and a filter that names the test.
     Manual,
     /// No other test may run at the same time. Use this for a test that loads all processors or relies on
     /// very short timeouts.
@@ -156,7 +156,7 @@ impl Need {
             }
             Self::Linux(kernel) => {
                 let kernels = "${HOLDFAST_LINUX_CLIENT:-/var/cache/holdfast/linux-client}";
-                let name = "the Linux client, which `.ci/run install-programs` installs";
+                let name = "the Linux client, which `.ci/install release-check` installs";
                 return scripted(format!(r#"test -d "{kernels}/{kernel}""#), name.to_owned());
             }
             _ => return None,
@@ -275,8 +275,10 @@ pub(crate) fn decide(needs: &[Need], selection: Selection, machine: &impl Machin
         Some("manual") if !(selection.labelled && selection.by_name) => {
             Some("takes minutes: name it, and add `-- --ignored`")
         }
-        Some("long") if !selection.labelled => Some("long or privileged: `make test-long` runs it, as root"),
-        Some("ci") if !selection.labelled => Some("long or privileged: `make test` runs it, as root"),
+        Some("long") if !selection.labelled => {
+            Some("long or privileged: `make release-check` runs it, as root")
+        }
+        Some("ci") if !selection.labelled => Some("long or privileged: `make check` runs it, as root"),
         _ => None,
     };
     let lacks_privilege = |need: Need| {
@@ -329,9 +331,9 @@ mod tests {
         let old = SambaVersion("4.19");
         let table: [(&[Need], _, _, _, _); 17] = [
             (&[Samba], short, all, "", "runs"),
-            (&[Samba, Alone], short, all, "", "ignored, long or privileged: `make test-long`"),
-            (&[Samba, Ext4, Ci], short, all, "", "ignored, long or privileged: `make test` "),
-            (&[old, Ci], short, all, "", "ignored, long or privileged: `make test-long`"),
+            (&[Samba, Alone], short, all, "", "ignored, long or privileged: `make release-check`"),
+            (&[Samba, Ext4, Ci], short, all, "", "ignored, long or privileged: `make check` "),
+            (&[old, Ci], short, all, "", "ignored, long or privileged: `make release-check`"),
             (&[Samba], short, "smbd", "", "ignored, needs samba"),
             (&[Samba], short, "smbd", REQUIRE_SAMBA, "fails"),
             (&[Samba, Long], short, all, REQUIRE_SAMBA, "ignored, long"),

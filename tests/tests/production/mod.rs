@@ -1,4 +1,4 @@
-//! Holdfast with the real programs that surround it in production. `make test-production` runs these tests.
+//! Holdfast with the real programs that surround it in production. `make search` runs these tests.
 //!
 //! Each test is `Manual`, and declares its `Packages`, which `tests/production/install` installs. Servers run
 //! on the machines of [`crate::booted`].

@@ -70,7 +70,7 @@ impl<'a> Guests<'a> {
             this.sh(&format!("truncate -s 256M {dir}/{disk}"));
             this.spawn(&format!("tests/machine/guest files{number} 1{number} {dir} {dir}/{disk}"));
         }
-        // Use the release build, which `make test-storage` makes. An unoptimised sidecar would saturate an
+        // Use the release build, which `make search` makes. An unoptimised sidecar would saturate an
         // emulated processor.
         let built = [
             harness::shipped("holdfast")

@@ -1,4 +1,4 @@
-//! The storage's part in a failover. `make test-storage` runs all these tests.
+//! The storage's part in a failover.
 
 mod buffers;
 mod cephfs;

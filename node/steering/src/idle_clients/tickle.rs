@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    #[ignore = "privileged: `make test-long` runs it, as root"]
+    #[ignore = "privileged: `make release-check` runs it, as root"]
     fn as_root_an_idle_client_notices_the_loss_of_its_server_only_by_a_tickle_ack() {
         for address in ["127.0.0.1:0", "[::1]:0"] {
             let listener = TcpListener::bind(address).expect("a free port");

@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "privileged: `make test-long` runs it, as root"]
+    #[ignore = "privileged: `make release-check` runs it, as root"]
     fn as_root_other_machines_learn_where_an_address_is_now() {
         // Use a separate thread, so that the other tests do not enter the new network namespace.
         spawn(announce_in_new_network).join().expect("other machines have learnt it");

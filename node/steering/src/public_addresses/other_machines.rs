@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "privileged: `make test-long` runs it, as root"]
+    #[ignore = "privileged: `make release-check` runs it, as root"]
     fn as_root_another_machine_that_has_an_address_is_found() {
         // Use a separate thread, so that the other tests do not enter the new network namespace.
         spawn(look_in_new_network).join().expect("the machine is found");

@@ -1,0 +1,246 @@
+"""What `make release-check` and `make search` run.
+
+The filters are those of cargo-nextest. They select tests by label, and each group of parts ends with the
+complement of the others. A new test therefore needs no entry here.
+"""
+
+import os
+import random
+import shlex
+from dataclasses import replace
+from pathlib import Path
+
+from driver import Command
+
+TARGET = Path(os.environ.get("CARGO_TARGET_DIR", "target")).resolve()
+# The programs from the release's tarball.
+SHIPPED = TARGET / "release-check/shipped"
+SITES = ["pair", "cluster"]
+OTHER_SITES = ["separate", "ctdb"]
+
+# The cases that repeat a test with another version of Samba.
+OTHER_SAMBA = r"test(/::4\.\d+$/)"
+ACCEPTANCE = rf"test(/^\[(ci|long)/) - {OTHER_SAMBA}"
+MANUAL = rf"test(/^\[manual/) - {OTHER_SAMBA}"
+MODELS = "package(/-model$/)"
+# Not tests, but the child processes of tests.
+CHILDREN = "test(/::(one_case$|child_that_)/)"
+EVENTS = "test(ordinary_days::no_event_)"
+DAMAGES = "test(damages::the_status_predicts_)"
+LOAD = "test(all_active::load::)"
+
+# Divides the acceptance tests by module, so that little is lost by an interruption.
+ACCEPTANCE_PARTS = {
+    "failover": "failover",
+    "data-safety": "data_safety",
+    "no-harm": "no_harm",
+    "status": "false_greens",
+    "clusterd": "all_active",
+    "ctdb": "ctdb",
+    "addresses": "moved_addresses",
+}
+
+# The tests marked `Manual` that a release must pass, and its events and damages. The search runs them all.
+MANUAL_SAMPLE = [
+    "the_fence_alone_stops_a_late_write",
+    "a_closed_file_survives_the_fence_of_its_machine",
+    "only_the_majority_fences_and_the_node_lifts_its_fence_when_it_is_back",
+    "each_alert_fires_for_an_unhealthy_cluster_and_not_for_a_healthy_one_beside_it",
+]
+EVENT_SAMPLE = ["typo-in-path", "many-reloads", "link-flaps", "storage-frozen-everywhere", "smbd-restart"]
+DAMAGE_SAMPLE = ["nothing", "read-only-mount", "port-blocked", "valid-users", "smbd-frozen"]
+
+
+def nextest(tests, options="", required=(), ignored="all"):
+    # A test that lacks a version of Samba counts as ignored. With `--run-ignored`, it fails instead.
+    selection = f"--workspace --ignore-default-filter --run-ignored {ignored} -E '{tests}'"
+    line = f"cargo nextest run {selection} {options}"
+    return Command(line.strip(), (r"Summary .* [1-9]\d* passed", *required))
+
+
+def cargo_test(arguments):
+    return Command(f"cargo test {arguments}", (r"^test result: ok\. [1-9]",))
+
+
+def program(name, arguments, result):
+    return Command(f"cargo run --bin {name} -- {arguments}", (result,), ("was (skipped|left out)",))
+
+
+def chaos(site, rounds, seed, options=""):
+    load = "--users 2 --opens 20" if "--storage" in options else "--users 4 --opens 120"
+    arguments = f"--site {site} --rounds {rounds} --seed {seed} {load} {options}"
+    return program("chaos", arguments.strip(), "^Seed.*rounds")
+
+
+def real_programs(options):
+    return program("chaos", f"{options} --programs", "^Reclaims")
+
+
+def conformance(options):
+    return program("conformance", options, "^held")
+
+
+def containers(scenario):
+    return Command(f"tests/containers/run {scenario}", ("=== .*: passed",))
+
+
+def with_variables(command, **variables):
+    assignments = " ".join(f"{name}={shlex.quote(str(value))}" for name, value in variables.items())
+    return replace(command, line=f"{assignments} {command.line}")
+
+
+def with_binaries(command, directory):
+    variable = "HOLDFAST_BUILT" if command.line.startswith("tests/") else "HOLDFAST_TEST_BINARIES"
+    return with_variables(command, **{variable: directory})
+
+
+def sample(tests, variable, names):
+    """Runs the named cases of tests that read their cases from a file."""
+    command = nextest(tests, "--success-output final", [rf"\b(held|right) {name}\b" for name in names])
+    return with_variables(command, **{variable: " ".join(names)})
+
+
+def build(packages):
+    """Unpacks the programs of the release in the directory `packages`. By default, makes a release first."""
+    if packages:
+        packages = shlex.quote(packages)
+    else:
+        packages = shlex.quote(str(TARGET / "release-check/packages"))
+        sysroot = "${HOLDFAST_SYSROOT-/var/cache/holdfast/glibc/$(uname -m)-conda-linux-gnu/sysroot}"
+        yield Command(f"rm -rf {packages} && HOLDFAST_SYSROOT={sysroot} packaging/release {packages}")
+    shipped = shlex.quote(str(SHIPPED))
+    files = "--transform 's|.*/||' usr/sbin/holdfast usr/lib/holdfast/libholdfast_tdb.so"
+    yield Command(f"mkdir -p {shipped} && tar -xf {packages}/*.tar.gz -C {shipped} {files}")
+    yield Command("cargo test --workspace --no-run")
+
+
+def release_tests():
+    yield "short", [Command("make --jobs 2 --output-sync short-tests lint", (r"^test result: ok\. [1-9]",))]
+    yield "long-unit-tests", [nextest(rf"all() - test(/^\[/) - {MODELS} - {CHILDREN}", ignored="only")]
+    for site in SITES:
+        yield f"smbtorture-{site}", [conformance(f"--site {site} --short --jobs 4")]
+        yield f"chaos-{site}", [chaos(site, 10, 1)]
+        yield f"gray-{site}", [chaos(site, 4, 1, "--gray")]
+        yield f"upgrade-{site}", [chaos(site, 7, 1, "--upgrade")]
+    for name, module in ACCEPTANCE_PARTS.items():
+        yield name, [nextest(rf"({ACCEPTANCE}) & test(/\] {module}::/)")]
+    modules = "|".join(ACCEPTANCE_PARTS.values())
+    yield "other-acceptance", [nextest(rf"{ACCEPTANCE} - test(/\] ({modules})::/)")]
+    yield "newest-samba", [conformance("--samba 4.25 --short --jobs 4")]
+    for storage in ["cephfs", "glusterfs"]:
+        yield storage, [chaos("cluster", 3, 1, f"--storage {storage}")]
+    yield "manual-sample", [nextest(f"test(/::({'|'.join(MANUAL_SAMPLE)})$/)", required=MANUAL_SAMPLE)]
+    yield "ordinary-days", [sample(f"({EVENTS} & test(a_fence)) - test(ctdb)", "EVENTS", EVENT_SAMPLE)]
+    yield "damages", [sample(f"{DAMAGES} - test(/ctdb|cephfs/)", "DAMAGES", DAMAGE_SAMPLE)]
+    yield "real-programs", [real_programs("--rounds 3")]
+    yield "packages", [Command("tests/packages/run", ("^packages: apt",))]
+    yield "kubernetes", [containers("kubernetes-local:death")]
+
+
+def release_parts(packages):
+    parts = {"build": list(build(packages))}
+    for name, commands in release_tests():
+        parts[name] = [with_binaries(command, SHIPPED) for command in commands]
+    return parts
+
+
+def optimised(command):
+    """Gives a step of the search optimised programs. They build faster than those of the packages."""
+    command = with_binaries(command, TARGET / "release")
+    return replace(command, line=f"cargo build --release -p node -p shim && {command.line}")
+
+
+def new_seed():
+    """Leaves room for a range of seeds below a million. Each million selects other faults in a simulator."""
+    return random.randrange(990_000)
+
+
+def with_new_seeds(command, count, million=0):
+    first = million * 1_000_000 + new_seed()
+    return with_variables(command, HOLDFAST_SEEDS=f"{first}..{first + count}")
+
+
+def slices(tests, count):
+    return [optimised(nextest(tests, f"--partition count:{index + 1}/{count}")) for index in range(count)]
+
+
+def search_seeds():
+    yield with_new_seeds(cargo_test("-p remediation simulation::seeds"), 300)
+    for million in range(2):
+        yield with_new_seeds(cargo_test("--release -p smb-service --lib simulation::no"), 200, million)
+    for million in range(3):
+        yield with_new_seeds(cargo_test("--release -p cluster --lib simulation::no"), 200, million)
+    replay = cargo_test("--release -p statedb --test state replay::")
+    yield with_variables(replay, HOLDFAST_PROPTEST_CASES=10_000)
+    yield optimised(with_new_seeds(nextest(f"test(no_harm::random_requests::) - {OTHER_SAMBA}"), 10))
+
+
+def search_chaos():
+    for site in SITES + OTHER_SITES:
+        yield optimised(chaos(site, 50, new_seed()))
+        for option in ["--gray", "--drain", "--upgrade", "--profile fast"]:
+            yield optimised(chaos(site, 12, new_seed(), option))
+        yield optimised(real_programs(f"--site {site}"))
+    yield optimised(real_programs("--site cluster --kernel old"))
+    yield optimised(chaos("cluster", 10, new_seed(), "--resize"))
+    for storage in ["cephfs", "cephfs-module", "glusterfs", "glusterfs-module"]:
+        yield optimised(chaos("cluster", 20, new_seed(), f"--storage {storage}"))
+
+
+def search_setups():
+    yield from slices(f"{MANUAL} - {EVENTS} - {DAMAGES} - {LOAD}", 10)
+    for scenario in ["docker", "podman", "kubernetes-local", "kubernetes-ceph", "ceph-smb"]:
+        yield optimised(containers(scenario))
+    yield Command("tests/sanitizer", (r"Summary .* [1-9]\d* passed",))
+    yield from slices(f"({MANUAL}) & {LOAD}", 4)
+
+
+def search_sambas():
+    # Debian has only these two versions. Others are tested if they have been installed by hand.
+    roots = Path(os.environ.get("HOLDFAST_SAMBA_ROOTS", "/var/cache/holdfast/samba-roots"))
+    for version in sorted({"4.22", "4.25", *(root.name for root in roots.glob("4.*"))}, reverse=True):
+        yield from slices(f"test(/::{version}$/) - {LOAD}", 2)
+        yield optimised(conformance(f"--samba {version} --symbolic --short"))
+        yield from (optimised(conformance(f"--samba {version} --site {site}")) for site in SITES)
+        yield optimised(nextest(f"test(/::{version}$/) & {LOAD}"))
+    yield from (optimised(conformance(f"--site {site}")) for site in SITES + OTHER_SITES)
+
+
+def batches(tests, variable, file):
+    """Divides the cases in `file` among ten steps."""
+    lines = Path("tests/tests", file).read_text().splitlines()
+    names = [line.split("|")[0].strip() for line in lines if line[:1].isalnum()]
+    for first in range(10):
+        yield optimised(with_variables(nextest(tests), **{variable: " ".join(names[first::10])}))
+
+
+def search_models():
+    for manifest in sorted(Path("tests").glob("*-model/Cargo.toml")):
+        command = cargo_test(f"--release -p {manifest.parent.name} -- --include-ignored")
+        yield with_variables(command, HOLDFAST_SEED=new_seed())
+
+
+def search_mutants():
+    output = shlex.quote(str(TARGET / "search"))
+    crates = "-p statedb -p remediation -p verdict"
+    files = "-e 'statedb/src/store*' -e 'statedb/src/store/**' -e invariants.rs -e fixtures.rs"
+    # The exit code 3 says that a mutant has made a test hang. Such a mutant is caught.
+    only_hung = f"{{ test $? = 3 && test ! -s {output}/mutants.out/missed.txt; }}"
+    for shard in range(100):
+        options = f"--gitignore true --sharding round-robin --shard {shard}/100 --output {output}"
+        line = f"env -u CARGO_TARGET_DIR cargo mutants {crates} {files} {options} || {only_hung}"
+        yield Command(line, (r"[1-9]\d* mutants? tested",))
+
+
+SEARCH_PARTS = {
+    "seeds": search_seeds,
+    "models": search_models,
+    "chaos": search_chaos,
+    "setups": search_setups,
+    "sambas": search_sambas,
+    "ordinary-days": lambda: batches(EVENTS, "EVENTS", "ordinary_days/events.txt"),
+    "damages": lambda: batches(DAMAGES, "DAMAGES", "false_greens/damages.txt"),
+    "fuzz": lambda: [Command("tests/fuzz/run 60", (r": Done [1-9]",))],
+    "planted-bugs": lambda: [Command("tests/planted-bugs/run", ("^caught",))],
+    "mutants": search_mutants,
+}
