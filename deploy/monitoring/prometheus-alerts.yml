@@ -66,7 +66,7 @@ groups:
           runbook: docs/operating/runbook.md#holdfastneedsattention
 
       - alert: HoldfastFailover
-        expr: max by (cluster, cause) (increase(holdfast_failovers_total{cause!~"drained|sick"}[5m])) > 0
+        expr: max by (cluster, cause) (increase(holdfast_failovers_total{cause!~"drained|unhealthy"}[5m])) > 0
         labels: { severity: info }
         annotations:
           summary: An SMB service was declared down ({{ $labels.cause }}). Its handles moved to others.

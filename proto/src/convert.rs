@@ -23,12 +23,6 @@ use crate::WireError;
 pub use enumerations::{close_reason, remediation_step};
 pub use handles::final_response;
 
-/// The advice for an operator when the stored state cannot be read. It covers state that release 0.1.0 wrote
-/// for an SMB server on the gRPC API. In that release the cluster could decide conflicts between opens, which
-/// no later release supports.
-const ABOUT_0_1_0: &str = "only release 0.1.0 can read the state of a gRPC server of that release: run \
-     0.1.0, or stop all nodes and form a new cluster with empty data directories, which loses all handles";
-
 /// Decodes a stored message.
 ///
 /// # Errors
@@ -41,7 +35,7 @@ pub fn decode_stored<M: Message + Default>(message: &'static str, bytes: &[u8]) 
     // compare the two lengths.
     if decoded.encoded_len() != bytes.len() {
         let newer = "has fields that this release does not know; was it written by a newer one?";
-        return Err(WireError::invalid(message, "*", format!("{newer} If not: {ABOUT_0_1_0}")));
+        return Err(WireError::invalid(message, "*", newer));
     }
     Ok(decoded)
 }

@@ -54,11 +54,7 @@ const NO_VERSION: AppInstanceVersion = AppInstanceVersion { high: 0, low: 0 };
 const FILE_OPENED: u32 = 1;
 
 /// The version of the stored format of images.
-const FORMAT_VERSION: u16 = 3;
-
-/// The format version of an image that does not list the user's groups. Release 0.2.0 can decode only this
-/// version.
-const FORMAT_WITHOUT_GROUPS: u16 = 2;
+const FORMAT_VERSION: u16 = 4;
 
 /// A self-contained copy of everything that Samba's databases record about one durable open.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -358,8 +354,7 @@ impl OpenImage {
         Self { byte_range_locks, ..self }
     }
 
-    /// Sets [`Self::groups`]. Call this only once the cluster has reached
-    /// [`statedb::ClusterVersion::REMEDIATION`], because older nodes cannot decode an image with groups.
+    /// Sets [`Self::groups`].
     pub fn set_groups(&mut self, groups: &[u8]) {
         self.groups = Some(groups.into());
     }
@@ -582,10 +577,10 @@ impl OpenImage {
             share_modes.encode(self.layout),
             self.lease.as_ref().map(|lease| lease.encode(self.layout)).unwrap_or_default(),
         ];
-        let version = if self.groups.is_some() { FORMAT_VERSION } else { FORMAT_WITHOUT_GROUPS };
         let mut bytes = Vec::new();
-        bytes.extend_from_slice(&version.to_le_bytes());
+        bytes.extend_from_slice(&FORMAT_VERSION.to_le_bytes());
         bytes.extend_from_slice(&self.layout.number.to_le_bytes());
+        bytes.extend_from_slice(&u16::from(self.groups.is_some()).to_le_bytes());
         for section in sections.iter().map(Vec::as_slice).chain(self.groups()) {
             let length = u32::try_from(section.len()).expect("a tdb record is smaller than 4 GiB");
             bytes.extend_from_slice(&length.to_le_bytes());
@@ -598,7 +593,7 @@ impl OpenImage {
     /// use their own image formats.
     #[must_use]
     pub fn has_known_format(mut bytes: &[u8]) -> bool {
-        matches!(take_u16(&mut bytes, "format version"), Ok(FORMAT_WITHOUT_GROUPS | FORMAT_VERSION))
+        matches!(take_u16(&mut bytes, "format version"), Ok(FORMAT_VERSION))
     }
 
     /// Decodes the bytes of [`OpenImage::encode`]. The image has no byte-range locks.
@@ -609,7 +604,7 @@ impl OpenImage {
     pub fn decode(bytes: &[u8]) -> Result<Self, ImageError> {
         let mut rest = bytes;
         let version = take_u16(&mut rest, "format version")?;
-        if ![FORMAT_WITHOUT_GROUPS, FORMAT_VERSION].contains(&version) {
+        if version != FORMAT_VERSION {
             return Err(Invalid(format!(
                 "unknown image format {version}, expected {FORMAT_VERSION}; \
                  was it stored by a newer Holdfast?"
@@ -621,14 +616,16 @@ impl OpenImage {
                 "unknown record layout {number} in an image; was it stored by a newer Holdfast?"
             )));
         };
+        let has_groups = match take_u16(&mut rest, "presence of groups")? {
+            0 => false,
+            1 => true,
+            other => return Err(Invalid(format!("{other} is no valid flag for the groups"))),
+        };
         let open_global = OpenGlobal::decode(layout, take_section(&mut rest, "open_global")?)?;
         let share_modes = ShareModes::decode(layout, take_section(&mut rest, "share modes")?)?;
         let lease = take_section(&mut rest, "lease")?;
         let lease = if lease.is_empty() { None } else { Some(LeaseRecord::decode(layout, lease)?) };
-        let groups = match version {
-            FORMAT_WITHOUT_GROUPS => None,
-            _ => Some(Arc::from(take_section(&mut rest, "groups")?)),
-        };
+        let groups = if has_groups { Some(Arc::from(take_section(&mut rest, "groups")?)) } else { None };
         if !rest.is_empty() {
             return Err(Invalid(format!("{} bytes follow the end of the image", rest.len())));
         }

@@ -150,3 +150,12 @@ impl OneServer {
         self.apply(&Command::FromSmbServer { origin, request })
     }
 }
+
+/// Applies the only rule of an imaginary next cluster version: `locks_max` is rounded up to a power of two.
+/// The test of rolling upgrades watches when this rule takes effect.
+pub(crate) fn with_rule_of_next_version(mut settings: crate::Settings) -> crate::Settings {
+    if settings.version > crate::ClusterVersion::NEWEST {
+        settings.limits.locks_max = settings.limits.locks_max.checked_next_power_of_two().unwrap_or(u64::MAX);
+    }
+    settings
+}

@@ -148,9 +148,6 @@ pub struct State {
     events: Vec<Event>,
     transitions: Vec<Transition>,
     revoked: BTreeSet<FileKey>,
-
-    /// The files on which the current command has closed or disconnected an open. Empty between commands.
-    touched_files: BTreeSet<FileKey>,
 }
 
 impl PartialEq for State {
@@ -199,7 +196,6 @@ impl State {
             events: Vec::new(),
             transitions: Vec::new(),
             revoked: BTreeSet::new(),
-            touched_files: BTreeSet::new(),
         }
     }
 
@@ -251,8 +247,6 @@ impl State {
             }
             Command::DrainNode { node } => self.drain_node(*node),
             Command::Remediate(remedy) => self.remediate(remedy),
-            Command::SetSick { .. } if self.has_remediation() => Err(Rejection::RemedyOutdated),
-            Command::SetSick { node, is_sick } => self.set_sick(*node, *is_sick),
             Command::UndrainNode { node } => self.undrain_node(*node),
             Command::ReportHook(report) => {
                 self.emit(None, EventKind::HookEnded(report.clone()));
@@ -262,7 +256,6 @@ impl State {
             Command::MoveAddress { address, from, to } => Ok(self.move_address(address, *from, *to)),
             Command::FromSmbServer { origin, request } => self.respond(origin, request),
         };
-        self.orphan_opens_of_touched_files();
         self.forget_dead_incarnations();
         self.clear_staged_rows();
         decided.unwrap_or_else(Outcome::Rejected)

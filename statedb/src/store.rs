@@ -7,6 +7,7 @@
 //! - [`election`] stores a second copy of the vote, so that the node can send a vote before the vote is
 //!   synced to disk. It also stores the information that the node needs to vote safely after a crash.
 //! - [`applied`] holds the checkpoint of the applied state, so that the log can be purged.
+//! - [`directory`] recognises the data directory of a release with other formats.
 //! - [`format`](mod@format) frames every stored value with a magic, a format version and a crc32.
 //!
 //! The stores know nothing of opens, or of the Raft implementation.
@@ -23,6 +24,7 @@ use std::thread;
 use std::time::Duration;
 
 pub mod applied;
+pub mod directory;
 pub mod election;
 mod error;
 pub mod format;

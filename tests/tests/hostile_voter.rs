@@ -3,13 +3,11 @@
 //! The attacker presents only the voter's certificate to the file servers. A test must not pass merely
 //! because its attack never arrived, so each test ends with a control or waits until the refusal is reported.
 
-use std::{
-    os::unix::fs::{MetadataExt, PermissionsExt},
-    sync::Arc,
-};
+use std::{os::unix::fs::MetadataExt, sync::Arc};
 
 use harness::{cluster_fs::FsKind, machines::Machine};
 use node::cluster::{
+    authentication::Authenticator,
     identity::checksum,
     net::{
         tls::Tls,
@@ -44,28 +42,13 @@ async fn start(options: ClusterOptions) -> Logged {
     Logged(cluster)
 }
 
-/// Starts separate servers that accept records without authentication tags, as they do after an upgrade from
-/// 0.2.0.
-async fn start_without_key() -> Logged {
-    let mut logged = start(separate()).await;
-    let cluster = &mut logged.0;
-    cluster.kill_all().unwrap();
-    for node in FILE_SERVERS {
-        let config: node::config::Config =
-            toml::from_str(&fs::read_to_string(cluster.config_file(node)).unwrap()).unwrap();
-        for file in [config.key_file(), config.key_required_file()].iter().filter(|file| file.exists()) {
-            fs::remove_file(file).unwrap();
-        }
-    }
-    cluster.start_all().await.unwrap();
-    logged
-}
-
 /// The attacker's connection to one sidecar.
 struct Attacker {
     transport: Transport,
     address: String,
     envelope: pb::Envelope,
+    /// The file servers' key, for the tests of the defences that do not depend on it.
+    stolen_key: Option<Authenticator>,
 }
 
 impl Attacker {
@@ -86,6 +69,7 @@ impl Attacker {
             transport: Transport::Tls(Arc::new(tls)),
             address: cluster.address(node).to_string(),
             envelope,
+            stolen_key: None,
         }
     }
 
@@ -94,6 +78,13 @@ impl Attacker {
         let attacker = Self::towards(cluster, leader);
         wait::until!(attacker.try_propose(&Command::Barrier).await.is_some(), "a leader that commits");
         attacker
+    }
+
+    fn with_stolen_key(self, cluster: &Cluster) -> Self {
+        let config = node::config::Config::load(cluster.config_file(0)).unwrap();
+        let authenticator = Authenticator::of_file_server();
+        authenticator.set_key(&::clusterd::Key::load(&config.key_file()).unwrap().secret_for_tags());
+        Self { stolen_key: Some(authenticator), ..self }
     }
 
     fn channel(&self) -> Channel {
@@ -135,10 +126,13 @@ impl Attacker {
     }
 
     /// Commits a request in the name of an SMB service.
-    async fn request(&self, owner: Owner, request: Request) {
+    async fn request(&self, owner: Owner, mut request: Request) {
         /// Skip this many sequence numbers, to leave room for the service's own requests.
         const AHEAD: u64 = 50;
 
+        if let Some(key) = &self.stolen_key {
+            key.tag_opens(&mut request);
+        }
         let state = self.state().await;
         let node = state.node(owner.node).unwrap();
         let sequence = node.responses.keys().copied().fold(node.first_outstanding, u64::max) + AHEAD;
@@ -234,13 +228,13 @@ fn move_beside_share(cluster: &Cluster, open: &mut OpenDescription) -> PathBuf {
 }
 
 #[test(Samba, Long)]
-async fn even_without_the_key_a_forged_deletion_stays_within_its_share() {
-    let Logged(cluster) = &mut start_without_key().await;
+async fn even_with_a_stolen_key_a_forged_deletion_stays_within_its_share() {
+    let Logged(cluster) = &mut start(separate()).await;
     let client = ConnectedClient::connect(cluster, 0).await;
     let _open = open_durable(&client.share, "genuine").await;
     let mut refusals = 0;
     for leader in LEADERS {
-        let attacker = Attacker::with_leader(cluster, leader).await;
+        let attacker = Attacker::with_leader(cluster, leader).await.with_stolen_key(cluster);
         let genuine = attacker.find_open("genuine").await;
         let mut moved = genuine.clone();
         let beside = move_beside_share(cluster, &mut moved.0);
@@ -290,32 +284,6 @@ async fn neither_a_forged_nor_an_altered_open_deletes_a_file() {
     }
 }
 
-/// The test's open is granted before the cluster has a key, so its record has no authentication tag. This is
-/// the situation after an upgrade from 0.2.0.
-#[test(Samba, Long)]
-async fn tags_become_required_only_when_that_costs_no_handle() {
-    let Logged(cluster) = &mut start_without_key().await;
-    let (client, _session, share) = new_client(cluster, 0).await;
-    let old = open_durable(&share, "old").await;
-    cluster.wait_for_warning(0, "need a common key").await.unwrap();
-
-    // In the harness all nodes share one key file, so writing it once is enough.
-    let config = node::config::Config::load(cluster.config_file(0)).unwrap();
-    fs::write(config.key_file(), [9; 32]).unwrap();
-    fs::set_permissions(config.key_file(), PermissionsExt::from_mode(0o600)).unwrap();
-    cluster.wait_for_warning(0, "older than the key").await.unwrap();
-
-    cluster.drain(0).await.unwrap();
-    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
-    let old = reclaim(&share, &old).await.unwrap();
-    cluster.undrain(0).await.unwrap();
-    wait::until!(config.key_required_file().exists(), "the end of the upgrade");
-
-    cluster.kill(1).unwrap();
-    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
-    reclaim(&share, &old).await.unwrap();
-}
-
 #[test(Samba, Long)]
 async fn a_forged_list_of_public_addresses_is_ignored() {
     for leader in LEADERS {
@@ -342,7 +310,7 @@ async fn a_forged_list_of_public_addresses_is_ignored() {
 async fn a_forged_client_address_reaches_no_include() {
     const PLANTED: &str = "/path-from-the-included-file";
 
-    let Logged(cluster) = &mut start_without_key().await;
+    let Logged(cluster) = &mut start(separate()).await;
     let clients = make_dir(&cluster.site().dir().join("clients"));
     for file in ["../planted.conf", "127.9.9.9.conf"] {
         make_file(&clients.join(file), format!("[{SHARE}]\npath = {PLANTED}\n"));
@@ -355,7 +323,7 @@ async fn a_forged_client_address_reaches_no_include() {
     for (leader, address, is_included) in
         [(1, "../planted", false), (VOTER, "../planted", false), (VOTER, "127.9.9.9", true)]
     {
-        let attacker = Attacker::with_leader(cluster, leader).await;
+        let attacker = Attacker::with_leader(cluster, leader).await.with_stolen_key(cluster);
         let (before, owner) = attacker.find_open(std::mem::replace(&mut path, "missing")).await;
         attacker.request(owner, Request::Close(before.durable_file_id)).await;
         let durable_file_id = DurableFileId(before.durable_file_id.0 + 1);

@@ -200,46 +200,6 @@ pub(crate) fn with_addresses(test: impl Future<Output = ()>) {
     runtime.block_on(test);
 }
 
-/// HOLDFAST_EARLIER_PACKAGE is the absolute path of the .deb of release 0.2.0.
-#[test(Manual, Samba, Smbclient, Networks, Systemd, Alone)]
-fn an_upgrade_from_an_earlier_package_loses_no_handle_of_a_busy_client() {
-    let earlier = std::env::var("HOLDFAST_EARLIER_PACKAGE").expect("set HOLDFAST_EARLIER_PACKAGE");
-    with_addresses(async {
-        let site = SambaSite::new(samba()).unwrap();
-        fs::copy(earlier, site.dir().join("holdfast_earlier.deb")).unwrap();
-        let machines = install_without_tokens(&site);
-        fs::remove_file(site.dir().join("holdfast_earlier.deb")).unwrap();
-        package(site.dir());
-        let writes = Arc::<AtomicU64>::default();
-        let is_done = Arc::<AtomicBool>::default();
-        let client =
-            tokio::spawn(keep_writing(Client::new(site.credentials()), writes.clone(), is_done.clone()));
-        let until_written = || {
-            let before = writes.load(Ordering::SeqCst);
-            wait::blocking_until!(writes.load(Ordering::SeqCst) > before + 100, "the client writes");
-        };
-        let upgrade = steps("upgrade.md", "Upgrade").remove(0).block.replace("holdfast status", "");
-
-        for (machine, id) in machines.iter().zip(1..) {
-            until_written();
-            let before = machine.run("sha256sum /usr/sbin/holdfast");
-            let serves = id < 3;
-            serves.then(|| machine.run(&format!("holdfast nodes drain {id}")));
-            machine.run(&upgrade);
-            let undrain = || machine.output(&format!("holdfast nodes undrain {id}")).status.success();
-            wait::blocking_until!(!serves || undrain(), "the node is undrained");
-            // Accept a warning too (exit code 1), because the upgraded file servers do not have a shared key
-            // yet.
-            machine.until_status_is(&[0, 1], &["Every durable handle is protected"]);
-            assert_ne!(machine.run("sha256sum /usr/sbin/holdfast"), before);
-        }
-
-        until_written();
-        is_done.store(true, Ordering::SeqCst);
-        assert_eq!(client.await.unwrap(), 2, "the client has moved with each drain");
-    });
-}
-
 /// Appends to twenty files in turn, and moves to the other file server whenever its connection ends. Checks
 /// all writes at the end, and returns the number of moves.
 async fn keep_writing(client: Client, writes: Arc<AtomicU64>, is_done: Arc<AtomicBool>) -> usize {
@@ -360,29 +320,6 @@ pub(crate) fn install(site: &SambaSite, options: &str) -> [Machine; 3] {
             assert_eq!(machines[0].main_pid("smbd"), smbd, "{}", step.block);
         }
     }
-    machines
-}
-
-/// Sets up a cluster with protection switched on, using the commands of release 0.2.0.
-fn install_without_tokens(site: &SambaSite) -> [Machine; 3] {
-    let machines = MACHINES.map(|machine| Machine::boot(machine, site.dir()));
-    follow(&steps("install.md", "Install")[0], &machines);
-    for machine in &machines[..2] {
-        machine.serve(site, "posix locking = no");
-        machine.run("systemctl stop smbd");
-    }
-    machines[0].run(
-        "holdfast init --profile vm --node files1=192.0.2.1 --node files2=192.0.2.2 --voter vote=192.0.2.3 &&
-        mv /etc/holdfast/machines . && mkdir machines/files1",
-    );
-    for machine in &machines {
-        machine.run(&format!(
-            "cp -r machines/{}/. /etc/holdfast && systemctl enable --now holdfast",
-            machine.name
-        ));
-    }
-    machines[..2].iter().for_each(|machine| drop(machine.run("systemctl start smbd")));
-    machines.iter().for_each(Machine::until_healthy);
     machines
 }
 

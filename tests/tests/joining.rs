@@ -256,7 +256,6 @@ async fn an_interrupted_join_is_repeated_with_its_used_token() {
 
     assert!(new.join(&token).unwrap().contains("is node 2"));
     assert_eq!(new.key().unwrap(), first.key().unwrap());
-    assert!(new.config().key_required_file().exists());
     assert!(new.join(&token).unwrap().contains("Nothing was changed"));
 }
 
@@ -346,29 +345,17 @@ fn the_first_machine_is_restored_from_its_backup_and_admits_another() {
 }
 
 #[test]
-fn a_member_from_before_the_key_fetches_only_the_key() {
-    let mut first = Host::founder("");
+fn a_member_that_has_lost_the_key_fetches_only_the_key() {
+    let first = Host::founder("");
     let second = Host::new("second");
     second.join(&first.token("file-server")).unwrap();
-    first.kill();
-    fs::remove_dir_all(first.path("data_dir")).unwrap();
-    for host in [&first, &second] {
-        let mut config = host.config();
-        for file in [config.key_file(), config.key_required_file(), host.path("node.toml")] {
-            fs::remove_file(file).unwrap();
-        }
-        config.cluster.id = None;
-        config.cluster.nodes.retain(|node| node.id == config.node.id);
-        fs::write(&config.path, toml::to_string(&config).unwrap()).unwrap();
-    }
-    first.start();
+    fs::remove_file(second.config().key_file()).unwrap();
     let certificate = fs::read(second.path("tls/cert.pem")).unwrap();
 
     assert!(second.join(&first.token("file-server")).unwrap().contains("now has the key"));
 
     assert_eq!(second.key().unwrap(), first.key().unwrap());
     assert_eq!(fs::read(second.path("tls/cert.pem")).unwrap(), certificate);
-    assert!(!second.path("node.toml").exists());
 }
 
 #[test(Ci)]

@@ -10,12 +10,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, RwLock};
 use ring::hmac;
-use statedb::{ClusterVersion, DeletePending, FileKey, OpenDescription, Request, ShareName};
+use statedb::{DeletePending, FileKey, OpenDescription, Request, ShareName};
 
 /// How long the status keeps reporting that a record was skipped because of an invalid tag.
 const REPORTED_FOR: Duration = Duration::from_secs(15 * 60);
@@ -28,8 +27,8 @@ const DELETION: &str = "a deletion";
 
 const TAG_LEN: usize = 32;
 
-/// Computes and verifies authentication tags. `Authenticator::default()` has no key, and accepts every
-/// record.
+/// Computes and verifies authentication tags. `Authenticator::default()` is for a node without Samba. Such a
+/// node has no key and touches no files, so it accepts every record.
 ///
 /// Each tag is computed for a `purpose`, which is a string that names the kind of record, such as "an open".
 /// The status output uses this string. The string is also an input of the HMAC, so a tag cannot be reused for
@@ -37,13 +36,19 @@ const TAG_LEN: usize = 32;
 #[derive(Debug, Default)]
 pub struct Authenticator {
     key: RwLock<Option<hmac::Key>>,
-    is_required: AtomicBool,
+    is_file_server: bool,
     /// For each purpose (kind of record), the last time that this node skipped such a record because its tag
     /// was invalid.
     skipped_at: Mutex<BTreeMap<&'static str, Instant>>,
 }
 
 impl Authenticator {
+    /// The authenticator of a node with Samba. It accepts no record until it has the key.
+    #[must_use]
+    pub fn of_file_server() -> Self {
+        Self { is_file_server: true, ..Self::default() }
+    }
+
     /// Sets the key.
     pub fn set_key(&self, secret: &[u8]) {
         *self.key.write() = Some(hmac::Key::new(hmac::HMAC_SHA256, secret));
@@ -54,14 +59,9 @@ impl Authenticator {
         self.tag("the id of the key", &[]).first_chunk().copied().map(u64::from_le_bytes)
     }
 
-    /// Accepts only authentic records from now on. Nothing that another node sends can undo this.
-    pub fn require(&self) {
-        self.is_required.store(true, Ordering::Relaxed);
-    }
-
-    /// Whether only authentic records are accepted. This is false until an upgrade from 0.2.0 is complete.
-    pub fn is_required(&self) -> bool {
-        self.is_required.load(Ordering::Relaxed)
+    /// Whether this node has Samba, and so accepts only authentic records.
+    pub(crate) fn is_file_server(&self) -> bool {
+        self.is_file_server
     }
 
     /// Computes the 32-byte tag of a record. The result is empty if this node has no key.
@@ -78,7 +78,7 @@ impl Authenticator {
 
     /// Whether this node may act on a record. A rejected record is reported in the status.
     pub fn accepts(&self, purpose: &'static str, record: &[u8], tag: &[u8]) -> bool {
-        let is_accepted = !self.is_required() || self.is_authentic(purpose, record, tag);
+        let is_accepted = !self.is_file_server || self.is_authentic(purpose, record, tag);
         if !is_accepted {
             self.skipped_at.lock().insert(purpose, Instant::now());
         }
@@ -95,22 +95,16 @@ impl Authenticator {
 
 /// Methods that authenticate opens and their pending deletions.
 impl Authenticator {
-    /// Sets the authentication tags of the opens in a request. Unless tags are required, they are left empty
-    /// while any node may still run release 0.2.0. Such a node would drop the tags, and its state would then
-    /// differ from that of its peers.
-    pub(crate) fn tag_opens(&self, request: &mut Request, version: ClusterVersion) {
+    /// Sets the authentication tags of the opens in a request.
+    pub fn tag_opens(&self, request: &mut Request) {
         let opens = match request {
             Request::Grant(open) => std::slice::from_mut(&mut **open),
             Request::Update(update) => &mut update.opens[..],
             _ => return,
         };
-        let has_tags = self.is_required() || version >= ClusterVersion::REMEDIATION;
         for open in opens {
-            open.tag.clear();
-            if has_tags {
-                open.tag = self.tag(OPEN, &open_bytes(open));
-            }
-            if has_tags && open.deletes_its_file() {
+            open.tag = self.tag(OPEN, &open_bytes(open));
+            if open.deletes_its_file() {
                 open.tag
                     .extend(self.tag(DELETION, &file_bytes(&open.share, &open.path, open.file, &open.image)));
             }
@@ -180,32 +174,30 @@ mod tests {
     use super::*;
 
     fn with_key(secret: &[u8]) -> Authenticator {
-        let authenticator = Authenticator::default();
+        let authenticator = Authenticator::of_file_server();
         authenticator.set_key(secret);
         authenticator
     }
 
     fn file_server() -> Authenticator {
-        let authenticator = with_key(b"key");
-        authenticator.require();
-        authenticator
+        with_key(b"key")
     }
 
-    fn granted(by: &Authenticator, open: OpenDescription, version: ClusterVersion) -> OpenDescription {
+    fn granted(by: &Authenticator, open: OpenDescription) -> OpenDescription {
         let mut request = Request::Grant(Box::new(open));
-        by.tag_opens(&mut request, version);
+        by.tag_opens(&mut request);
         let Request::Grant(open) = request else { unreachable!() };
         *open
     }
 
     #[test]
     fn an_altered_open_loses_its_image_and_is_reported() {
-        let genuine = granted(&file_server(), description(1), ClusterVersion::NEWEST);
+        let genuine = granted(&file_server(), description(1));
         let forgeries: [fn(&mut OpenDescription); 10] = [
             |open| open.durable_file_id.0 += 1,
             |open| open.client_address = "192.0.2.66".into(),
             |open| open.tag.clear(),
-            |open| *open = granted(&with_key(b"other"), open.clone(), ClusterVersion::NEWEST),
+            |open| *open = granted(&with_key(b"other"), open.clone()),
             |open| open.share = ShareName::new("other"),
             |open| open.path = "other".into(),
             |open| open.file.inode += 1,
@@ -230,7 +222,7 @@ mod tests {
         for delete_on_close in [false, true] {
             let open = OpenDescription { delete_on_close, ..description(1) };
             let OpenDescription { durable_owner, share, path, file, image, file_state, tag, .. } =
-                granted(&file_server(), open, ClusterVersion::NEWEST);
+                granted(&file_server(), open);
             let arbiter = Arbiter::SmbServer;
             let state = DeleteState::Due(None);
             let pending =
@@ -240,16 +232,8 @@ mod tests {
     }
 
     #[test]
-    fn during_an_upgrade_opens_have_no_tags_and_need_none() {
-        let node = with_key(b"key");
-        let open = granted(&node, description(1), ClusterVersion::STORAGE_FENCE);
-        assert_eq!(node.verified(open), description(1));
-    }
-
-    #[test]
     fn a_node_that_has_lost_its_key_accepts_nothing() {
-        let node = Authenticator::default();
-        node.require();
+        let node = Authenticator::of_file_server();
         assert!(!node.accepts(OPEN, b"record", &node.tag(OPEN, b"record")));
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 use statedb::{Limits, Millis};
 use support::config::{is_host, is_host_and_port};
 
@@ -284,14 +284,11 @@ impl WrittenTiming {
     }
 }
 
-/// Fills in the values that a configuration file omits, by deriving them from `node_down_after_ms`. Release
-/// 0.1.0 took the omitted values from [`Profile::Fast`] instead. That old rule is still used if it gives a
-/// valid timing and the new rule does not. The result may be invalid.
+/// Fills in the values that a configuration file omits, by deriving them from `node_down_after_ms`. The
+/// result may be invalid.
 impl From<WrittenTiming> for TimingConfig {
     fn from(written: WrittenTiming) -> Self {
-        let completed = written.completed();
-        let former = written.or(Profile::Fast.timing());
-        if !completed.is_valid() && former.is_valid() { former } else { completed }
+        written.completed()
     }
 }
 
@@ -302,29 +299,6 @@ impl Default for LimitsConfig {
 }
 
 impl LimitsConfig {
-    /// Deserializes `[cluster.limits]`. Obsolete keys from release 0.1.0 only cause a warning, so that they
-    /// do not prevent an upgraded node from starting.
-    ///
-    /// # Errors
-    ///
-    /// Fails if another key is unknown, or a value has the wrong type.
-    pub fn without_retired_keys<'de, D: Deserializer<'de>>(table: D) -> Result<Self, D::Error> {
-        let mut table = toml::Table::deserialize(table)?;
-        for key in [
-            "waiting_max",
-            "break_timeout_ms",
-            "persistent_oplock_break_timeout_ms",
-            "persistent_lease_break_timeout_ms",
-            "resiliency_timeout_max_ms",
-        ] {
-            if table.remove(key).is_some() {
-                // Print directly, because logging is set up only after the configuration has been read.
-                eprintln!("holdfast: [cluster.limits] {key} has no effect any more; remove it from the file");
-            }
-        }
-        table.try_into().map_err(serde::de::Error::custom)
-    }
-
     /// Appends one message for each invalid value.
     pub fn problems(&self, problems: &mut Vec<String>) {
         for BoundedLimit { name, value, bound: Bound { max, why } } in self.with_bounds() {
@@ -362,6 +336,7 @@ impl TimingConfig {
         }
     }
 
+    #[cfg(test)]
     fn is_valid(&self) -> bool {
         let mut problems = Vec::new();
         self.problems(&mut problems);
@@ -471,27 +446,5 @@ mod tests {
         let of = |text: &str| TimingConfig::from(toml::from_str::<WrittenTiming>(text).unwrap());
         assert!(!of("disk_sync_max_ms = 1000").is_valid());
         assert_eq!(of("clock_skew_max_ms = 500").self_fence_after_ms, 2480);
-    }
-
-    #[test]
-    fn every_file_that_was_valid_with_the_fast_values_as_defaults_stays_valid() {
-        let values = [0, 5, 20, 40, 50, 69, 130, 400, 540, 581, 600, 2000, 2900, 8000, 60_000];
-        // Pick a random value. The index is deliberately out of range half of the time, which yields `None`
-        // and leaves the setting out of the generated configuration.
-        let value = || values.get(rand::random_range(0..2 * values.len())).copied();
-        let files = (0..200_000).map(|_| WrittenTiming {
-            heartbeat_interval_ms: value(),
-            leader_lease_ms: value(),
-            disk_sync_max_ms: value(),
-            self_fence_after_ms: value(),
-            clock_skew_max_ms: value(),
-            node_down_after_ms: value(),
-        });
-        let valid: Vec<_> = files.filter(|written| written.or(Profile::Fast.timing()).is_valid()).collect();
-        assert!(valid.len() > 1000, "{}", valid.len());
-        for written in valid {
-            let timing = TimingConfig::from(written);
-            assert!(timing.is_valid() && written.or(timing) == timing, "{written:?}: {timing:?}");
-        }
     }
 }

@@ -27,7 +27,7 @@ pub trait FenceRecord: Sized {
     /// written the record before it received the authentication key, in which case `node` will replace the
     /// record.
     fn is_accepted(&self, node: NodeId, authenticator: &Authenticator) -> bool {
-        !authenticator.is_required()
+        !authenticator.is_file_server()
             || authenticator.is_authentic(Self::PURPOSE, &self.covered(node), self.tag())
     }
 }
@@ -67,9 +67,8 @@ mod tests {
     const NODE: NodeId = NodeId(1);
 
     fn file_server() -> Authenticator {
-        let authenticator = Authenticator::default();
+        let authenticator = Authenticator::of_file_server();
         authenticator.set_key(b"key");
-        authenticator.require();
         authenticator
     }
 

@@ -219,7 +219,7 @@ impl ReplicatedHistory {
                 Command::NodeDown { silence: Some(silence), .. } => (Cause::Silent, Some(*silence)),
                 Command::NodeDown { silence: None, .. } => (Cause::Ended, None),
                 Command::DrainNode { .. } => (Cause::Drained, None),
-                Command::SetSick { .. } | Command::Remediate(_) => (Cause::Sick, None),
+                Command::Remediate(_) => (Cause::Unhealthy, None),
                 _ => (Cause::Replaced, None),
             };
             self.begin(input.index, died, cause, silence);

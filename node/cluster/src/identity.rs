@@ -78,11 +78,16 @@ impl Identity {
             address: Some(checksum(&self.members.own().address)),
             from: self.id,
             to,
-            cluster_version: self.timeouts.version().0,
+            cluster_version: self.required_version().0,
             newest_version: self.newest_version.0,
             generation: (self.generation != Generation::default()).then(|| self.generation.into()),
             ..pb::Envelope::default()
         }
+    }
+
+    /// The cluster version that a peer must support, even if this node has not applied any settings yet.
+    fn required_version(&self) -> ClusterVersion {
+        self.timeouts.version().max(ClusterVersion::OLDEST)
     }
 
     /// Fails if this node's release is too old for the given cluster version.
@@ -91,6 +96,7 @@ impl Identity {
     }
 
     /// Refuses a message that is from another cluster, is meant for another node, or has a forged sender.
+    /// Also refuses a sender whose release is too old.
     pub(crate) fn check_cluster(
         &self,
         caller: &Caller,
@@ -114,11 +120,12 @@ impl Identity {
             audit::refused(caller, "a message between nodes", &forged);
             return Err(RefusedSender::Forged(forged));
         }
-        Ok(())
+        check_release(from, ClusterVersion(envelope.newest_version), self.required_version())
+            .map_err(RefusedSender::Mismatch)
     }
 
     /// Validates the envelope of a message, and returns the sender's node id. In addition to the checks of
-    /// [`Self::check_cluster`], the sender must be a member and belong to this node's generation. Both nodes
+    /// [`Self::check_cluster`], the sender must be a member and belong to this node's generation. This node
     /// must also support the cluster version.
     pub(crate) fn check(
         &self,
@@ -127,7 +134,7 @@ impl Identity {
     ) -> Result<u64, RefusedSender> {
         let envelope = required("request", "envelope", envelope)?;
         self.check_cluster(caller, &envelope)?;
-        let pb::Envelope { from, address, cluster_version, newest_version, generation, .. } = envelope;
+        let pb::Envelope { from, address, cluster_version, generation, .. } = envelope;
         let theirs = Generation::from(generation);
         let own = self.generation;
         let members = self.members.now();
@@ -150,8 +157,6 @@ impl Identity {
             )));
         }
         self.supports(ClusterVersion(cluster_version)).map_err(RefusedSender::Mismatch)?;
-        check_release(from, ClusterVersion(newest_version), self.timeouts.version())
-            .map_err(RefusedSender::Mismatch)?;
         Ok(from)
     }
 }

@@ -12,7 +12,7 @@ use std::time::Instant;
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
-use statedb::{ClusterVersion, Command, LogId, Origin, Outcome, Owner, Rejection, Request, State};
+use statedb::{Command, LogId, Origin, Outcome, Owner, Rejection, Request, State};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
@@ -114,21 +114,12 @@ impl Proposer {
             let applied = self.consensus.read(State::applied).unwrap_or_default();
             return Ok((applied, Outcome::Rejected(Rejection::DiskFull)));
         }
-        // Refuse `ClaimAhead` until all nodes are upgraded, because a node of an older release could not
-        // decode the entry.
-        if matches!(request, Request::ClaimAhead { .. })
-            && self.consensus.timeouts().version() < ClusterVersion::REMEDIATION
-        {
-            return Err(RequestError::Refused {
-                reason: "claim_ahead needs release 0.3.0 on all nodes".into(),
-            });
-        }
         let file = self.consensus.read(|state| state.only_file_of(&request));
         let must_be_synced = self.consensus.read(|state| must_outlive_power_failure(state, &request));
         // Count this request if we are running inside `count_commits`. Otherwise there is no counter, and
         // `try_with` fails harmlessly.
         let _ = COMMITS.try_with(Counter::inc);
-        self.authenticator.tag_opens(&mut request, self.consensus.timeouts().version());
+        self.authenticator.tag_opens(&mut request);
         let outstanding = Outstanding { proposer: self, sequence: self.sequences.lock().begin() };
         let decided = tokio::select! {
             response = self.ask_until_answered(outstanding.sequence, &request) => response?,

@@ -183,39 +183,7 @@ fn differs(data_dir: &Path, place: String) -> StoreError {
 
 #[cfg(test)]
 mod tests {
-    use proto::pb::smb::v1 as smb;
-    use statedb::{Command, Limits, LogId, State, Timestamp};
-
     use super::*;
-
-    /// Checks that this release applies a log in the same way as release 0.1.0. This matters during an
-    /// upgrade, when two releases apply the same log, exchange commands, outcomes and snapshots, and compare
-    /// their digests. The test file was written by release 0.1.0. It contains random commands of the kinds
-    /// that nodes with Samba propose, including non-default settings. Each `ProposedCommand` is followed by
-    /// its `Outcome`, and by the 8-byte digest of the resulting state.
-    #[test]
-    fn a_log_of_release_0_1_0_gives_the_same_outcomes_and_digests() {
-        let file = fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/../../proto/testdata/release-0.1.0.log"));
-        let file = file.expect("the file is committed");
-        let mut log = file.as_slice();
-        let mut state = State::new(Limits::DEFAULT);
-        let mut index = 0;
-        while !log.is_empty() {
-            let proposed = pb::ProposedCommand::decode_length_delimited(&mut log).expect("a command");
-            let expected = smb::Outcome::decode_length_delimited(&mut log).expect("an outcome");
-            let (sum, rest) = log.split_first_chunk().expect("a digest");
-            let stored = proposed.command.expect("a command");
-            let command = Command::try_from(stored.clone()).expect("this release knows it");
-            assert_eq!(pb::Command::from(&command), stored, "entry {index}");
-            let outcome = state.apply(LogId { term: 1, index }, Timestamp(proposed.proposed_at_ms), &command);
-            assert_eq!(smb::Outcome::from(&outcome), expected, "entry {index}: {command}");
-            let digest = digest_of(index, &state.snapshot());
-            assert_eq!(digest.sum, u64::from_le_bytes(*sum), "entry {index}: {command}");
-            log = rest;
-            index += 1;
-        }
-        assert!(index >= 1000, "the log has only {index} entries");
-    }
 
     /// Compares the digest of node 1 with those of its peers. `None` stands for a peer that has only the
     /// digest of an earlier entry.

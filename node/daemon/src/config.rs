@@ -67,7 +67,7 @@ pub struct ClusterConfig {
     #[serde(default)]
     pub timing: WrittenTiming,
     /// The initial limits of a new cluster.
-    #[serde(default, deserialize_with = "LimitsConfig::without_retired_keys")]
+    #[serde(default)]
     pub limits: LimitsConfig,
 }
 
@@ -264,13 +264,6 @@ impl Config {
         self.clusterd().map_or_else(|_| self.node.tls.with_file_name("clusterd.key"), |(_, key)| key)
     }
 
-    /// The path of a marker file. If the file exists, this node accepts only records that are authenticated
-    /// with the file servers' key. After an upgrade from 0.2.0, the file does not exist at first.
-    #[must_use]
-    pub fn key_required_file(&self) -> PathBuf {
-        self.key_file().with_extension("key.required")
-    }
-
     /// One message for each invalid value. Empty for a usable configuration.
     #[must_use]
     pub fn problems(&self) -> Vec<String> {
@@ -413,8 +406,6 @@ mod tests {
         let text = "state_bytes_max = 1\nuser_bytes_max = 8\nlocks_max = 3\n";
         let expected = Limits { state_bytes_max: 1, user_bytes_max: 8, locks_max: 3, ..Limits::DEFAULT };
         assert_eq!(limits(text), expected);
-        let of_0_1_0 = format!("{text}waiting_max = 2\nbreak_timeout_ms = 4\n");
-        assert_eq!(limits(&of_0_1_0), expected, "retired keys are ignored");
     }
 
     #[test]

@@ -90,6 +90,7 @@ const LEASE_PAGE_MODE: u32 = 0o640;
 ///
 /// Fails if the node cannot start or cannot continue. The error says what failed and what to do.
 pub fn run(config: Config, newest_version: ClusterVersion) -> anyhow::Result<()> {
+    statedb::store::directory::check(&config.node.data_dir, "log")?;
     let listeners = listen(&config)?;
     allow_all_descriptors();
     avoid_huge_pages();

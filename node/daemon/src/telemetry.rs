@@ -93,13 +93,13 @@ pub fn filter(text: &str) -> Result<EnvFilter, ParseError> {
     EnvFilter::try_new(format!("warn,{NOISY_TARGETS_FILTER},{text},{}=info", audit::TARGET))
 }
 
-/// Expands the target `node` to all crates of the sidecar, and translates the targets of release 0.2.0.
+/// Expands the target `node` to all crates of the sidecar.
 fn with_crate_names(directive: &str) -> String {
     match directive.strip_prefix("node") {
         Some(level) if level.is_empty() || level.starts_with('=') => {
             SIDECAR_CRATES.map(|name| format!("{name}{level}")).join(",")
         }
-        _ => directive.replace("node_smbd", "smb_service").trim_start_matches("node_").to_owned(),
+        _ => directive.to_owned(),
     }
 }
 
@@ -155,10 +155,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_log_filters_of_earlier_releases_still_name_the_crates() {
+    fn the_target_node_stands_for_the_crates_of_the_sidecar() {
         assert!(with_crate_names("node=debug").contains(",smb_service=debug,"));
-        assert_eq!(with_crate_names("node_smbd::opens=trace"), "smb_service::opens=trace");
-        assert_eq!(with_crate_names("node_cluster=debug"), "cluster=debug");
         assert_eq!(with_crate_names("info"), "info");
     }
 

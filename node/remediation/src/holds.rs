@@ -91,7 +91,7 @@ fn other_action(cluster: &Cluster<'_>, id: NodeId, step: Step) -> Option<NodeId>
         let has_clients = cluster.reports.get(&other).is_some_and(|report| report.clients > 0);
         let is_unreleased = cluster.storage_state(other) == Some(StorageState::Due);
         let last_step = cluster.state.remediation(other).and_then(|record| record.last_step);
-        cluster.state.node(other).is_some_and(|node| node.is_sick)
+        cluster.state.node(other).is_some_and(|node| node.is_unhealthy)
             && (has_clients || is_unreleased)
             && last_step.is_some_and(|step| cluster.age(step) < ACTION_TIMEOUT)
     };

@@ -44,10 +44,7 @@ pub fn decide(cluster: &Cluster<'_>) -> Option<Remedy> {
 
 fn decide_for(cluster: &Cluster<'_>, id: NodeId) -> Option<Remedy> {
     let mut held_back = None;
-    // During an upgrade, allow only `Fence` and `Restore`. Nodes with the old release have no log command for
-    // the other steps.
-    let is_known = |step| cluster.state.has_remediation() || matches!(step, Step::Fence | Step::Restore);
-    for wanted in steps::wanted(cluster, id).into_iter().filter(|wanted| is_known(wanted.step)) {
+    for wanted in steps::wanted(cluster, id) {
         match holds::hold(cluster, id, &wanted) {
             None => return remedy(cluster, id, &wanted),
             Some(hold) => _ = held_back.get_or_insert_with(|| format!("{wanted} is held back: {hold}")),

@@ -262,11 +262,8 @@ impl<'a> Server<'a> {
     }
 
     fn restore(&self) -> Option<Wanted<'a>> {
-        // There is nothing to restore if the node is already in service. We also have to check `is_sick`,
-        // because release 0.2.0 set that flag without recording a remediation step.
-        if self.in_force.is_none() && !self.node.is_sick {
-            return None;
-        }
+        // There is nothing to restore if the node is already in service.
+        self.in_force?;
         let last_step = self.node.remediation.as_ref().and_then(|record| record.last_step);
         if self.is_needed() {
             Some(Wanted::because(Step::Restore, "no other node can serve clients"))

@@ -14,7 +14,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
-use statedb::{ClusterVersion, Command, DurableFileId, Owner, ShareName};
+use statedb::{Command, DurableFileId, Owner, ShareName};
 use support::checks::Checks;
 use support::pending::Pending;
 use support::survey::Survey;
@@ -173,9 +173,7 @@ impl Context {
                     .filter(|known| known.clients_wait != wait && state.is_service_up(node))?;
                 Some(Command::ClientsWait { owner: Owner { node, incarnation: known.incarnation }, wait })
             });
-            if let Some(command) =
-                command.filter(|_| self.replica.timeouts().version() >= ClusterVersion::STORAGE_FENCE)
-            {
+            if let Some(command) = command {
                 // If the proposal fails, the next iteration repeats it.
                 let _ = self.replica.propose(command).await;
             }

@@ -411,7 +411,7 @@ impl SmbService {
         }
         let theirs = hello.protocol;
         let ours = shim_protocol::frame::PROTOCOL;
-        if !(shim_protocol::frame::PROTOCOL_MIN..=ours).contains(&theirs) {
+        if theirs != ours {
             self.registrar.context.problems.report(format!(
                 "the library that smbd has loaded uses version {theirs} of the protocol, \
                  but this holdfast uses version {ours}: restart holdfast, and then smbd"

@@ -159,12 +159,7 @@ impl Collected {
     /// that directory, adds those too.
     fn add_configuration(&mut self, file: &Path, config: &Config) -> anyhow::Result<()> {
         let Config { node, samba, storage, .. } = config;
-        let mut wanted = vec![
-            file.with_file_name(""),
-            node.hooks_dir.clone(),
-            config.key_file(),
-            config.key_required_file(),
-        ];
+        let mut wanted = vec![file.with_file_name(""), node.hooks_dir.clone(), config.key_file()];
         wanted.extend(storage.as_ref().map(|storage| storage.agents_dir.clone()));
         if !node.plain_text {
             wanted.extend([node.tls.clone(), node.tls.with_file_name(PKI_DIR)]);

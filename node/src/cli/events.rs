@@ -148,7 +148,7 @@ pub(super) fn sentence(event: &Event) -> String {
         EventKind::Remediation { owner, step, reason } => {
             format!("{}: Holdfast takes the step \"{step}\", because {reason}", names::of(owner.node.0))
         }
-        EventKind::NodeSick { owner } => {
+        EventKind::NodeUnhealthy { owner } => {
             format!("{} was drained because it is unhealthy: see `holdfast status`", names::of(owner.node.0))
         }
         EventKind::NodeDrained { owner } => {
@@ -217,7 +217,9 @@ fn kind_json(kind: &EventKind) -> (&'static str, serde_json::Value) {
             "remediation",
             json!({ "owner": owner(*unhealthy), "step": step.to_string(), "reason": &**reason }),
         ),
-        EventKind::NodeSick { owner: unhealthy } => ("node-sick", json!({ "owner": owner(*unhealthy) })),
+        EventKind::NodeUnhealthy { owner: unhealthy } => {
+            ("node-unhealthy", json!({ "owner": owner(*unhealthy) }))
+        }
         EventKind::NodeDrained { owner: drained } => ("node-drained", json!({ "owner": owner(*drained) })),
         EventKind::NodeUndrained { owner: undrained } => {
             ("node-undrained", json!({ "owner": owner(*undrained) }))

@@ -137,12 +137,7 @@ fn table(failovers: &[Failover]) -> String {
             failover.id.to_string(),
             local_time(began(failover)),
             names::of(failover.died.unwrap_or_default().node_id),
-            match failover.cause() {
-                // The table calls this cause "unhealthy". The JSON output still says "sick", for
-                // compatibility with earlier releases.
-                FailoverCause::Sick => "unhealthy".to_owned(),
-                _ => cause_name(failover),
-            },
+            cause_name(failover),
             outage(failover).map_or("-".to_owned(), |(ms, _)| seconds(ms)),
             result(failover),
         ]
@@ -262,7 +257,7 @@ fn cause(failover: &Failover) -> String {
         FailoverCause::Ended => format!("the SMB service of {node} had ended"),
         FailoverCause::Replaced => format!("{node} had started another SMB service"),
         FailoverCause::Drained => format!("{node} was drained"),
-        FailoverCause::Sick => format!("{node} was unhealthy"),
+        FailoverCause::Unhealthy => format!("{node} was unhealthy"),
         FailoverCause::Unspecified => format!("the SMB service of {node} was declared down"),
     }
 }

@@ -78,7 +78,7 @@ fn answer_from(status: &StatusResponse) -> Answer {
     match status.nodes.iter().find(|node| node.node_id == status.node_id) {
         None => Answer::NotReady("this node is not a member of the cluster".to_owned()),
         Some(own) if status.has_quorum && keeps_its_clients(own) => Answer::Ready,
-        Some(own) if own.is_sick => Answer::NotReady(format!("it is unhealthy: {}", own.remedy_reason)),
+        Some(own) if own.is_unhealthy => Answer::NotReady(format!("it is unhealthy: {}", own.remedy_reason)),
         Some(own) if own.drain.is_some() => Answer::Drained,
         Some(own) if own.is_ready => Answer::Ready,
         Some(_) if !status.has_quorum => Answer::NotReady("no leader with a quorum is reachable".to_owned()),
@@ -113,7 +113,7 @@ mod tests {
         let impaired = NodeStatus { up: true, ..impaired_standby.clone() };
         let without_winbindd = NodeStatus { votes: true, ..impaired_standby.clone() };
         let with_clients = Some(NodeReport { clients: 12, ..NodeReport::default() });
-        let full = NodeStatus { votes: true, is_sick: true, report: with_clients, ..impaired.clone() };
+        let full = NodeStatus { votes: true, is_unhealthy: true, report: with_clients, ..impaired.clone() };
         let yielding = NodeStatus { remedy: RemediationStep::Yield.into(), ..full.clone() };
         for (own, other, has_quorum, expected) in [
             (&full, &standby, true, "Ready"),

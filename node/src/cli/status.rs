@@ -37,7 +37,7 @@ pub(super) fn status(Status { query, verbose }: &Status) -> anyhow::Result<Sever
 /// Decides whether an operator has to act. Deliberate choices, such as a drain or a relaxed share, need no
 /// action.
 pub(super) fn severity(status: &StatusResponse) -> Severity {
-    let is_planned = status.nodes.iter().any(|node| node.drain.is_some() && !node.is_sick);
+    let is_planned = status.nodes.iter().any(|node| node.drain.is_some() && !node.is_unhealthy);
     match status.condition() {
         Condition::WouldFail | Condition::NotServing => Severity::Critical,
         _ if status.warnings.is_empty() && (status.failure_tolerance > 0 || is_planned) => Severity::Ok,
@@ -167,7 +167,7 @@ fn node_json(status: &StatusResponse, node: &NodeStatus) -> Value {
         "ready": node.is_ready,
         "can_take_over": node.can_take_over,
         "obstacles": node.obstacles,
-        "sick": node.is_sick,
+        "unhealthy": node.is_unhealthy,
         "admits_clients": node.admits_clients,
         "remedy": proto::convert::remediation_step(node.remedy()).map(|step| step.to_string()),
         "remedy_reason": Some(&node.remedy_reason).filter(|text| !text.is_empty()),
@@ -279,7 +279,7 @@ fn status_text(status: &StatusResponse, is_verbose: bool) -> String {
         text += &format!("\n{}", addresses_table(&status.nodes));
     }
     let lines = |kind, lines: &[String]| -> String {
-        // Append the finding's id if there is one. Sidecars of older releases send no ids.
+        // Append the finding's id if there is one.
         let id = |line| {
             status
                 .findings
@@ -298,7 +298,7 @@ fn nodes_table(status: &StatusResponse) -> String {
     let row = |node: &NodeStatus| {
         let report = node.report.as_ref();
         let free = report.filter(|report| report.disk_bytes != 0);
-        let mark = if node.is_sick { ", unhealthy" } else { node.drain.map_or("", |_| ", drained") };
+        let mark = if node.is_unhealthy { ", unhealthy" } else { node.drain.map_or("", |_| ", drained") };
         [
             format!("{} {}", node.node_id, printable(&node.name)),
             node.address.clone(),

@@ -21,8 +21,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use shim_protocol::proc_stat::ProcStat;
 use statedb::{
-    Command, FenceTarget, NodeId, SESSIONS_MAX, State, StorageClient, StorageSession, StorageState,
-    TargetChange,
+    Command, FenceTarget, NodeId, SESSIONS_MAX, StorageClient, StorageSession, StorageState, TargetChange,
 };
 use support::health_warning::finding;
 use support::processes::{self, is_ending_or_killed};
@@ -83,7 +82,7 @@ impl Driver for Ceph {
             bail!("its CephFS session {id} is not authenticated, and was left alone");
         }
         let addresses = lasting.join(" ");
-        if addresses.is_empty() || !self.replica.read(State::has_remediation) {
+        if addresses.is_empty() {
             return Ok(addresses);
         }
         Ok(receipt::with_tag(&addresses, node, self.replica.authenticator()))
@@ -151,10 +150,8 @@ impl Driver for Ceph {
         self.replica.read(|state| {
             if !state.is_service_up(here) || state.fence_terms(here).is_identified {
                 None
-            } else if state.has_remediation() {
-                Some("smbd has not reported a session with CephFS yet (after an upgrade, restart it)")
             } else {
-                Some("its sessions with CephFS are recorded only when all nodes are upgraded")
+                Some("smbd has not reported a session with CephFS yet")
             }
         })
     }
@@ -217,15 +214,7 @@ impl Ceph {
 
     /// The mount points whose sessions were ended when this node was fenced.
     async fn fenced_mounts(&self, mounts: &OwnMounts) -> Vec<String> {
-        let replica = &self.replica;
         let mut points = mounts.points.clone();
-        // If the cluster has recorded no sessions for this node, a node of release 0.2.0 may have carried out
-        // the fence. That release fenced all mounts of a machine, so return all mount points.
-        if !replica.authenticator().is_required()
-            && replica.read(|state| state.fence_target(replica.id()).is_none())
-        {
-            return points;
-        }
         let has = |sessions: &[StorageSession], point: &str| {
             sessions.iter().any(|session| &*session.mount_point == point)
         };

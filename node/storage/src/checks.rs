@@ -20,7 +20,6 @@ use crate::config::{Recognised, RootsInUse, SharesOnStorage, StorageConfig, Stor
 use crate::fuse::{FuseClient, fuse_clients};
 use crate::mounts::{mount_at, seal};
 use crate::objections::machine_of;
-use crate::own_client::is_active;
 use crate::{Storage, bystanders, unfenceable};
 
 const KIND: Kind = Kind {
@@ -76,9 +75,6 @@ impl Storage {
                 findings.push(Topic::Remediation.finding(Cost::Protection, text));
             }
             findings.extend(match state.storage(here).map_or(StorageState::Released, |own| own.state) {
-                _ if !is_active(state) => {
-                    Some(finding(Cost::Protection, "no storage is fenced until all nodes are upgraded"))
-                }
                 StorageState::Attached => None,
                 StorageState::Released if !state.is_service_up(here) || state.is_drained(here) => None,
                 _ => Some(
@@ -205,12 +201,11 @@ impl Storage {
         let mut unsealed = self.mounts.points.clone();
         while self.driver().is_some() {
             let mut texts = Vec::new();
-            let may_seal = self.context.replica.read(is_active);
             for point in std::mem::take(&mut unsealed) {
                 // Seal a directory only after seeing the storage mounted on it. Otherwise a typo in the
                 // configuration could make the wrong directory immutable.
                 let is_mounted = matches!(mount_at(&point).await, Ok(Some(mount)) if !mount.is_local_disk());
-                if may_seal && is_mounted {
+                if is_mounted {
                     let Err(error) = seal(&point).await else { continue };
                     texts.push(format!(
                         "programs could write to {point} while the storage is not mounted, because that directory cannot be made immutable: {error:#}"

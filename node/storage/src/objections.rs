@@ -123,14 +123,8 @@ impl Objections {
 
 /// Returns the authenticated host name and address that a fence of `node` would hit.
 pub(crate) fn machine_of(replica: &Replica, node: NodeId) -> Result<FencedMachine> {
-    // Release 0.2.0 does not record the machine, so fall back to the host name in the storage state.
-    let untagged = || {
-        let host = replica.read(|state| Some(state.storage(node)?.host.clone()))?;
-        Some(FencedMachine { host, address: "".into(), tag: Vec::new() })
-    };
     replica
         .read(|state| state.fence_target(node)?.machine.clone())
-        .or_else(untagged)
         .filter(|machine| machine.is_accepted(node, replica.authenticator()))
         .context("its host name and address are not authenticated: see docs/operating/security.md")
 }

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use futures::StreamExt;
 use proto::pb::ops::v1::Cost;
-use statedb::{ClusterVersion, NodeId, State, Step, StorageChange, StorageClient, StorageState};
+use statedb::{NodeId, State, Step, StorageChange, StorageClient, StorageState};
 use support::checks::{CheckResult, Demand, Probe};
 use support::health_warning::{Topic, finding};
 use support::os;
@@ -30,11 +30,6 @@ use crate::{POLL_INTERVAL, RELEASE_TIMEOUT, RETRY_INTERVAL, Storage, host_name};
 /// How long a new `smbd` waits for all mounts to work. After this time, it serves the shares on the working
 /// mounts.
 const MOUNTS_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Whether fencing is enabled. It is disabled until all nodes support it.
-pub(crate) fn is_active(state: &State) -> bool {
-    state.settings().is_some_and(|settings| settings.version >= ClusterVersion::STORAGE_FENCE)
-}
 
 fn may_have_clients(state: &State, node: NodeId) -> bool {
     state.is_service_up(node) && !state.is_drained(node)
@@ -95,14 +90,12 @@ impl Storage {
 
     /// Runs the step for the current storage state of this node, and commits the outcome. Never returns.
     pub(crate) async fn follow_own_client(&self) {
-        let replica = &self.context.replica;
         let survey = &self.context.survey;
         let id = self.context.replica.id();
         if self.fencer.client(id).is_some_and(|own| own.awaits_fence()) {
             self.mounts.find_killed().await;
         }
         loop {
-            replica.changed(&false, is_active).await;
             let own = self.fencer.client(id);
             // A node that has rebooted agrees to a fence that has already begun. It has no buffered writes to
             // lose, and its handles survive only if the fence succeeds.
@@ -225,7 +218,7 @@ impl Storage {
         let replica = &self.context.replica;
         // A failed mount must be retried. If this node is about to serve SMB clients, `attach` runs next and
         // retries it. Otherwise return the error, so that this function is called again.
-        if !replica.read(|state| is_active(state) && may_have_clients(state, replica.id())) {
+        if !replica.read(|state| may_have_clients(state, replica.id())) {
             mounted?;
         }
         Ok(())
@@ -317,7 +310,6 @@ impl Storage {
             let grace = replica.read(|state| state.fence_terms(replica.id()).grace);
             if matches!(state, Some(StorageState::Attached | StorageState::Due))
                 && connected_at.elapsed() >= Duration::from_millis(grace.0)
-                && replica.read(is_active)
                 && has_stuck_smbd().await
                 // Check the quorum again, because a leader may have been elected while `has_stuck_smbd` was
                 // waiting.

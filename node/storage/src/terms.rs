@@ -11,7 +11,6 @@ use tracing::info;
 
 use crate::context::Context;
 use crate::mounts::is_in_a_unit;
-use crate::own_client::is_active;
 use crate::{POLL_INTERVAL, RELEASE_TIMEOUT, Storage, host_name};
 
 /// How often this node's fence terms are compared with those in the replicated state.
@@ -31,7 +30,7 @@ impl Storage {
     pub(crate) async fn record_terms(&self) {
         let replica = &self.context.replica;
         let node = replica.id();
-        let can_record = replica.read(|state| state.has_remediation() && state.node(node).is_some());
+        let can_record = replica.read(|state| state.node(node).is_some());
         if !can_record || self.fencer.client(node).is_some_and(|own| own.keeps_target()) {
             return;
         }
@@ -104,7 +103,7 @@ impl Storage {
     /// `is_stopped` in its fence terms, which tells the other nodes that it has exited on purpose.
     pub async fn release_at_exit(&self) {
         let Context { replica, lease, server, .. } = &self.context;
-        if self.driver().is_none() || !replica.has_quorum() || !replica.read(is_active) {
+        if self.driver().is_none() || !replica.has_quorum() {
             return;
         }
         self.is_exiting.store(true, Ordering::Relaxed);

@@ -83,13 +83,16 @@ fn an_invalid_frame_only_ends_its_connection() {
 fn another_version_of_the_protocol_is_refused_with_a_remedy() {
     let site = Site::with_scripted_samba();
     let mut sidecar = site.start();
-    let mut smbd = Smbd::connect(&site.run_dir).expect("it listens");
-    let reply = smbd.ask(&hello(PROTOCOL + 1)).expect("an answer");
-    assert_eq!(reply, Some(Reply::Refuse { tdb_error: TdbError::Io }));
-    let theirs = format!("uses version {} of the protocol", PROTOCOL + 1);
-    sidecar.wait_for_log(&theirs);
-    for told in [sidecar.log(), site.status()["warnings"].to_string()] {
-        assert_says(&told, &[&theirs, "restart holdfast, and then smbd"]);
+    // The shim of release 0.3.0 has version 11.
+    for version in [11, PROTOCOL + 1] {
+        let mut smbd = Smbd::connect(&site.run_dir).expect("it listens");
+        let reply = smbd.ask(&hello(version)).expect("an answer");
+        assert_eq!(reply, Some(Reply::Refuse { tdb_error: TdbError::Io }));
+        let theirs = format!("uses version {version} of the protocol");
+        sidecar.wait_for_log(&theirs);
+        for told in [sidecar.log(), site.status()["warnings"].to_string()] {
+            assert_says(&told, &[&theirs, "restart holdfast, and then smbd"]);
+        }
     }
     assert_serves(&mut sidecar, &site);
     let warnings = site.status()["warnings"].to_string();

@@ -67,7 +67,13 @@ impl Lonely {
 
 /// The envelope of a message from node 2.
 fn envelope() -> pb::Envelope {
-    pb::Envelope { cluster: checksum(CLUSTER).into(), from: 2, to: 1, ..pb::Envelope::default() }
+    pb::Envelope {
+        cluster: checksum(CLUSTER).into(),
+        from: 2,
+        to: 1,
+        newest_version: statedb::ClusterVersion::NEWEST.0,
+        ..pb::Envelope::default()
+    }
 }
 
 /// A TCP connection to the node that carries length-prefixed messages.
@@ -137,6 +143,15 @@ async fn messages_from_strangers_are_refused_with_the_reason() {
     let sound = envelope();
     let settled =
         |envelope| pb::SettledRequest { envelope, durable_file_id: 1, applied: 0, writers: Vec::new() };
+
+    // A node of release 0.3.0 is refused before its later generation can make this node discard its state.
+    let generation = Some(pb::Generation { forced_at_ms: 1, forced_node: 2 });
+    let old = pb::Envelope { cluster_version: 5, newest_version: 5, generation, ..sound };
+    assert_refused(
+        peer.settled(settled(Some(old))).await,
+        Code::FailedPrecondition,
+        &["the release of Holdfast on node 2 is too old", "install the release of the other nodes"],
+    );
 
     let stranger = pb::Envelope { cluster: sound.cluster ^ 1, ..sound };
     assert_refused(

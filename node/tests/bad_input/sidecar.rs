@@ -115,6 +115,9 @@ impl Site {
             text += &format!("handle_socket = \"{}\"\n", path.display());
         }
         if let Some(smbd) = &self.smbd {
+            // The file servers' key is expected beside the directory `tls`.
+            text += &format!("tls = {:?}\n", self.path("tls"));
+            support::files::replace(&self.path("clusterd.key"), &[7; 32], 0o600).expect("a key");
             text += &format!(
                 "[samba]\nrun_dir = \"{}\"\nsmbd = \"{}\"\nsmb_conf = \"{}\"\nend_unprotected_smbd = {}\n",
                 self.run_dir.display(),

@@ -48,10 +48,8 @@ pub fn compare<'a>(nodes: impl IntoIterator<Item = (u64, &'a [Facts])>) -> Vec<D
 }
 
 fn compare_kind(of_nodes: &BTreeMap<u64, &Facts>) -> Vec<Difference> {
-    // Every node sends its own description of this kind of fact, so pick one. Prefer a description that has
-    // an `id`. Descriptions without an `id` come from older releases, and those releases do not know which
-    // differences are harmless.
-    let Some(kind) = of_nodes.values().max_by_key(|facts| &facts.id) else { return Vec::new() };
+    // Every node sends its own description of this kind of fact, so pick one.
+    let Some(kind) = of_nodes.values().next_back() else { return Vec::new() };
     let subjects: BTreeSet<_> = of_nodes.values().flat_map(|facts| facts.values.keys()).collect();
     let mut absences = Vec::new();
     let mut others = Vec::new();

@@ -109,7 +109,7 @@ impl Verdict {
         let mut all = draft::merged(gather(&mut nodes, &evidence, needs_smbd));
         for node in &mut nodes {
             judge_node(node, has_quorum, &all);
-            node.can_take_over &= (node.up || !needs_smbd) && !node.is_sick;
+            node.can_take_over &= (node.up || !needs_smbd) && !node.is_unhealthy;
         }
         // A node that is up but has sent no report may still be serving clients. It counts as serving, but
         // keeps the cluster from counting as protected.
@@ -180,7 +180,7 @@ impl Verdict {
     /// address only if no other node takes it.
     pub fn is_last_resort(&self, node: &NodeStatus) -> bool {
         let is_worse = !node.can_take_over && self.nodes.iter().any(|other| other.up && other.can_take_over);
-        !node.up || node.is_sick || is_worse || self.has(node, Topic::Unverified)
+        !node.up || node.is_unhealthy || is_worse || self.has(node, Topic::Unverified)
     }
 
     /// Returns the ids of the nodes that are fit to take over clients. To be fit, a node must also be able to
@@ -244,7 +244,7 @@ impl Verdict {
                 "Durable handles are protected except while they are new or dirty, in shares without write-through{relaxed_shares}: {failures}."
             ),
         };
-        let unhealthy = self.nodes.iter().filter(|node| node.is_sick);
+        let unhealthy = self.nodes.iter().filter(|node| node.is_unhealthy);
         unhealthy.fold(verdict.to_owned(), |text, node| format!("{text} Node {} is unhealthy.", node.node_id))
     }
 
@@ -283,7 +283,7 @@ pub fn condition_name(condition: Condition) -> String {
 /// was drained manually, we trust the operator to keep clients away.
 fn is_out_of_service(node: &NodeStatus, moves_addresses: bool) -> bool {
     let is_empty = node.opens == 0 && (node.drain.is_some() || node.public_addresses.is_empty());
-    is_empty && if node.is_sick { moves_addresses } else { node.drain.is_some() }
+    is_empty && if node.is_unhealthy { moves_addresses } else { node.drain.is_some() }
 }
 
 /// Whether a finding means that the cluster is not protected. A problem with serving clients is harmless if
@@ -304,7 +304,7 @@ fn finish_node(node: &mut NodeStatus, all: &[Finding]) {
     let own = all.iter().filter(|found| concerns(found, node) && cost(found) >= Cost::Protection);
     node.obstacles = own.map(|found| found.text.clone()).collect();
     node.can_take_over &= node.obstacles.is_empty();
-    node.is_ready &= !node.is_sick;
+    node.is_ready &= !node.is_unhealthy;
 }
 
 /// Collects the findings for the whole cluster, and stores the result of each takeover step in each node's
@@ -468,7 +468,7 @@ fn why_unproved(
 fn why_drained(node: &NodeStatus) -> Option<Finding> {
     let id = node.node_id;
     let text = format!("node {id} is drained: it gets no clients until `holdfast nodes undrain {id}`");
-    (node.drain.is_some() && !node.is_sick).then(|| Topic::Drained.finding(Cost::Nothing, text))
+    (node.drain.is_some() && !node.is_unhealthy).then(|| Topic::Drained.finding(Cost::Nothing, text))
 }
 
 /// Describes what Holdfast has done about an unhealthy node, and any further step that has been postponed.
@@ -489,7 +489,7 @@ fn about_remediation(node: &NodeStatus) -> Vec<Draft> {
 fn findings_about(node: &NodeStatus, newest: u64, disk_sync_max: Duration) -> Vec<Draft> {
     let id = node.node_id;
     let Some(report) = node.report.as_ref().filter(|_| has_reported(node)) else {
-        let is_planned = node.drain.is_some() && !node.is_sick && !node.is_reachable;
+        let is_planned = node.drain.is_some() && !node.is_unhealthy && !node.is_reachable;
         let cost = if is_planned { Cost::Nothing } else { Cost::Vote };
         return vec![Draft::naming(id, Topic::Sidecar.finding(cost, why_unreported(node)))];
     };

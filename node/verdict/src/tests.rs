@@ -248,7 +248,7 @@ fn the_condition_follows_from_the_proofs_and_each_cause_has_one_finding() {
     let drilled = NodeStatus { took_over_unix_ms: Some(0), ..standby(2) };
     let share = |id, faults| failing(id, &[(Topic::Reclaim, 0), (Topic::Share, faults)]);
     let with_address = NodeStatus { public_addresses: vec!["192.0.2.10".to_owned()], ..node(1) };
-    let left = || NodeStatus { drain: Some(1), is_sick: true, ..share(2, 1) };
+    let left = || NodeStatus { drain: Some(1), is_unhealthy: true, ..share(2, 1) };
     let unprotected = NodeStatus { drain: Some(1), ..failing(2, &[(Topic::SmbConf, 0), (Topic::Smbd, 0)]) };
     for (nodes, condition, ids) in [
         ([node(1), unproved, node(3)], Unverified, "unverified"),
@@ -335,7 +335,7 @@ fn a_node_that_could_take_over_gets_clients_only_if_it_would_admit_them() {
         (NodeStatus { drain: Some(1), ..serving() }, node(2), true, true),
         (node(1), standby(2), true, false),
         (node(1), NodeStatus { drain: Some(1), ..node(2) }, false, false),
-        (node(1), NodeStatus { is_sick: true, ..node(2) }, false, false),
+        (node(1), NodeStatus { is_unhealthy: true, ..node(2) }, false, false),
         (node(1), voter(2), false, false),
     ] {
         let second = judge(&[first, second, node(3)]).nodes.swap_remove(1);

@@ -39,7 +39,6 @@ oneofs! {
             FromSmbServer = pb::FromSmbServer { origin, request }
             ChangeStorage = pb::ChangeStorage { after, change; node = node_id }
             ClientsWait = pb::ClientsWait { owner, wait }
-            SetSick = pb::SetSick { is_sick; node = node_id }
     }
     StorageChange = pb::change_storage::Change {
         empty: Release RequestFence AbandonFence Forget;
@@ -92,45 +91,9 @@ messages! {
         clock_skew_max = clock_skew_max_ms,
         node_down_after = node_down_after_ms
     }
+    Limits = pb::Limits {
+        state_bytes_max, user_bytes_max, open_bytes_max, shares_max, outstanding_max, locks_max,
+        opens_per_entry_max;
+        durable_open_timeout_max = durable_open_timeout_max_ms
+    }
 }
-
-/// Implements the conversions of `Limits`. No limit can be 0, so a 0 means that the message was written
-/// before that limit existed. The limit then gets its default value.
-macro_rules! limits {
-    ($($field:ident = $pb_field:ident),+; $($retired:ident),+) => {
-        impl From<&Limits> for pb::Limits {
-            fn from(limits: &Limits) -> Self {
-                let [$($retired),+] = limits.retired;
-                Self { opens_max: 0, $($pb_field: limits.$field.encode(),)+ $($retired),+ }
-            }
-        }
-
-        impl TryFrom<pb::Limits> for Limits {
-            type Error = WireError;
-
-            fn try_from(limits: pb::Limits) -> Result<Self, WireError> {
-                let default = pb::Limits::from(&Self::DEFAULT);
-                let or = |value, default| if value == 0 { default } else { value };
-                Ok(Self {
-                    $($field: Field::decode(
-                        or(limits.$pb_field, default.$pb_field),
-                        ("Limits", stringify!($pb_field)),
-                    )?,)+
-                    retired: [$(or(limits.$retired, default.$retired)),+],
-                })
-            }
-        }
-    };
-}
-limits! {
-    state_bytes_max = state_bytes_max,
-    user_bytes_max = user_bytes_max,
-    open_bytes_max = open_bytes_max,
-    durable_open_timeout_max = durable_open_timeout_max_ms,
-    shares_max = shares_max,
-    outstanding_max = outstanding_max,
-    locks_max = locks_max,
-    opens_per_entry_max = opens_per_entry_max;
-    retired_6, retired_8, retired_9, retired_10, retired_11
-}
-message_fields!(Limits = pb::Limits);

@@ -4,7 +4,6 @@ use statedb::{
     Arbiter, CloseReason, CreateAction, Durability, LeaseVersion, OplockState, RemediationLimit, Step,
 };
 
-use super::ABOUT_0_1_0;
 use super::field::*;
 use crate::pb::events::v1 as events;
 use crate::pb::smb::v1 as pb;
@@ -46,6 +45,7 @@ macro_rules! enumerations {
 }
 
 enumerations! {
+    Arbiter = pb::Arbiter { SmbServer, SmbCluster }
     CloseReason = events::CloseReason {
         Expired, Purged, Operator, Dirty, FileChanged, FileRolledBack,
         FileMissing, OtherDevice, OtherSharePath, SeveralOpens, SambaRefused, UserBudget, ClusterBudget,
@@ -69,28 +69,4 @@ pub fn close_reason(reason: events::CloseReason) -> Option<CloseReason> {
 #[must_use]
 pub fn remediation_step(step: pb::RemediationStep) -> Option<Step> {
     <Step as Field<i32>>::decode(step.into(), ("NodeStatus", "remedy")).ok()
-}
-
-/// An obsolete value of the `Arbiter` enumeration. In release 0.1.0, it meant that the cluster, rather than
-/// the SMB server, decided conflicts between opens.
-pub(super) const ARBITER_CLUSTER: i32 = 1;
-
-impl Field<i32> for Arbiter {
-    fn encode(&self) -> i32 {
-        i32::from(match self {
-            Self::SmbServer => pb::Arbiter::SmbServer,
-            Self::SmbCluster => pb::Arbiter::SmbCluster,
-        })
-    }
-
-    fn decode(value: i32, at: At) -> Result<Self, WireError> {
-        match pb::Arbiter::try_from(value) {
-            // `Unspecified` means that the message was written before the arbiter field existed. At that time
-            // each SMB server decided its own conflicts, so decode it as `SmbServer`.
-            Ok(pb::Arbiter::Unspecified | pb::Arbiter::SmbServer) => Ok(Self::SmbServer),
-            Ok(pb::Arbiter::SmbCluster) => Ok(Self::SmbCluster),
-            Err(_) if value == ARBITER_CLUSTER => Err(invalid(at, format!("is the cluster; {ABOUT_0_1_0}"))),
-            Err(error) => Err(invalid(at, error.to_string())),
-        }
-    }
 }

@@ -19,7 +19,7 @@ oneofs! {
     EventKind = Kind {
         value: HookEnded;
         one:
-            NodeUp { owner } = NodeUp, NodeSick { owner } = NodeSick,
+            NodeUp { owner } = NodeUp, NodeUnhealthy { owner } = NodeUnhealthy,
             NodeDrained { owner } = NodeDrained, NodeUndrained { owner } = NodeUndrained;
         message:
             Remediation = pb::Remediation { owner, step, reason }

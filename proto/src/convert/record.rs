@@ -8,7 +8,6 @@ use statedb::{
     TargetChange,
 };
 
-use super::enumerations::ARBITER_CLUSTER;
 use super::field::*;
 use crate::pb::storage::v1 as pb;
 use pb::delete_record::State as PbDeleteState;
@@ -97,7 +96,7 @@ oneof_messages! { Record = pb::Record { record } }
 messages! {
     Node = pb::NodeRecord {
         incarnation, instance, state, first_outstanding, superseded, responses, arbiter, registered_at,
-        dead_incarnations, drained_at, is_sick, storage, clients_wait, remediation, fence_target
+        dead_incarnations, drained_at, is_unhealthy, storage, clients_wait, remediation, fence_target
     } + { encode(_) { node_id: 0 } }
     Remediation = pb::Remediation { changed_at, in_force, held_back, last_step, last_move, moved_for }
     FenceTarget = pb::FenceTarget { terms, sessions, machine }
@@ -110,16 +109,9 @@ messages! {
     StorageClient = pb::StorageClient {
         host, state, incarnation, fencer, is_only_ordered, receipt, changed_at
     }
-    DeletePending = pb::DeleteRecord { durable_owner, share, path, image, tag, file_state, state } + {
-        encode(pending) { file: None, arbiter: pending.arbiter.encode() }
-        decode(pending) {
-            // Release 0.1.0 left this field unset to mean `ARBITER_CLUSTER`, so treat 0 as that value.
-            arbiter: Field::decode(
-                if pending.arbiter == 0 { ARBITER_CLUSTER } else { pending.arbiter },
-                ("DeleteRecord", "arbiter"),
-            )?
-        }
-    }
+    DeletePending = pb::DeleteRecord {
+        durable_owner, share, path, arbiter, image, tag, file_state, state
+    } + { encode(_) { file: None } }
 }
 oneofs! {
     NodeState = PbNodeState { empty: Up; message: Down = pb::Down { ; since = since_ms } }

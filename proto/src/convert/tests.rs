@@ -46,7 +46,7 @@ fn everything_that_is_stored_comes_back() {
 #[test]
 fn every_oplock_level_comes_back() {
     for oplock in [Oplock::None, Oplock::LevelII, Oplock::Exclusive, Oplock::Batch] {
-        let open = OpenDescription { oplock, ..golden::first_description() };
+        let open = OpenDescription { oplock, ..golden::plain_description() };
         assert_comes_back::<smb::OpenDescription, _>(open);
     }
 }
@@ -62,7 +62,7 @@ fn every_request_of_an_smb_server_comes_back() {
 
 #[test]
 fn every_event_is_decoded_as_it_was_encoded() {
-    let description = golden::first_description();
+    let description = golden::plain_description();
     let open = description.durable_file_id;
     let with = DurableFileId(7);
     let owner = golden::OWNER;
@@ -74,7 +74,7 @@ fn every_event_is_decoded_as_it_was_encoded() {
         EventKind::DeleteFile { file: description.file, share: description.share, path: description.path },
         EventKind::NodeUp { owner },
         EventKind::Remediation { owner, step: statedb::Step::Drain, reason: "its link is down".into() },
-        EventKind::NodeSick { owner },
+        EventKind::NodeUnhealthy { owner },
         EventKind::NodeDrained { owner },
         EventKind::NodeUndrained { owner },
         EventKind::NodeDown { owner, disconnected: 1, closed: 2, left: 3 },
@@ -106,7 +106,7 @@ fn nonsense<M: Clone, T: TryFrom<M, Error = WireError> + Debug>(message: &M, cha
 
 #[test]
 fn an_error_names_the_message_and_the_field() {
-    let description = smb::OpenDescription::from(&golden::first_description());
+    let description = smb::OpenDescription::from(&golden::plain_description());
     let open = |change| nonsense::<_, OpenDescription>(&description, change);
     assert_eq!(open(|open| open.create_guid.truncate(3)), "OpenDescription.create_guid: 3 bytes, not 16");
     assert_eq!(open(|open| open.file = None), "OpenDescription.file: is missing");
@@ -140,7 +140,12 @@ fn an_error_names_the_message_and_the_field() {
 #[test]
 fn stored_data_with_an_unknown_field_or_command_is_refused() {
     const UNKNOWN_FIELD: [u8; 3] = [0xf8, 0x7f, 1];
-    let sound = storage::RegisterNode { node_id: 1, instance: vec![7; 16], arbiter: 0 }.encode_to_vec();
+    let sound = storage::RegisterNode {
+        node_id: 1,
+        instance: vec![7; 16],
+        arbiter: crate::pb::smb::v1::Arbiter::SmbServer.into(),
+    }
+    .encode_to_vec();
     let newer = [&sound[..], &UNKNOWN_FIELD].concat();
     // Wrap the payload in a `Command` by hand. 0x0a is the protobuf tag of field 1, which holds a
     // `RegisterNode`.

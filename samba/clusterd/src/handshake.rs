@@ -18,7 +18,6 @@ use tokio::time::timeout;
 
 use crate::connection::{FRAME_MAX, Frames, Stream, codec};
 use crate::key::Key;
-use crate::numbering::Numbering;
 
 /// The time limit for connecting to a peer and exchanging `Hello` messages with it.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -44,7 +43,6 @@ pub(crate) struct Identity {
     pub(crate) node: NodeId,
     pub(crate) instance: Instance,
     pub(crate) key: Arc<Key>,
-    pub(crate) numbering: Numbering,
 }
 
 impl Identity {
@@ -70,9 +68,8 @@ impl Identity {
             let is_expected =
                 node.is_none_or(|node| node == from) && dialed.is_none_or(|dialed| dialed == peer);
             ensure!(
-                is_expected
-                    && self.key.verify(&signed(self.numbering, from, peer, self.instance), &hello.proof),
-                "the peer has another key or other node numbers, or expects an earlier clusterd"
+                is_expected && self.key.verify(&signed(from, peer, self.instance), &hello.proof),
+                "the peer has another key or too old a release, or expects an earlier clusterd"
             );
             if dialed.is_none() {
                 frames.send(self.hello(peer)).await?;
@@ -84,20 +81,15 @@ impl Identity {
     }
 
     fn hello(&self, to: Instance) -> Bytes {
-        let proof = self.key.sign(&signed(self.numbering, self.node, self.instance, to));
+        let proof = self.key.sign(&signed(self.node, self.instance, to));
         let node_id = self.node.0;
         let instance = self.instance.0.into();
         pb::Hello { node_id, instance, proof, padding: vec![0; PADDING_LEN] }.encode_to_vec().into()
     }
 }
 
-/// Returns the text that the sender of a `Hello` signs. The text depends on `numbering`, so that the
-/// handshake fails between two members that number the nodes differently. If such members could connect, each
-/// would consider the other's Samba processes dead.
-fn signed(numbering: Numbering, node: NodeId, from: Instance, to: Instance) -> Vec<u8> {
-    let greeting = match numbering {
-        Numbering::FromZero => "hello from 0",
-        Numbering::FromOne => "hello",
-    };
-    [greeting.as_bytes(), &node.0.to_le_bytes(), &from.0, &to.0].concat()
+/// Returns the text that the sender of a `Hello` signs. Release 0.3.0 signs another greeting, and so cannot
+/// connect.
+fn signed(node: NodeId, from: Instance, to: Instance) -> Vec<u8> {
+    [b"hello 2".as_slice(), &node.0.to_le_bytes(), &from.0, &to.0].concat()
 }

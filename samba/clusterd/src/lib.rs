@@ -95,6 +95,11 @@ impl Paths {
         self.data_dir.join("current")
     }
 
+    /// Fails if the persistent databases were written by a release with another format.
+    fn check_format(&self) -> anyhow::Result<()> {
+        Ok(statedb::store::directory::check(&self.data_dir, "current")?)
+    }
+
     /// Returns true if this node has never received the cluster's persistent databases. In that case it has
     /// either no local copy of them, or only a copy that was written by an import.
     fn has_never_served(&self) -> bool {

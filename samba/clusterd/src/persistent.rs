@@ -25,7 +25,6 @@ use tracing::error;
 
 use crate::Paths;
 use crate::key::Key;
-use crate::numbering::Numbering;
 
 /// The key of the record that counts the transactions of a database.
 const SEQUENCE_KEY: &[u8] = b"__db_sequence_number__\0";
@@ -35,8 +34,7 @@ const SEQUENCE_KEY: &[u8] = b"__db_sequence_number__\0";
 /// the cluster lacks.
 ///
 /// The member that initialises the databases adds one record for each of its files. The key is the file's
-/// origin (see the module's comment) and the database's name. The value is the file's sequence number. One
-/// more record stores the [`Numbering`].
+/// origin (see the module's comment) and the database's name. The value is the file's sequence number.
 pub(crate) const RESTORED: &str = "holdfast_restored.tdb";
 
 /// The prefix of a directory name. If a local database file has changes that the cluster lacks, it is saved
@@ -145,8 +143,7 @@ pub(crate) fn initial_contents(libtdb: &Tdb, paths: &Paths) -> anyhow::Result<BT
         key: restored_key(&current, name),
         value: contents.sequence.to_le_bytes().into(),
     };
-    let mut notes = Vec::from_iter(databases.iter().map(note));
-    notes.extend(paths.has_never_served().then(Numbering::note));
+    let notes = Vec::from_iter(databases.iter().map(note));
     databases.entry(RESTORED.to_owned()).or_default().records.extend(notes);
     databases.retain(|_, contents| !contents.records.is_empty());
     Ok(databases)
@@ -213,18 +210,6 @@ pub(crate) fn create(paths: &Paths, directory: &Path) -> std::io::Result<()> {
     DirBuilder::new().mode(0o700).create(directory)
 }
 
-/// Reads the node numbering from this node's copy of the databases. The local copy is used because the `ctdb`
-/// tool needs node numbers even if this node cannot join the cluster.
-pub(crate) fn numbering(libtdb: &Tdb, paths: &Paths) -> Numbering {
-    if paths.has_never_served() {
-        return Numbering::FromZero;
-    }
-    let files = paths.current().read_dir().into_iter().flatten().flatten();
-    let notes = files.filter(|file| file.file_name().to_string_lossy().starts_with(RESTORED));
-    let readable = notes.filter_map(|file| Contents::read(libtdb, &file.path()).ok());
-    Numbering::noted_in(readable.flat_map(|(_, contents)| contents.records))
-}
-
 /// Takes the lock that keeps an import and `clusterd` from replacing the current copy at the same time.
 /// Dropping the file releases the lock.
 pub(crate) fn lock_current(paths: &Paths) -> std::io::Result<File> {
@@ -236,6 +221,7 @@ pub(crate) fn lock_current(paths: &Paths) -> std::io::Result<File> {
 /// directories of the same origin. (The origin is the first part of a directory's name, and identifies the
 /// `clusterd` instance that initialised the databases.)
 pub(crate) fn make_current(paths: &Paths, directory: &Path) -> std::io::Result<()> {
+    statedb::store::directory::mark(&paths.data_dir)?;
     let link = directory.with_added_extension("link");
     symlink(directory.file_name().unwrap_or_default(), &link)?;
     fs::rename(link, paths.current())?;

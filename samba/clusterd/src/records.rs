@@ -14,10 +14,10 @@ use samba::ctdb::{MIGRATION_MARKER, Pnn, RecordHeader};
 use samba::records::ServerId;
 use samba::tdb::{ChainLock, RawRecord, TdbFile};
 use shim_protocol::CtdbFlags;
-use statedb::{DatabaseMember, NodeId};
+use statedb::DatabaseMember;
 use tracing::error;
 
-use crate::numbering::Numbering;
+use crate::numbering;
 use crate::packet::{Call, DatabaseId, NO_NODE};
 use crate::protocol::{CLOCK_BITS, Input, Machine, MemberId, Message, Record, Role, Step, View};
 
@@ -100,7 +100,6 @@ pub(crate) struct Records {
     /// How many pulls have completed.
     pub(crate) pulls: u64,
     pnn: u32,
-    numbering: Numbering,
     clock: u64,
     view: Arc<View>,
     members: Vec<DatabaseMember>,
@@ -174,10 +173,8 @@ struct Active {
 }
 
 impl Records {
-    /// Sets the number by which Samba knows this node. Call this before the first [`Self::attach`].
-    pub(crate) fn set_number(&mut self, numbering: Numbering, node: NodeId) {
-        self.numbering = numbering;
-        self.pnn = numbering.pnn(node);
+    pub(crate) fn new(pnn: u32) -> Self {
+        Self { pnn, ..Self::default() }
     }
 
     pub(crate) fn view(&self) -> &View {
@@ -492,7 +489,7 @@ impl Records {
     /// is the sequence number of the pulled copy.
     fn restore(&self, key: &RecordKey, newest: u64, value: &mut Value) {
         let writer = value.bytes.first_chunk().filter(|_| value.is_in_progress());
-        let writer = writer.map(|id| self.numbering.node(ServerId::from_bytes(*id).vnn).0);
+        let writer = writer.map(|id| numbering::node(ServerId::from_bytes(*id).vnn).0);
         if self
             .members
             .iter()

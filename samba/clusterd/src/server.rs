@@ -36,6 +36,7 @@ use crate::Paths;
 use crate::connection::{Connection, Frames, codec};
 use crate::handshake::{Identity, Network};
 use crate::key::Key;
+use crate::numbering;
 use crate::packet::{DatabaseId, check_name, database_id};
 use crate::persistent::{self, LocalCopy, Written};
 use crate::records::Records;
@@ -284,6 +285,7 @@ impl Server {
         version: &'static str,
         network: impl FnOnce() -> io::Result<Network>,
     ) -> Result<Infallible> {
+        paths.check_format()?;
         let key = Key::load(&key_file)?;
         let _lock = prepare_directories(&paths)?;
         let (sender, inbox) = mpsc::channel(EVENTS_MAX);
@@ -301,10 +303,9 @@ impl Server {
         };
         thread::Builder::new().name("databases".to_owned()).spawn(work)?;
         let libtdb = Tdb::load()?;
-        let numbering = persistent::numbering(&libtdb, &paths);
-        let identity = Identity { node, instance: Instance(rand::random()), key: Arc::new(key), numbering };
+        let identity = Identity { node, instance: Instance(rand::random()), key: Arc::new(key) };
         let started_at = SystemTime::now();
-        let pnn = numbering.pnn(node);
+        let pnn = numbering::pnn(node);
         let server = Self {
             version,
             started_at,
@@ -312,7 +313,7 @@ impl Server {
             events,
             overview: queries::Overview::default(),
             databases: Databases { pnn, paths, libtdb, jobs, attached: BTreeMap::new(), directory: None },
-            records: Records::default(),
+            records: Records::new(pnn),
             clients: clients::Clients::default(),
             members: Members::new(identity, key_file),
             questions: BTreeMap::new(),

@@ -16,7 +16,7 @@ use samba::ctdb::Connection;
 use samba::tdb::{OpenFlags, RawRecord, Tdb, TdbFile};
 
 use crate::persistent::{self, Contents};
-use crate::{Paths, packet};
+use crate::{Paths, numbering, packet};
 
 /// How long to wait for one transaction. The timeout is long because a transaction may be blocked until an
 /// unresponsive member has been expelled.
@@ -75,6 +75,7 @@ fn counted(databases: &Databases) -> Vec<Transferred> {
 /// already has records. Also fails if a transaction fails. In that case, the databases that were imported
 /// before the failure stay imported.
 pub fn import(paths: &Paths, sources: &[PathBuf], replaces: bool) -> anyhow::Result<Vec<Transferred>> {
+    paths.check_format()?;
     let libtdb = Tdb::load()?;
     let mut databases = read(sources)?;
     let imported = counted(&databases);
@@ -243,9 +244,8 @@ pub fn has_joined(paths: &Paths) -> bool {
 pub fn serving_nodes(paths: &Paths) -> Vec<u64> {
     let nodes = Connection::open(&paths.samba_socket(), Duration::from_secs(2))
         .and_then(|mut clusterd| clusterd.node_map());
-    let numbering = Tdb::load().map(|libtdb| persistent::numbering(&libtdb, paths)).unwrap_or_default();
     let healthy = nodes.into_iter().flatten().filter(|node| node.is_healthy());
-    healthy.map(|node| numbering.node(node.pnn.0).0).collect()
+    healthy.map(|node| numbering::node(node.pnn.0).0).collect()
 }
 
 /// Writes this node's copies of the persistent databases into the new `directory`. If `ctdb_node` is `None`,

@@ -2,11 +2,6 @@
 //!
 //! All times are those of the file system, in nanoseconds since 1970.
 
-/// A field that was added to the end of a frame after release 0.2.0. `None` takes up no bytes, so a frame
-/// without the field is also valid in the older protocol.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Appended<T>(pub Option<T>);
-
 /// The size and timestamps of a file, which are compared to detect whether the file has changed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FileStamp {
@@ -103,7 +98,7 @@ pub struct Deletion {
     /// The Unix user that `smbd` impersonated for the client.
     pub uid: u32,
     /// The groups of the user's logon, from [`crate::Request::StoreOpen`]. `None` if they are unknown.
-    pub groups: Appended<Vec<u8>>,
+    pub groups: Option<Vec<u8>>,
 }
 
 /// The result of a [`Deletion`]. The numbers are part of the protocol.
@@ -155,7 +150,7 @@ pub struct Rehearsal {
     /// The granted access (MS-SMB2 2.2.13.1.1).
     pub access: u32,
     /// The groups of the user's logon, from [`crate::Request::StoreOpen`]. `None` if they are unknown.
-    pub groups: Appended<Vec<u8>>,
+    pub groups: Option<Vec<u8>>,
 }
 
 /// The text in [`Rehearsed::failure`] if `smbd` does not offer the requested share.
@@ -180,7 +175,7 @@ pub struct Rehearsed {
     /// The processor time that the rehearsal has taken, in ns.
     pub cpu_ns: u64,
     /// Further findings about the share's root.
-    pub details: Appended<RootDetails>,
+    pub details: RootDetails,
 }
 
 /// Details about a share's root, which let the sidecar distinguish a storage fault from a configuration

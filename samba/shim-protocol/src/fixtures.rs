@@ -2,8 +2,8 @@
 
 use crate::frame::PROTOCOL;
 use crate::{
-    Appended, Database, Deleted, Deletion, FileStamp, FileState, HandleState, Intent, Record, RecordKey,
-    Refusal, Reply, Request, TdbError,
+    Database, Deleted, Deletion, FileStamp, FileState, HandleState, Intent, Record, RecordKey, Refusal,
+    Reply, Request, TdbError,
 };
 
 const FILE_STATE: FileState = FileState {
@@ -38,7 +38,7 @@ pub fn requests() -> Vec<Request> {
             tree_id: 7,
             deletes_file: true,
             file_state: FILE_STATE,
-            groups: Appended(None),
+            groups: None,
         },
         Request::TreeConnect { tree_id: 9, share: b"data".to_vec(), is_home: true, is_smb1: false },
         Request::EnterShare {
@@ -117,7 +117,7 @@ pub fn replies() -> Vec<Reply> {
             state: FILE_STATE,
             owner: b"S-1-22-1-1000".to_vec(),
             uid: 1000,
-            groups: Appended(Some(vec![1, 18, 1, 1])),
+            groups: Some(vec![1, 18, 1, 1]),
         })),
     ]
 }

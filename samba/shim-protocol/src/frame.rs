@@ -40,16 +40,13 @@
 //! - It treats a reset connection like a closed one: a process may exit without reading a reply.
 
 use crate::file::{
-    Appended, Deleted, Deletion, FileStamp, FileState, HandleState, Refusal, Rehearsal, Rehearsed,
-    RootDetails, StorageSession,
+    Deleted, Deletion, FileStamp, FileState, HandleState, Refusal, Rehearsal, Rehearsed, RootDetails,
+    StorageSession,
 };
 use crate::tdb::{Database, TdbError};
 
 /// The version of this protocol, checked in [`Request::Hello`].
-pub const PROTOCOL: u16 = 11;
-
-/// The oldest version that the sidecar serves: that of release 0.2.0. It lacks the [`Appended`] fields.
-pub const PROTOCOL_MIN: u16 = 10;
+pub const PROTOCOL: u16 = 12;
 
 /// A wildcard file key that no real file has. While at least one file is waiting to be deleted, the sidecar
 /// also marks this key as due for deletion in the shared page. By looking up this key, `smbd` can tell
@@ -165,7 +162,7 @@ pub enum Request {
         /// The `FileState` of the file whose handle most recently became durable in this process.
         file_state: FileState,
         /// The groups that the open's user got at logon. Only the shim decodes them.
-        groups: Appended<Vec<u8>>,
+        groups: Option<Vec<u8>>,
     },
     /// Reports that Samba has admitted a client to a file share, but has not accessed the share's storage
     /// yet. If the reply is [`Reply::Proceed`], the tree connect lasts until the process sends
@@ -490,20 +487,6 @@ pub enum Reply {
     /// The cluster does not protect the open that this record describes. If the open is new, `smbd` grants it
     /// as a non-durable handle. If it already exists, `smbd` stores the record as usual.
     NotDurable,
-}
-
-impl Reply {
-    /// Converts this reply into one that a shim with protocol version [`PROTOCOL_MIN`] understands.
-    #[must_use]
-    pub fn without_appended_fields(mut self) -> Self {
-        match &mut self {
-            Self::Delete(deletion) => deletion.groups = Appended(None),
-            Self::Purged { .. } | Self::Redirect { .. } => return Self::Proceed,
-            Self::Rehearse(rehearsal) => rehearsal.groups = Appended(None),
-            _ => {}
-        }
-        self
-    }
 }
 
 /// An error in decoding or encoding a frame: either the bytes are not a valid frame, or the message does not
@@ -871,17 +854,6 @@ impl<T: Field> Field for Option<T> {
     }
 }
 
-impl<T: Field> Field for Appended<T> {
-    fn encode(&self, put: &mut dyn FnMut(&[u8])) {
-        self.0.iter().for_each(|value| value.encode(put));
-    }
-
-    fn decode(decoder: &mut Decoder<'_>, field: &'static str) -> Result<Self, FrameError> {
-        let is_present = !decoder.rest().is_empty();
-        is_present.then(|| T::decode(decoder, field)).transpose().map(Self)
-    }
-}
-
 impl<T: Field> Field for Box<T> {
     fn encode(&self, put: &mut dyn FnMut(&[u8])) {
         T::encode(self, put);
@@ -971,17 +943,6 @@ mod tests {
         let request = Request::Delete { database: Database::Brlock, key: vec![0xAA, 0xBB] };
         let expected = [19, 0, 0, 0, 3, 0, 0, 0, 0x2A, 0, 0, 0, 3, 2, 0, 0, 0, 0xAA, 0xBB];
         assert_eq!(encoded_request(&request, 0x2A), expected);
-    }
-
-    #[test]
-    fn a_reply_for_the_oldest_protocol_ends_before_the_appended_fields() {
-        let rehearsal = Rehearsal { access: 3, groups: Appended(Some(vec![7])), ..Rehearsal::default() };
-        let newest = Reply::Rehearse(Box::new(rehearsal));
-        assert!(encoded_reply(&newest, 1).ends_with(&[3, 0, 0, 0, 1, 0, 0, 0, 7]));
-        let oldest = newest.without_appended_fields();
-        let frame = encoded_reply(&oldest, 1);
-        assert!(frame.ends_with(&[3, 0, 0, 0]));
-        assert_eq!(Reply::decode(&frame), Ok((1, oldest)));
     }
 
     #[test]

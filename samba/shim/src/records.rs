@@ -13,7 +13,7 @@ mod recent;
 use std::ffi::{CStr, c_char, c_int, c_void};
 
 use shim_protocol::page::IN_USE_RECORD_MAX;
-use shim_protocol::{Appended, CtdbFlags, Database, DatabaseFile, Intent, Record, Reply, Request, TdbError};
+use shim_protocol::{CtdbFlags, Database, DatabaseFile, Intent, Record, Reply, Request, TdbError};
 
 use self::concern::TdbWrite;
 use crate::abi::libtdb::{self, Context, Data, Parser};
@@ -406,8 +406,7 @@ fn instead_of_storing(
         let value = value()?;
         Some(match open {
             Some((open, intent)) => {
-                let groups =
-                    Appended(if intent == Intent::New { module::groups_of_new_open() } else { None });
+                let groups = if intent == Intent::New { module::groups_of_new_open() } else { None };
                 Request::StoreOpen { open, intent, value, tree_id, deletes_file, file_state, groups }
             }
             None => Request::Store { database, key, value },

@@ -225,9 +225,9 @@ fn damaged_image_never_panics() {
 }
 
 #[test]
-fn image_keeps_its_groups_in_every_layout_and_has_the_old_format_without_them() {
+fn image_keeps_its_groups_in_every_layout() {
     let mut image = Situation::load(Layout::V4_17, "rwh_v1").image();
-    assert_eq!(image.encode()[0], 2);
+    assert_eq!(OpenImage::decode(&image.encode()).unwrap().groups(), None);
     image.set_groups(b"groups");
     for layout in Layout::ALL {
         let converted = OpenImage::of(&image.describe(share()), layout).unwrap();
@@ -239,9 +239,9 @@ fn image_keeps_its_groups_in_every_layout_and_has_the_old_format_without_them() 
 fn image_of_a_newer_format_is_refused() {
     for layout in Layout::ALL {
         let mut bytes = Situation::load(layout, "rwh_v1").image().encode();
-        bytes[0] = 4;
-        assert!(OpenImage::decode(&bytes).unwrap_err().to_string().starts_with("unknown image format 4,"));
-        bytes[..4].copy_from_slice(&[2, 0, 0xFF, 0xFF]);
+        bytes[0] = 5;
+        assert!(OpenImage::decode(&bytes).unwrap_err().to_string().starts_with("unknown image format 5,"));
+        bytes[..4].copy_from_slice(&[4, 0, 0xFF, 0xFF]);
         assert!(
             OpenImage::decode(&bytes).unwrap_err().to_string().starts_with("unknown record layout 65535")
         );

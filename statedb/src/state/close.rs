@@ -96,7 +96,6 @@ impl State {
             self.emit_about(holder, EventKind::OpenClosed { open: id, reason }, Some(subject));
         }
         self.delete_after_close(&open.description);
-        self.touched_files.insert(open.description.file);
         self.forget_unused_share(&open.description.share);
     }
 
@@ -130,7 +129,6 @@ impl State {
             let lost_at = self.declared_down_at(open).unwrap_or(self.now);
             lost_at.after(open.description.durable_open_timeout)
         });
-        self.touched_files.insert(open.description.file);
         let dead = open.holder().filter(|_| self.declared_down_at(open).is_some());
         let drained = open.connected_through().filter(|owner| self.is_drained(owner.node));
         let moved = match (dead, drained) {

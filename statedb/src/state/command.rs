@@ -95,12 +95,12 @@ pub enum Command {
         to: Option<Owner>,
     },
     /// Replaces the list of public addresses. Has no effect unless the new list's `revision` is the one that
-    /// follows the current revision. Needs [`ClusterVersion::REMEDIATION`].
+    /// follows the current revision.
     SetAddressList(AddressList),
     /// Changes the membership or the contents of Samba's cluster databases.
     ChangeDatabases(DatabaseChange),
     /// Records a step in fencing a node from the storage, or another change in the node's access to the
-    /// storage. Needs [`ClusterVersion::STORAGE_FENCE`].
+    /// storage.
     ChangeStorage {
         /// The node whose access to the storage changes.
         node: NodeId,
@@ -110,20 +110,11 @@ pub enum Command {
         /// The step.
         change: StorageChange,
     },
-    /// Records the information that other nodes need in order to fence the proposing node. Needs
-    /// [`ClusterVersion::REMEDIATION`].
+    /// Records the information that other nodes need in order to fence the proposing node.
     ChangeFenceTarget(TargetChange),
-    /// Orders a corrective step for a faulty node. Needs [`ClusterVersion::REMEDIATION`].
+    /// Orders a corrective step for a faulty node.
     Remediate(Box<Remedy>),
-    /// Begins or ends an automatic drain, as release 0.2.0 does. This command is refused once the cluster has
-    /// reached [`ClusterVersion::REMEDIATION`].
-    SetSick {
-        /// The node whose health has changed. A node proposes this command only about itself.
-        node: NodeId,
-        /// The new value of [`Node::is_sick`](super::Node::is_sick).
-        is_sick: bool,
-    },
-    /// Sets [`Node::clients_wait`](super::Node::clients_wait). Needs [`ClusterVersion::STORAGE_FENCE`].
+    /// Sets [`Node::clients_wait`](super::Node::clients_wait).
     ClientsWait {
         /// The SMB service whose clients are affected. The command has no effect unless this service is up.
         owner: Owner,
@@ -392,7 +383,6 @@ impl fmt::Display for Command {
             Self::ChangeFenceTarget(change) => write!(f, "fence-target {change}"),
             Self::ClientsWait { owner, wait } => write!(f, "clients-wait {owner} wait={wait}"),
             Self::Remediate(remedy) => write!(f, "remediate {remedy}"),
-            Self::SetSick { node, is_sick } => write!(f, "set-sick {node} sick={is_sick}"),
             Self::Barrier => f.write_str("barrier"),
             Self::Canary => f.write_str("canary"),
             Self::DrainNode { node } => write!(f, "drain-node {node}"),

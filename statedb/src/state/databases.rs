@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use derive_more::Display;
 
-use crate::state::{Arbiter, ClusterVersion, Instance, NodeId, Outcome, State};
+use crate::state::{Arbiter, Instance, NodeId, Outcome, State};
 
 /// The maximum total size of all persistent databases, in bytes. This is enough for about 300,000 id
 /// mappings.
@@ -151,8 +151,7 @@ pub enum DatabaseChange {
         /// The change.
         transaction: Transaction,
     },
-    /// Adds the next part of a large transaction. Has no effect while another transaction is staged. `Stage`,
-    /// `Leave` and `ChangeKey` need [`ClusterVersion::STORAGE_FENCE`].
+    /// Adds the next part of a large transaction. Has no effect while another transaction is staged.
     #[display("stage {} sequence={} missing={missing}", part.database, part.sequence)]
     Stage {
         /// The writer.
@@ -301,14 +300,9 @@ impl State {
     /// remains a member, because it needs a running `smbd` to show that it has recovered.
     #[must_use]
     pub fn is_drained_from_databases(&self, node: NodeId) -> bool {
-        self.has_version(ClusterVersion::STORAGE_FENCE)
-            && self.node(node).is_some_and(|node| {
-                node.drained_at.is_some() && !node.is_sick && node.arbiter == Arbiter::SmbCluster
-            })
-    }
-
-    pub(super) fn has_version(&self, version: ClusterVersion) -> bool {
-        self.settings().is_some_and(|settings| settings.version >= version)
+        self.node(node).is_some_and(|node| {
+            node.drained_at.is_some() && !node.is_unhealthy && node.arbiter == Arbiter::SmbCluster
+        })
     }
 
     pub(super) fn change_databases(&mut self, change: &DatabaseChange) -> Outcome {
@@ -321,7 +315,7 @@ impl State {
                     }
                     None => cluster.members.is_empty(),
                 };
-                let is_early = self.has_version(ClusterVersion::STORAGE_FENCE) && self.is_service_up(*node);
+                let is_early = self.is_service_up(*node);
                 if is_welcome && !is_early && cluster.view == *view {
                     self.join_databases(*node, *instance, key_id);
                 }
@@ -417,10 +411,7 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::TIMING;
-    use crate::state::{
-        ChangeSettings, Command, Incarnation, Limits, Millis, SettingsChange, Silence, Timestamp,
-    };
+    use crate::state::{Command, Incarnation, Limits, Millis, Owner, Remedy, Silence, Step, Timestamp};
 
     struct Log(State);
 
@@ -576,20 +567,23 @@ mod tests {
     fn no_late_decision_expels_a_member() {
         let mut log = Log::serving();
         let node = NodeId(3);
-        let set =
-            SettingsChange::Set { timing: TIMING, limits: Limits::DEFAULT, remediation: Default::default() };
-        for change in [set, SettingsChange::Upgrade(ClusterVersion::NEWEST)] {
-            let after = log.0.settings().map(|settings| settings.changed_at);
-            log.apply(&Command::ChangeSettings(Box::new(ChangeSettings { after, change })));
-        }
         log.apply(&Command::RegisterNode { node, instance: Instance([9; 16]), arbiter: Arbiter::SmbCluster });
         log.join(3, b"key");
         assert_eq!(log.members().len(), 2, "the end of that incarnation would expel it");
         log.down(3, true);
         log.join(3, b"key");
+        let drain_as_unhealthy = Remedy {
+            after: 0,
+            owner: Owner { node, incarnation: Incarnation(1) },
+            step: Step::Drain,
+            probe: "link".into(),
+            reason: "why".into(),
+            moves_clients: true,
+            votes: None,
+        };
         for (command, members) in [
             (Command::UndrainNode { node }, 3),
-            (Command::SetSick { node, is_sick: true }, 3),
+            (Command::Remediate(Box::new(drain_as_unhealthy)), 3),
             (Command::DrainNode { node }, 2),
         ] {
             log.apply(&command);

@@ -17,7 +17,7 @@ use crate::state::{
 /// A file that is to be deleted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeletePending {
-    /// The user whose open requested the deletion. Empty in a record from an older build.
+    /// The user whose open requested the deletion.
     pub durable_owner: Sid,
     /// The share through which the deletion was requested.
     pub share: ShareName,

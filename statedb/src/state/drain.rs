@@ -55,23 +55,26 @@ impl State {
         self.nodes().any(|(other, node)| other != id && node.can_serve() && node.drained_at.is_none())
     }
 
-    /// Drains a node because it is unhealthy (`is_sick`), or ends such a drain. This never affects a drain
-    /// that an operator requested, and never drains the last node that can serve.
-    pub(super) fn set_sick(&mut self, id: NodeId, is_sick: bool) -> Result<Outcome, Rejection> {
-        if is_sick && self.has_other_server(id) && !self.is_drained(id) {
-            self.drain_node(id)?;
-            let owner = self.mark_unhealthy(id, true)?;
-            self.emit(None, EventKind::NodeSick { owner });
-        } else if !is_sick && self.node(id).is_some_and(|node| node.is_sick) {
+    /// Drains a node because it is unhealthy. The caller has checked that the node is not drained yet.
+    pub(super) fn drain_unhealthy(&mut self, id: NodeId) -> Result<(), Rejection> {
+        self.drain_node(id)?;
+        let owner = self.mark_unhealthy(id, true)?;
+        self.emit(None, EventKind::NodeUnhealthy { owner });
+        Ok(())
+    }
+
+    /// Ends the drain of an unhealthy node. A drain that an operator has requested stays.
+    pub(super) fn undrain_unhealthy(&mut self, id: NodeId) -> Result<(), Rejection> {
+        if self.node(id).is_some_and(|node| node.is_unhealthy) {
             self.undrain_node(id)?;
         }
-        Ok(Outcome::Updated)
+        Ok(())
     }
 
     /// Records whether the node is drained because it is unhealthy. Returns the node's newest incarnation.
-    fn mark_unhealthy(&mut self, id: NodeId, is_sick: bool) -> Result<Owner, Rejection> {
+    fn mark_unhealthy(&mut self, id: NodeId, is_unhealthy: bool) -> Result<Owner, Rejection> {
         let node = self.nodes.get_mut(&id).ok_or(Rejection::NodeNotFound(id))?;
-        node.is_sick = is_sick;
+        node.is_unhealthy = is_unhealthy;
         Ok(Owner { node: id, incarnation: node.incarnation })
     }
 

@@ -63,7 +63,7 @@ impl EventKind {
             Self::DeleteFile { .. }
             | Self::NodeUp { .. }
             | Self::NodeDown { .. }
-            | Self::NodeSick { .. }
+            | Self::NodeUnhealthy { .. }
             | Self::Remediation { .. }
             | Self::NodeDrained { .. }
             | Self::NodeUndrained { .. }
@@ -145,7 +145,7 @@ pub enum EventKind {
         reason: Arc<str>,
     },
     /// A node was drained because it cannot serve. Follows [`Self::NodeDrained`].
-    NodeSick {
+    NodeUnhealthy {
         /// The newest incarnation of the node.
         owner: Owner,
     },
@@ -225,7 +225,7 @@ impl fmt::Display for EventKind {
             }
             Self::NodeDown { owner, left, .. } => write!(f, "node-down {owner} left={left}"),
             Self::Remediation { owner, step, reason } => write!(f, "remediation {step} {owner}: {reason}"),
-            Self::NodeSick { owner } => write!(f, "node-sick {owner}"),
+            Self::NodeUnhealthy { owner } => write!(f, "node-unhealthy {owner}"),
             Self::NodeDrained { owner } => write!(f, "node-drained {owner}"),
             Self::NodeUndrained { owner } => write!(f, "node-undrained {owner}"),
             Self::HookEnded(report) => write!(f, "hook-ended {report}"),

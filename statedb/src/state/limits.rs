@@ -31,10 +31,6 @@ pub struct Limits {
     /// The maximum number of opens that one log entry may expire, or may disconnect because their node has
     /// died. Any remaining opens are handled by further entries. The value must be at least 1.
     pub opens_per_entry_max: u64,
-    /// Five obsolete limits from release 0.1.0. No rule reads them, but nodes of that release include them in
-    /// the digest of their state. Every replica must keep the values from the log, or the digests would
-    /// differ.
-    pub retired: [u64; 5],
 }
 
 impl Limits {
@@ -52,7 +48,6 @@ impl Limits {
     /// - `locks_max`: a database may lock tens of thousands of records in one file.
     /// - `opens_per_entry_max`: disconnecting a thousand opens blocks all other requests for some
     ///   milliseconds.
-    /// - `retired`: the defaults of release 0.1.0.
     pub const DEFAULT: Self = Self {
         state_bytes_max: 512 * 1024 * 1024,
         user_bytes_max: 128 * 1024 * 1024,
@@ -62,7 +57,6 @@ impl Limits {
         outstanding_max: 4096,
         locks_max: 32_768,
         opens_per_entry_max: 1000,
-        retired: [65_536, 300_000, 35_000, 60_000, 180_000],
     };
 }
 
@@ -104,8 +98,7 @@ impl State {
     /// Checks that the existing opens could still grow under `limits`. Even a reclaim can make an open
     /// larger, and an open that cannot grow loses its protection.
     ///
-    /// Call this before proposing new limits. [`State::apply`] does not check them, because all releases must
-    /// compute the same state from the log.
+    /// Call this before proposing new limits. [`State::apply`] does not check them.
     ///
     /// # Errors
     ///

@@ -65,7 +65,7 @@ pub struct Node {
     pub drained_at: Option<u64>,
     /// Whether the node was drained automatically, by remediation, because it is unhealthy. Remediation may
     /// undrain the node in that case, but not if an operator drained it.
-    pub is_sick: bool,
+    pub is_unhealthy: bool,
     /// The state of the node's access to the storage. `None` if the storage needs no fence.
     pub storage: Option<StorageClient>,
     /// The machine and the storage sessions that would be cut off from the storage if this node were fenced.
@@ -91,7 +91,7 @@ impl Node {
             first_outstanding: 0,
             responses: BTreeMap::new(),
             drained_at: None,
-            is_sick: false,
+            is_unhealthy: false,
             storage: None,
             fence_target: None,
             clients_wait: false,
@@ -113,7 +113,7 @@ impl Node {
             // The following fields describe the node itself, so they carry over to its new incarnation.
             dead_incarnations: self.dead_incarnations.clone(),
             drained_at: self.drained_at,
-            is_sick: self.is_sick,
+            is_unhealthy: self.is_unhealthy,
             storage: self.storage.clone(),
             fence_target: self.fence_target.clone(),
             remediation: self.remediation.clone(),

@@ -74,15 +74,6 @@ impl State {
         }
     }
 
-    /// For each file on which the current command has closed or disconnected an open, also disconnects the
-    /// opens of dead incarnations. Release 0.1.0 does this at the end of each command, so this release must
-    /// too, or replicas that run different releases would diverge.
-    pub(super) fn orphan_opens_of_touched_files(&mut self) {
-        while let Some(file) = self.touched_files.pop_first() {
-            self.orphan_opens_of_file(file);
-        }
-    }
-
     /// Disconnects the opens of dead incarnations on one file. Returns the opens that became orphans, and the
     /// opens that were closed.
     pub(super) fn orphan_opens_of_file(&mut self, file: FileKey) -> (Vec<DurableFileId>, Vec<DurableFileId>) {

@@ -9,8 +9,8 @@
 use std::sync::Arc;
 
 use crate::state::{
-    ClusterVersion, EventKind, InForce, Millis, NodeId, Outcome, Rejection, Remediation, RemediationLimit,
-    Remedy, Repeated, State, Step, StorageClient, StorageState, Votes,
+    EventKind, InForce, Millis, NodeId, Outcome, Rejection, Remediation, RemediationLimit, Remedy, Repeated,
+    State, Step, StorageClient, StorageState, Votes,
 };
 
 /// The pause after which a series of remediation steps ends. If this much time has passed since the previous
@@ -19,13 +19,6 @@ use crate::state::{
 const SERIES_ENDS_AFTER: Millis = Millis(30 * 60_000);
 
 impl State {
-    /// Whether each automatic corrective step must first be committed to the log as a [`Remedy`]. This is
-    /// true once the cluster version shows that all nodes support that command.
-    #[must_use]
-    pub fn has_remediation(&self) -> bool {
-        self.settings.is_some_and(|settings| settings.version >= ClusterVersion::REMEDIATION)
-    }
-
     /// Returns the `remediation` setting, which names the most disruptive step that the cluster may take
     /// without an operator.
     #[must_use]
@@ -79,7 +72,8 @@ impl State {
             self.emit(None, EventKind::Remediation { owner, step, reason: Arc::clone(reason) });
         }
         match step {
-            Step::Drain | Step::Restore => _ = self.set_sick(owner.node, step == Step::Drain)?,
+            Step::Drain => self.drain_unhealthy(owner.node)?,
+            Step::Restore => self.undrain_unhealthy(owner.node)?,
             Step::Fence => {
                 let fencing =
                     |client| StorageClient { state: StorageState::Fencing, is_only_ordered: true, ..client };

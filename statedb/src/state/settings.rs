@@ -191,8 +191,7 @@ pub enum SettingsChange {
         timing: Timing,
         /// The limits.
         limits: Limits,
-        /// The most disruptive step that remediation may take. Any value but the default needs
-        /// [`ClusterVersion::REMEDIATION`].
+        /// The most disruptive step that remediation may take.
         remediation: RemediationLimit,
     },
     /// Completes a change of the timeouts by dropping the previous values. Only the leader may propose this,
@@ -223,7 +222,7 @@ impl State {
                 let earlier = before.map(|before| before.in_force()).filter(|earlier| *earlier != timing);
                 let leader_lease_min = before.map_or(timing.leader_lease, |before| before.leader_lease_min);
                 let leader_lease_min = leader_lease_min.min(timing.leader_lease);
-                let version = before.map(|before| before.version).unwrap_or_default();
+                let version = before.map_or(ClusterVersion::OLDEST, |before| before.version);
                 Settings { changed_at, timing, earlier, leader_lease_min, limits, version, remediation }
             }
             (SettingsChange::Settle, Some(before)) => Settings { earlier: None, ..before },
@@ -234,6 +233,8 @@ impl State {
                 return Err(Rejection::SettingsOutdated);
             }
         };
+        #[cfg(feature = "fixtures")]
+        let settings = crate::fixtures::with_rule_of_next_version(settings);
         self.set_settings(settings);
         self.changes.settings = true;
         Ok(Outcome::SettingsChanged)

@@ -150,16 +150,9 @@ impl State {
             (Fencing, Change::Release) if client.is_some_and(|client| client.is_only_ordered) => {
                 to(Released, None, "")
             }
-            // Once the cluster version supports remediation, a fence may be started only by a `Remedy` from
-            // the leader. So ignore this change, with which a node tries to start the fence on its own
-            // initiative.
-            (Due, Change::RequestFence | Change::BeginFence { .. }) if self.has_remediation() => {
-                return Outcome::Updated;
-            }
-            (Due | Fencing, Change::RequestFence) => to(Fencing, None, ""),
-            (Due | Fencing, Change::BeginFence { by }) if !self.is_being_fenced(*by) => {
-                to(Fencing, Some(*by), "")
-            }
+            // Only a `Remedy` from the leader leads from `Due` to `Fencing`.
+            (Fencing, Change::RequestFence) => to(Fencing, None, ""),
+            (Fencing, Change::BeginFence { by }) if !self.is_being_fenced(*by) => to(Fencing, Some(*by), ""),
             (Due | Fencing | Unfenced, Change::ConfirmFence { receipt }) => to(Fenced, None, receipt),
             (Due | Fencing, Change::AbandonFence) => to(Unfenced, None, ""),
             (Released | Attached | Due | Fenced | Unfenced, Change::Forget) => None,

@@ -33,13 +33,8 @@ use super::{free_bytes, open_unlocked};
 /// written.
 const DIRECTORIES: [&str; 3] = ["applied", "applied.next", "applied.new"];
 
-/// The sled key that tells which tree holds the records. Its value is the number at the end of the tree's
-/// name, which is always 0 except in data from release 0.1.0.
-const GENERATION_KEY: &[u8] = b"generation";
-
-/// The name of the sled tree that holds the records consists of this prefix and the number that is stored
-/// under `GENERATION_KEY`.
-const GENERATION_TREE_PREFIX: &str = "applied-";
+/// The name of the sled tree that holds the records.
+const TREE: &str = "applied";
 
 /// The key of the meta record. It cannot clash with other keys, which begin with a nonzero table number.
 const META_KEY: &[u8] = &[0];
@@ -210,10 +205,7 @@ pub fn len_in(data_dir: &Path) -> u64 {
 }
 
 fn read(dir: &Path, db: &Db) -> Result<Option<Applied>, StoreError> {
-    let Some(number) = get(db, dir, GENERATION_KEY, Kind::Generation)? else { return Ok(None) };
-    let number = number.try_into().map_err(|_| damaged(dir, GENERATION_KEY, "no number"))?;
-    let tree = db.open_tree(format!("{GENERATION_TREE_PREFIX}{}", u64::from_le_bytes(number)));
-    let tree = tree.map_err(|error| explain(dir, "open a tree of", error))?;
+    let tree = db.open_tree(TREE).map_err(|error| explain(dir, "open a tree of", error))?;
     let Some(meta) = get(&tree, dir, META_KEY, Kind::AppliedMeta)? else {
         return if tree.is_empty() {
             Ok(None)
@@ -240,8 +232,7 @@ fn read(dir: &Path, db: &Db) -> Result<Option<Applied>, StoreError> {
 }
 
 fn write(db: &Db, meta: &[u8], records: impl IntoIterator<Item = StoredRecord>) -> sled::Result<()> {
-    db.insert(GENERATION_KEY, format::seal(Kind::Generation, GENERATION_KEY, &0_u64.to_le_bytes()))?;
-    let tree = db.open_tree(format!("{GENERATION_TREE_PREFIX}0"))?;
+    let tree = db.open_tree(TREE)?;
     let mut summary = Summary::default();
     for StoredRecord { table, key, value } in records {
         let key = table.key(&key);

@@ -213,9 +213,7 @@ impl ElectionStore {
         if let Some(newest) = newest.filter(|_| voted != newest) {
             slots.write(&encode_vote(newest))?;
         }
-        // If no `Record` is stored, the directory is either new or was written by an earlier build that
-        // synced every vote. In both cases no vote can have been lost, so proceed as if the node had stopped
-        // cleanly.
+        // If no `Record` is stored, the directory is new. Proceed as if the node had stopped cleanly.
         let before = stored.unwrap_or_else(|| Record { boot, is_stopped: true, ..Record::default() });
         let forgotten = match before.forgotten {
             _ if newest.is_none() && log.last.is_none() => LostState::Everything,

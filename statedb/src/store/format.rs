@@ -37,15 +37,12 @@ pub enum Kind {
     AppliedRecord = 2,
     /// The meta record of the applied state: the log position, and the number and digest of its records.
     AppliedMeta = 3,
-    /// The number that identifies which sled tree holds the records of the applied state.
-    Generation = 4,
     /// The newest vote of a node.
     Vote = 5,
     /// The data that a node stores for elections, other than its vote.
     Election = 6,
     /// A change to the Raft log, as stored in the copy of recent changes on tmpfs (see `tail`).
     TailChange = 7,
-    // Do not reuse 8: release 0.1.0 used it.
 }
 
 /// Wraps `payload` in a checksummed frame. `context` is the key under which the frame will be stored, and is

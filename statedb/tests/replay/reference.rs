@@ -79,7 +79,6 @@ impl Reference {
             | Command::ChangeStorage { .. }
             | Command::ChangeFenceTarget(_)
             | Command::ClientsWait { .. }
-            | Command::SetSick { .. }
             | Command::Remediate(_)
             | Command::ReportHook(_)
             | Command::SetAddressList(_)

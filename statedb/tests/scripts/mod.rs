@@ -282,8 +282,6 @@ impl Runner {
             }
             "expire-opens" => Command::ExpireOpens,
             "drain-node" => Command::DrainNode { node: node_id(args.next_word("the node")?)? },
-            "sick" => Command::SetSick { node: node_id(args.next_word("the node")?)?, is_sick: true },
-            "healthy" => Command::SetSick { node: node_id(args.next_word("the node")?)?, is_sick: false },
             "undrain-node" => Command::UndrainNode { node: node_id(args.next_word("the node")?)? },
             "close-open" => Command::CloseOpen { open: args.required("open", open_id)? },
             "orphan-opens" => {
@@ -408,7 +406,7 @@ impl Runner {
             let bytes = settings.limits.state_bytes_max;
             write!(output, "in force fence={self_fence_after} down={node_down_after} bytes={bytes}")?;
             match settings.version {
-                ClusterVersion(0) => writeln!(output)?,
+                ClusterVersion::OLDEST => writeln!(output)?,
                 version => writeln!(output, " version={version}")?,
             }
         }

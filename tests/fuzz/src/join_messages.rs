@@ -38,7 +38,7 @@ pub fn seeds() -> Vec<Seed> {
         site: Some(pb::Site { netbios_name: "FILES".to_owned(), ..pb::Site::default() }),
         ..pb::Welcome::default()
     };
-    let grant = pb::Grant { key: vec![5; 32], is_key_required: true, welcome: Some(welcome), preview: None };
+    let grant = pb::Grant { key: vec![5; 32], welcome: Some(welcome), preview: None };
     let response = |result| pb::JoinResponse::from(&Response(result)).encode_to_vec();
     vec![
         ("token".to_owned(), token.to_string().into_bytes()),

@@ -32,7 +32,7 @@ const RECORD: u8 = 0;
 const ENTRY: u8 = 1;
 
 /// Every kind of frame.
-const KINDS: [Kind; 4] = [Kind::LogEntry, Kind::AppliedRecord, Kind::AppliedMeta, Kind::Generation];
+const KINDS: [Kind; 4] = [Kind::LogEntry, Kind::AppliedRecord, Kind::AppliedMeta, Kind::Vote];
 
 /// The key under which the frames are stored. Each frame's checksum covers it.
 const CONTEXT: &[u8] = b"key";

@@ -284,11 +284,7 @@ impl Chaos {
             {
                 round.fault = Fault::Node;
             }
-            let has_old_release = self.node_to_upgrade().is_some();
-            for storage in &self.shared.storage {
-                storage.has_old_release.store(has_old_release, std::sync::atomic::Ordering::SeqCst);
-            }
-            if number % 2 == 0 && has_old_release {
+            if number % 2 == 0 && self.node_to_upgrade().is_some() {
                 round.fault = Fault::Upgrade;
             }
             self.shared.oracle.count(|account| account.round = number + 1);

@@ -29,9 +29,6 @@ pub(super) struct Storage {
     pub(super) mode: DurabilityMode,
     /// Whether the run has power cuts.
     pub(super) loses_power: bool,
-    /// Whether some node has not been upgraded yet. The old release is assumed to behave like 0.2.0, which
-    /// does not sync a file at a CLOSE.
-    pub(super) has_old_release: AtomicBool,
     /// Whether the changes since the last sync or power cut may have been lost. Each such change holds a
     /// reference to this flag. A power cut sets the flag, and so does `may_lose_its_client`. After a sync or
     /// a power cut, later changes get a new flag.
@@ -40,7 +37,7 @@ pub(super) struct Storage {
 
 impl Storage {
     pub(super) fn new(mode: DurabilityMode, loses_power: bool) -> Self {
-        Self { mode, loses_power, has_old_release: AtomicBool::default(), cached: Mutex::default() }
+        Self { mode, loses_power, cached: Mutex::default() }
     }
 
     /// Starts tracking a change, so that we can tell later whether a power cut may have undone it. Call this
@@ -164,8 +161,7 @@ impl Changes {
     /// - The run has no power cuts. Unsynced changes can then be lost only if a node is fenced or a VFS
     ///   module is killed. On storage with that risk, a CLOSE syncs even in a relaxed share.
     pub(super) fn closed(&mut self) {
-        let is_promised = !self.storage.has_old_release.load(Ordering::SeqCst);
-        if is_promised && (!self.storage.loses_power || !self.is_relaxed()) {
+        if !self.storage.loses_power || !self.is_relaxed() {
             self.own = Unsynced::default();
         }
     }

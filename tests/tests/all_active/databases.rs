@@ -92,31 +92,6 @@ fn pnn(cluster: &Cluster, node: usize) -> u32 {
     Connection::open(&cluster.clusterd(node).socket, wait::LIMIT).unwrap().pnn().0
 }
 
-/// Databases from release 0.2.0 number the nodes from 1 instead of 0, and lack the file that records the
-/// numbering. To imitate them, the test deletes that file on one node. It then runs `quorum force` there, so
-/// that the whole cluster adopts that node's databases.
-#[test(Samba, Long)]
-async fn databases_of_an_earlier_release_keep_their_node_numbers() {
-    let mut cluster = Cluster::start(all_active()).await.unwrap();
-    assert_eq!([0, 1, 2].map(|node| pnn(&cluster, node)), [0, 1, 2]);
-    cluster.kill_all().unwrap();
-    let notes = cluster.config_file(2).with_file_name("databases/current/holdfast_restored.tdb.2");
-    fs::remove_file(notes).unwrap();
-    cluster.start_sidecar(2).unwrap();
-    cluster.wait_until("the sidecar", 2, |_| true).await.unwrap();
-    cluster.run(2, &["quorum", "force", "--others-are-off"]).await.unwrap();
-    cluster.start_smbd(2).await.unwrap();
-    (0..2).for_each(|node| cluster.start_sidecar(node).unwrap());
-    wait::until!(cluster.run(2, &["quorum", "restore"]).await, "the others");
-
-    cluster.start_all().await.unwrap();
-
-    assert_eq!([0, 1, 2].map(|node| pnn(&cluster, node)), [1, 2, 3]);
-    let [owner, other] = super::two_clients(&cluster, [0, 2]).await;
-    let _open = owner.share.create(alone("file")).await.unwrap();
-    assert_refused(other.share.create(alone("file")).await, NtStatus::SHARING_VIOLATION);
-}
-
 #[test(Samba, Long)]
 async fn a_forced_node_that_has_missed_a_change_is_reported_with_the_remedy() {
     let mut cluster = Cluster::start(all_active()).await.unwrap();

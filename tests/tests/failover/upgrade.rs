@@ -23,8 +23,20 @@ async fn work(share: Tree, stop: Arc<AtomicBool>) -> Result<usize, SmbError> {
     Ok(files)
 }
 
-/// The nodes are upgraded one at a time. The new cluster version takes effect after the last upgrade, and
-/// from then on the old release is refused.
+/// Sets `locks_max` through node 0, and asserts the value that each replica computes from that log entry. The
+/// cluster version of [`Release::Next`] rounds it up to a power of two.
+async fn assert_limit_becomes(cluster: &mut Cluster, set: usize, expected: usize) {
+    cluster.run(0, &["settings", "set", &format!("locks_max={set}")]).await.unwrap();
+    for replica in 0..cluster.len() {
+        cluster.catch_up(replica).await.unwrap();
+        let shown = cluster.run(replica, &["settings", "show", "--output", "json"]).await.unwrap();
+        let shown: serde_json::Value = serde_json::from_str(&shown).unwrap();
+        assert_eq!(shown["settings"]["locks_max"], expected, "at node {replica}");
+    }
+}
+
+/// The nodes are upgraded one at a time. The rule of the new cluster version takes effect only after the last
+/// upgrade, and from then on the old release is refused.
 #[test(Samba, Ci)]
 async fn clients_notice_nothing_while_the_nodes_are_upgraded() {
     let mut cluster = Cluster::start(separate().with_time_for_sidecars()).await.unwrap();
@@ -41,6 +53,7 @@ async fn clients_notice_nothing_while_the_nodes_are_upgraded() {
             let is_noted = |status: &StatusResponse| status.notes.iter().any(|text| text.starts_with(&note));
             let status = cluster.wait_until(&note, node, is_noted).await.unwrap();
             assert_eq!(status.cluster_version, old.0);
+            assert_limit_becomes(&mut cluster, 1000 + node, 1000 + node).await;
         }
         if node == 0 {
             // Pause the other nodes, so that the client's sidecar is restarted while it has an uncommitted
@@ -57,6 +70,7 @@ async fn clients_notice_nothing_while_the_nodes_are_upgraded() {
         cluster.wait_until("every handle protected", node, |status| status.is_protected).await.unwrap();
     }
     cluster.wait_for_version(new).await.unwrap();
+    assert_limit_becomes(&mut cluster, 2000, 2048).await;
     stop.store(true, Ordering::Relaxed);
     assert!(working.await.unwrap().unwrap() > 0);
     session.echo().await.unwrap();

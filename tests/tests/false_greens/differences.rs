@@ -206,7 +206,7 @@ async fn another_device_number_is_found_although_the_storage_is_mounted_on_one_n
     let remembered = cluster.config_file(0).with_file_name("data/shares.json");
     let has_seen_it = |_: &_| {
         let seen = fs::read(&remembered).ok().and_then(|seen| serde_json::from_slice::<Value>(&seen).ok());
-        seen.is_some_and(|seen| seen["data"].is_array())
+        seen.is_some_and(|seen| seen["data"].is_object())
     };
     cluster.wait_until("the storage seen", 0, has_seen_it).await.unwrap();
     cluster.wait_for_protection(0).await.unwrap();

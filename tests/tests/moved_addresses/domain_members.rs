@@ -96,7 +96,7 @@ async fn lose_winbindd(machines: &[Arc<Machine>]) {
     let working = fs::read(&wbinfo).unwrap();
     write_program(&wbinfo, "echo administrator:x:1900500:1900513");
     let is_named = |status: &StatusResponse| {
-        warns_of(status, "getent passwd 1900500") && status.nodes[others[0]].is_sick
+        warns_of(status, "getent passwd 1900500") && status.nodes[others[0]].is_unhealthy
     };
     cluster.wait_until("a warning of NSS, and an unhealthy node", serving, is_named).await.unwrap();
     fs::write(&wbinfo, working).unwrap();
@@ -104,7 +104,7 @@ async fn lose_winbindd(machines: &[Arc<Machine>]) {
     others.iter().for_each(|node| fs::write(&is_down[*node], "").unwrap());
     let is_named = |status: &StatusResponse| {
         others.iter().all(|node| {
-            status.nodes[*node].is_sick && status.nodes[*node].remedy() == RemediationStep::Cordon
+            status.nodes[*node].is_unhealthy && status.nodes[*node].remedy() == RemediationStep::Cordon
         })
     };
     assert!(!cluster.wait_until("two unhealthy nodes", serving, is_named).await.unwrap().is_protected);

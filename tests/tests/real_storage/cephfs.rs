@@ -49,7 +49,7 @@ fn with_ctdb_alone_a_death_blocks_the_files_until_the_session_times_out() {
     });
 }
 
-/// No fence is configured, as after an upgrade from 0.1.0. The first reclaim therefore has to wait for Ceph's
+/// No fence is configured. The first reclaim therefore has to wait for Ceph's
 /// metadata server (MDS). This wait lasts longer than the timeout of the handle `short`, which must not
 /// expire meanwhile.
 #[test(Samba, Ceph, Manual)]

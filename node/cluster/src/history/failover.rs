@@ -69,7 +69,7 @@ pub fn unclaimed_in(failover: &Failover) -> u64 {
 
 /// Whether a failover with this cause is a drain, in which the old SMB service keeps running.
 pub(super) fn is_drain(cause: FailoverCause) -> bool {
-    matches!(cause, FailoverCause::Drained | FailoverCause::Sick)
+    matches!(cause, FailoverCause::Drained | FailoverCause::Unhealthy)
 }
 
 /// Whether all opens of `failover` have been reclaimed or closed. `failover.waiting == 0` is not enough,

@@ -104,9 +104,8 @@ pub(super) fn len_of(state: &State) -> u64 {
 }
 
 /// Encodes a record for the checkpoint. Returns `None` for `Record::Meta`, which is stored separately. The
-/// table numbers and the keys are part of the disk format. Tables 4 and 5 are reserved, because release 0.1.0
-/// used them. Numbers in keys are big-endian, so that the keys sort in the same order as the records in the
-/// state.
+/// table numbers and the keys are part of the disk format. Numbers in keys are big-endian, so that the keys
+/// sort in the same order as the records in the state.
 fn stored_record(record: Record) -> Option<StoredRecord> {
     let (table, key) = match &record {
         Record::Meta { .. } => return None,

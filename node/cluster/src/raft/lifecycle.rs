@@ -12,7 +12,7 @@ use openraft::SnapshotPolicy;
 use statedb::store::applied::AppliedStore;
 use statedb::store::election::{self, ElectionStore};
 use statedb::store::tail::{LeftTail, Tail, Writer};
-use statedb::store::{StoreError, log};
+use statedb::store::{StoreError, directory, log};
 use statedb::{ClusterVersion, Limits, LogId, Millis, NodeId, RemediationLimit, SettingsChange};
 use support::tasks::{self, spawn_until};
 use tokio::sync::oneshot;
@@ -350,8 +350,7 @@ pub(super) fn open(
 ) -> Result<OpenedStores, StartError> {
     std::fs::create_dir_all(&data_dir).context(cannot("create the data directory", &data_dir))?;
     make_private(&data_dir);
-    // Release 0.1.0 reserved 64 MiB of disk space in this file, which is no longer needed.
-    let _ = std::fs::remove_file(data_dir.join("reserve"));
+    directory::mark(&data_dir).context(cannot("write to the data directory", &data_dir))?;
     state_digest::check(&data_dir)?;
     // Open the log first: if another process uses the directory, the log gives the clearest error.
     let log = LogStore::open(&data_dir.join("log"))?;

@@ -103,8 +103,7 @@ impl SettingsChanges {
         let versions = self.newest_versions();
         let newest = versions.values().copied().flatten().max();
         let version = self.identity.timeouts.version();
-        // Report no upgrade while the cluster still has the default version. A new cluster keeps that version
-        // until every node has been reachable.
+        // Report no upgrade until this node knows the version of the cluster.
         if version == ClusterVersion::default() || newest <= Some(version) {
             return Vec::new();
         }

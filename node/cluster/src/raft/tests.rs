@@ -337,8 +337,8 @@ impl Cluster {
         let (log_id, outcome) = commit(self.node(through), register(instance)).await;
         assert!(matches!(outcome, Outcome::Registered { .. }), "{outcome}");
         self.applied_everywhere(log_id).await;
-        // Wait for the cluster version, which the leader raises once it has heard from all nodes. Otherwise a
-        // test that compares states could see the new version on only some nodes.
+        // Wait for the initial settings. Otherwise a test that compares states could see them on only some
+        // nodes.
         if self.running.len() == self.dirs.len() && self.newest_version == ClusterVersion::NEWEST {
             for running in self.running.values() {
                 within(Replica::of(&running.node).until(|state| version(state) == ClusterVersion::NEWEST))

@@ -345,8 +345,8 @@ impl Parts {
             drain: node.and_then(|node| node.drained_at),
             // A node that an operator has drained is not unhealthy, even if remediation had to end `smbd` to
             // finish the drain.
-            is_sick: node
-                .is_some_and(|node| node.is_sick || (in_force.is_some() && node.drained_at.is_none())),
+            is_unhealthy: node
+                .is_some_and(|node| node.is_unhealthy || (in_force.is_some() && node.drained_at.is_none())),
             remedy: in_force.map_or(0, |in_force| RemediationStep::from(in_force.step).into()),
             remedy_reason: in_force.map(|in_force| in_force.reason.to_string()).unwrap_or_default(),
             held_back: state.remediation(id).map(|record| record.held_back.to_string()).unwrap_or_default(),

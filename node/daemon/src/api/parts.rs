@@ -120,7 +120,11 @@ impl Parts {
         );
         let help = "1 if the given node is unhealthy, so that Holdfast keeps clients away from it";
         let nodes = verdict.nodes.iter();
-        registry.register("sick", help, gauges("node", nodes.map(|node| (node.node_id, node.is_sick))));
+        registry.register(
+            "unhealthy",
+            help,
+            gauges("node", nodes.map(|node| (node.node_id, node.is_unhealthy))),
+        );
         let names = Family::<[(&str, String); 2], Gauge>::default();
         for node in &verdict.nodes {
             names.get_or_create(&[("node", node.node_id.to_string()), ("name", node.name.clone())]).set(1);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use remediation::{Ages, Cluster, Report};
-use statedb::{ClusterVersion, Command, NodeId, Outcome, Owner, Remedy, State, Step, StorageChange, Votes};
+use statedb::{Command, NodeId, Outcome, Owner, Remedy, State, Step, Votes};
 use support::checks::Check;
 use tokio::time::sleep;
 use tracing::{debug, error, info, warn};
@@ -65,9 +65,7 @@ impl Parts {
         self.smbd.checks.suspects.send_replace(suspects);
         replica.read(|state| {
             ages.advance(state, &reports, &silent, self.started_at.elapsed());
-            // Normally only the leader decides. During an upgrade every node does, because the leader may run
-            // a release without remediation.
-            if !verdict.has_quorum || (state.has_remediation() && !is_leader) {
+            if !verdict.has_quorum || !is_leader {
                 return None;
             }
             remediation::decide(&Cluster { state, reports: &reports, silent, votes, moves_addresses, ages })
@@ -110,9 +108,7 @@ impl Parts {
     /// because the next decision starts from the current state.
     async fn propose(&self, remedy: Remedy) -> bool {
         let replica = &self.smbd.replica;
-        let Some(command) = replica.read(|state| command_for(state, replica.id(), &remedy)) else {
-            return false;
-        };
+        let command = Command::Remediate(Box::new(remedy.clone()));
         let Remedy { owner, step, reason, .. } = remedy;
         match replica.propose(command).await {
             Ok((log_id, Outcome::Updated)) => {
@@ -153,26 +149,5 @@ impl Parts {
                 self.smb_service.get().inspect(|service| service.end(owner));
             }
         }
-    }
-}
-
-/// Translates a remedy into a Raft log command. Until all nodes support remediation, we have to use the
-/// commands of release 0.2.0. Those can express only two steps: `Fence`, and `Restore`, which ends a drain.
-/// The result is `None` for any other step in that case.
-fn command_for(state: &State, here: NodeId, remedy: &Remedy) -> Option<Command> {
-    let node = remedy.owner.node;
-    match remedy.step {
-        _ if state.has_remediation() => Some(Command::Remediate(Box::new(remedy.clone()))),
-        _ if state.settings()?.version < ClusterVersion::STORAGE_FENCE => None,
-        Step::Fence => {
-            let client = state.storage(node).filter(|client| client.state == statedb::StorageState::Due)?;
-            Some(Command::ChangeStorage {
-                node,
-                after: client.changed_at,
-                change: StorageChange::RequestFence,
-            })
-        }
-        Step::Restore if node == here => Some(Command::SetSick { node, is_sick: false }),
-        _ => None,
     }
 }

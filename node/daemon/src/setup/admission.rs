@@ -257,12 +257,10 @@ impl Admission {
     }
 }
 
-/// Whether all initial settings, including the cluster version, have reached the replicated state. The
-/// version can be raised only while all members are reachable. So `record` waits for this before it makes
-/// members of the `expected_nodes`, whose machines have not joined yet.
+/// Whether all initial settings have reached the replicated state, so that `node.toml` no longer needs them.
 fn has_initial_settings(state: &State, config: &Config) -> bool {
     let proposes_addresses = config.samba.is_some() && !config.cluster.public_addresses.is_empty();
-    state.has_remediation() && (!proposes_addresses || state.address_list().is_some())
+    state.settings().is_some() && (!proposes_addresses || state.address_list().is_some())
 }
 
 fn refusal_of(status: Status) -> Refusal {
@@ -287,11 +285,7 @@ fn nodes_with(members: &Members, own: Peer) -> anyhow::Result<Vec<Peer>> {
 fn grant_with_key(config: &Config) -> anyhow::Result<Grant> {
     let path = config.key_file();
     clusterd::Key::load(&path)?;
-    Ok(Grant {
-        key: fs::read(path)?,
-        is_key_required: config.key_required_file().try_exists()?,
-        ..Grant::default()
-    })
+    Ok(Grant { key: fs::read(path)?, ..Grant::default() })
 }
 
 fn preview(config: &Config) -> anyhow::Result<Preview> {

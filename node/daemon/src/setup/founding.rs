@@ -175,7 +175,6 @@ impl Founding {
         let files = authority.issue(&node_certificate(config.node.id), SystemTime::now() + VALID_FOR)?;
         fs::rename(files, tls).with_context(|| format!("cannot create {}", tls.display()))?;
         make_key(&config.key_file())?;
-        write(&config.key_required_file(), "", Readers::All)?;
         // Write `node.toml` last. The sidecar does not start without this file, so it never sees an
         // incomplete setup.
         self.node_file.save(&config.path)

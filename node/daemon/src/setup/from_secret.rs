@@ -170,7 +170,6 @@ impl Volume {
             remove_dir(&tls)?;
             fs::rename(files, &tls).with_context(|| format!("cannot create {}", tls.display()))?;
         }
-        write(&config.key_required_file(), "", Readers::All)?;
         write(&path, text, Readers::All)?;
         node.save(&path)?;
         Ok(config)

@@ -227,12 +227,6 @@ fn store_key(config: &Config, grant: &Grant) -> anyhow::Result<()> {
         "{} is not the key of this cluster: move it away, and repeat the command",
         path.display()
     );
-    // Write the `key.required` marker before the key file. If we wrote the key first and crashed between the
-    // two writes, the marker would stay missing for good, because a node that has the key never fetches it
-    // again.
-    if grant.is_key_required {
-        write(&config.key_required_file(), "", Readers::All)?;
-    }
     write(&path, &grant.key, Readers::Owner)?;
     clusterd::Key::load(&path).map(drop)
 }

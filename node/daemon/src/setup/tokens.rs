@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use support::os::unix_ms;
 
 use crate::config::Config;
-use crate::files::{Readers, make_key, read, write};
+use crate::files::{Readers, read, write};
 use crate::node_file::Role;
 
 /// How long a token is valid by default.
@@ -145,9 +145,7 @@ impl<'a> Tokens<'a> {
         Ok(Self { config, authority })
     }
 
-    /// Creates a token. If the token is for a file server and the file servers have no shared key yet, this
-    /// also generates that key. The key is missing if the cluster consists of separate Samba servers that
-    /// were upgraded from 0.2.0.
+    /// Creates a token.
     ///
     /// # Errors
     ///
@@ -157,7 +155,7 @@ impl<'a> Tokens<'a> {
         let own = self.config.own_entry().context("the configuration has no entry for this node")?;
         ensure!(terms.replaces != Some(own.id), "a node cannot admit its own replacement");
         if terms.role == Role::FileServer {
-            self.provide_key()?;
+            self.check_key()?;
         }
         let token = Token {
             is_file_server: terms.role == Role::FileServer,
@@ -176,19 +174,13 @@ impl<'a> Tokens<'a> {
         Ok((token, record))
     }
 
-    fn provide_key(&self) -> anyhow::Result<()> {
+    fn check_key(&self) -> anyhow::Result<()> {
         let config = self.config;
         ensure!(
             config.role() == Role::FileServer,
             "this node only votes, so it cannot give out the key of the file servers: move {} to a file server",
             self.authority.dir().display()
         );
-        // Generate a key only if there has never been one. A lost key must not be regenerated, because the
-        // other file servers still use the original.
-        let had_key = config.clusterd().is_ok() || config.key_required_file().exists();
-        if !had_key && !config.key_file().exists() {
-            make_key(&config.key_file())?;
-        }
         clusterd::Key::load(&config.key_file()).map(drop)
     }
 

@@ -4,9 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use statedb::{
-    Arbiter, ChangeSettings, ClusterVersion, Command, Instance, Limits, Millis, NodeId, Outcome,
-    RemediationLimit, Remedy, SettingsChange, ShareName, State, Step, StorageChange, StorageState, Timestamp,
-    Votes, fixtures,
+    Arbiter, ChangeSettings, Command, Instance, Limits, Millis, NodeId, Outcome, RemediationLimit, Remedy,
+    SettingsChange, ShareName, State, Step, StorageChange, StorageState, Timestamp, Votes, fixtures,
 };
 use support::checks::{CheckResult, Checks, Demand, Probe};
 
@@ -101,7 +100,6 @@ impl World {
             waiting: 10,
         };
         world.set_limit(RemediationLimit::Fence);
-        world.change_settings(SettingsChange::Upgrade(ClusterVersion::NEWEST));
         for _ in 0..20 {
             world.tick(|_, remedy| panic!("a healthy cluster has got the remedy {remedy}"));
         }

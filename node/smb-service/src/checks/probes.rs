@@ -168,10 +168,9 @@ pub(crate) fn start(samba: &SambaConfig, shares: &Arc<Shares>, context: &Context
 }
 
 /// Replaces each `preexec` command in these `smb.conf` lines with a keyed hash. A command may contain a
-/// password, and the lines are sent to all nodes, including voters. During an upgrade from 0.2.0, the
-/// commands are left as they are, so that all nodes report the same text.
+/// password, and the lines are sent to all nodes, including voters.
 fn without_commands(lines: &str, authenticator: &Authenticator) -> String {
-    let hide = |line: &str| match line.split_once("preexec = ").filter(|_| authenticator.is_required()) {
+    let hide = |line: &str| match line.split_once("preexec = ") {
         Some((prefix, command)) => {
             let tag = authenticator.tag("a command", command.as_bytes());
             let hash = tag.first_chunk().copied().map_or(0, u32::from_le_bytes);
@@ -446,9 +445,8 @@ impl Sids {
 
 #[test]
 fn commands_are_compared_without_their_text() {
-    let authenticator = Authenticator::default();
+    let authenticator = Authenticator::of_file_server();
     authenticator.set_key(b"key");
-    authenticator.require();
     let [one, other] = ["root preexec = mount secret1\n", "root preexec = mount secret2\n"]
         .map(|line| without_commands(line, &authenticator));
     assert!(one.starts_with("root preexec = ") && !one.contains("secret"), "{one}");

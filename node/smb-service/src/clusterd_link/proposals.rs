@@ -3,19 +3,16 @@
 
 use cluster::raft::ProposeError;
 use cluster::replica::Replica;
-use statedb::{
-    ClusterVersion, Command, DatabaseChange, Instance, NodeId, SealedRow, State, Transaction, first_part,
-};
+use statedb::{Command, DatabaseChange, Instance, NodeId, SealedRow, State, Transaction, first_part};
 use tokio::time::sleep;
 
 use super::INTERVAL;
 
 /// Commits a change, and waits until this node has applied it. An error explains why the change was refused.
 pub(super) async fn decide(replica: &Replica, change: DatabaseChange) -> Result<(), String> {
-    let is_upgraded = replica.timeouts().version() >= ClusterVersion::STORAGE_FENCE;
     match &change {
         DatabaseChange::Commit { member, transaction: own } => {
-            match is_upgraded && first_part(&own.rows).len() < own.rows.len() {
+            match first_part(&own.rows).len() < own.rows.len() {
                 true => commit_in_parts(replica, *member, own).await?,
                 false => apply(replica, change.clone()).await?,
             }
@@ -32,11 +29,9 @@ pub(super) async fn decide(replica: &Replica, change: DatabaseChange) -> Result<
             result.map_err(|why| format!("its transaction in {} {why}", own.database))
         }
         DatabaseChange::ChangeKey { key_id, .. } => {
-            if is_upgraded {
-                apply(replica, change.clone()).await?;
-            }
+            apply(replica, change.clone()).await?;
             let is_changed = replica.read(|state| state.databases().cluster().key_id == *key_id);
-            is_changed.then_some(()).ok_or_else(|| "the key cannot change during a join or an upgrade".into())
+            is_changed.then_some(()).ok_or_else(|| "the key cannot change during a join".into())
         }
         _ => apply(replica, change).await,
     }

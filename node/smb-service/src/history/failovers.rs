@@ -149,7 +149,7 @@ impl FailoverReports {
             ("ended", Cause::Ended),
             ("replaced", Cause::Replaced),
             ("drained", Cause::Drained),
-            ("sick", Cause::Sick),
+            ("unhealthy", Cause::Unhealthy),
         ];
         registry.register(
             "failovers",

@@ -20,7 +20,7 @@ pub(crate) async fn show_in_page(registrar: Arc<Registrar>) {
     let read = |state: &State| {
         let traits = StorageTraits {
             is_fenced: context.fences_storage,
-            has_sessions: context.orders_writes && state.has_remediation(),
+            has_sessions: context.orders_writes,
             has_late_writes: context.fences_storage && !context.orders_writes,
         };
         (traits, state.late_writers().next().is_some())

@@ -37,8 +37,8 @@ use samba::records::{BrlockEntry, OpenGlobal, ServerId, SharedRecord, file_key};
 use samba::{CaptureResult, OpenImage};
 use shim_protocol::{Database, Intent, RecordKey, Reply};
 use statedb::{
-    ClusterVersion, CreateOptions, DurableFileId, FileChanging, OpenDescription, Outcome, Rejection, Request,
-    ShareName, Subject,
+    CreateOptions, DurableFileId, FileChanging, OpenDescription, Outcome, Rejection, Request, ShareName,
+    Subject,
 };
 use support::error_chain::chain;
 use support::tasks;
@@ -213,7 +213,7 @@ impl Capture {
         }
         match (request, scope) {
             (&StoreOpen { intent, ref value, tree_id, deletes_file, file_state, ref groups, .. }, _) => {
-                let create = Create { tree_id, deletes_file, file_state, groups: groups.0.as_deref() };
+                let create = Create { tree_id, deletes_file, file_state, groups: groups.as_deref() };
                 return self.open_stored(intent, value, create, connection).await;
             }
             (Delete { .. }, Scope::Open(open)) => self.open_deleted(open, connection).await?,
@@ -403,11 +403,8 @@ impl Capture {
         // deadlock: another smbd process may hold Samba's lock on one of the records, while its request is
         // waiting for the sidecar's lock.
         let mut image = self.image_of_new(value, connection).await?;
-        // Include the groups and the `relaxed` flag only after all nodes are upgraded, because older releases
-        // understand neither.
-        let is_upgraded = self.opens.replica.timeouts().version() >= ClusterVersion::REMEDIATION;
-        let is_relaxed = is_upgraded && self.gate.tree_connects().is_relaxed(connection.pid(), &share);
-        if let Some(groups) = create.groups.filter(|_| is_upgraded) {
+        let is_relaxed = self.gate.tree_connects().is_relaxed(connection.pid(), &share);
+        if let Some(groups) = create.groups {
             image.set_groups(groups);
         }
         let create_options =

@@ -13,8 +13,8 @@ use parking_lot::Mutex;
 use samba::databases::LocalDatabases;
 use samba::records::OpenGlobal;
 use statedb::{
-    AccessMask, ClusterVersion, CreateAction, CreateOptions, Durability, DurableFileId, FileKey,
-    OpenDescription, Oplock, OplockState, Owner, Reclaim, Request, ShareAccess, ShareName, Sid, State,
+    AccessMask, CreateAction, CreateOptions, Durability, DurableFileId, FileKey, OpenDescription, Oplock,
+    OplockState, Owner, Reclaim, Request, ShareAccess, ShareName, Sid, State,
 };
 use tokio::time::{Instant, sleep};
 
@@ -99,11 +99,6 @@ impl PersistentHandles {
             // sleep, so that the records have been stored by the time we read them.
             let Changes { mut granted, stored } = std::mem::take(&mut *self.0.lock());
             sleep(INTERVAL).await;
-            // Do not replicate persistent handles until all nodes are upgraded. An older release would
-            // mistake them for durable opens, and try to write their records after a failover.
-            if opens.replica.timeouts().version() < ClusterVersion::REMEDIATION {
-                continue;
-            }
             waiting.append(&mut granted);
             waiting.retain(|_, granted| granted.at.elapsed() < GIVEN_UP_WITHIN);
             if unpolled.is_empty() {

@@ -14,7 +14,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::anyhow;
-use shim_protocol::frame::{PROTOCOL, PROTOCOL_MIN};
 use shim_protocol::{Database, FrameBuffer, FrameError, Record, RecordKey, Reply, Request};
 use statedb::{DurableFileId, FileKey, Instance, Millis};
 use tokio::io::unix::AsyncFd;
@@ -97,8 +96,6 @@ pub(crate) struct SmbdConnection {
     socket: Socket,
     received: FrameBuffer,
     pid: u32,
-    /// The version of the protocol in the process's hello.
-    protocol: u16,
     /// The id of the request that is currently being handled.
     request_id: u32,
     /// How many requests the process has sent.
@@ -136,7 +133,6 @@ impl SmbdConnection {
             socket: Socket::new(stream)?,
             received: FrameBuffer::new(),
             pid,
-            protocol: PROTOCOL,
             claim: None,
             request_id: 0,
             requests: 0,
@@ -191,7 +187,6 @@ impl SmbdConnection {
             return Err(self.unexpected(request.name(), "a hello"));
         };
         self.request_id = request_id;
-        self.protocol = protocol;
         self.client_address = text_of_address(&client).into();
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).chars().take(HELLO_TEXT_LEN_MAX).collect();
         Ok(Hello {
@@ -269,8 +264,6 @@ impl SmbdConnection {
 
     /// Replies to the request that is being decided.
     pub(crate) async fn reply(&mut self, reply: &Reply) -> Result<(), ConnectionError> {
-        let for_old_shim = (self.protocol == PROTOCOL_MIN).then(|| reply.clone().without_appended_fields());
-        let reply = for_old_shim.as_ref().unwrap_or(reply);
         let mut bytes = Vec::new();
         reply.encode(self.request_id, &mut bytes).map_err(|source| self.frame_error(source))?;
         Ok(self.socket.write_all(&bytes).await?)

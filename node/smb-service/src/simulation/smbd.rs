@@ -436,7 +436,7 @@ impl Smbd {
             tree_id: 1,
             deletes_file: false,
             file_state,
-            groups: shim_protocol::Appended(None),
+            groups: None,
         };
         match (intent, if self.is_deferred { Reply::Proceed } else { self.ask(request).await }) {
             (Intent::Claim, Reply::Refuse { .. }) => return false,

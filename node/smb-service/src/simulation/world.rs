@@ -16,8 +16,8 @@ use cluster::settings::Timeouts;
 use futures::future::LocalBoxFuture;
 use shim_protocol::{PageReader, RecordKey};
 use statedb::{
-    ChangeSettings, ClusterVersion, Command, Limits, LogId, NodeId, Outcome, SettingsChange, State,
-    StorageChange, StorageState, Timestamp,
+    ChangeSettings, Command, Limits, LogId, NodeId, Outcome, SettingsChange, State, StorageChange,
+    StorageState, Timestamp,
 };
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
@@ -214,10 +214,7 @@ impl World {
             limits,
             remediation: Default::default(),
         };
-        for change in [set, SettingsChange::Upgrade(ClusterVersion::NEWEST)] {
-            let after = new.state.settings().map(|settings| settings.changed_at);
-            new.commit(Command::ChangeSettings(Box::new(ChangeSettings { after, change })));
-        }
+        new.commit(Command::ChangeSettings(Box::new(ChangeSettings { after: None, change: set })));
         WORLD.with(|world| world.replace(Some(new)));
     }
 

@@ -108,7 +108,7 @@ async fn try_undo(config: &Config, volume: &Volume) -> anyhow::Result<()> {
     let node = connect_to_socket(&config.node.operator_socket).await?;
     let status = current_status(&node).await?;
     let own = own_entry(&status)?;
-    match (own.drain.filter(|_| !own.is_sick), noted) {
+    match (own.drain.filter(|_| !own.is_unhealthy), noted) {
         (Some(drain), OwnDrain::Committed(id)) if drain > id => return Ok(()),
         (Some(drain), OwnDrain::Committed(id)) if drain == id => {}
         (Some(_), OwnDrain::Requested) => {}

@@ -207,9 +207,7 @@ fn first_word(text: &str) -> &str {
 fn is_target(word: &str) -> bool {
     let is_path = word.chars().all(|character| is_of_word(character) || character == ':');
     let name = word.split(':').next().unwrap_or_default();
-    // Also accept the prefix `node_`, which crate names had in release 0.2.0. Messages from that release may
-    // still be in the journal.
-    let is_of_sidecar = daemon::telemetry::SIDECAR_CRATES.contains(&name) || name.starts_with("node_");
+    let is_of_sidecar = daemon::telemetry::SIDECAR_CRATES.contains(&name);
     let is_known = is_of_sidecar || ["clusterd", "openraft", "audit"].contains(&name);
     is_path && is_known && word.ends_with(':')
 }

@@ -311,14 +311,6 @@ mod tests {
         assert_eq!(PublicAddressConfig::try_from(pb::PublicAddress::from(&entry)), Ok(entry));
     }
 
-    /// The output of `text` must stay the same across releases, because old and new nodes compare it during
-    /// an upgrade.
-    #[test]
-    fn a_list_without_prefixes_and_interfaces_has_the_text_of_release_0_2_0() {
-        let list = addresses(r#"{ address = "192.0.2.10" }"#);
-        assert_eq!(text(&list), r#"[{"address":"192.0.2.10","shares":[],"preferred_node":null}]"#);
-    }
-
     #[test]
     fn every_problem_of_an_address_list_is_reported() {
         let list = r#"{ address = "192.0.2.10", preferred_node = 1 }, { address = "192.0.2.10" },

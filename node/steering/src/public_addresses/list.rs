@@ -160,15 +160,11 @@ impl ClusterAddresses {
     ///
     /// # Errors
     ///
-    /// If this node has no Samba, or the cluster version is too old.
+    /// If this node has no Samba.
     pub fn check_may_change(&self) -> anyhow::Result<()> {
         ensure!(
             self.has_samba,
             "this node has no Samba, so it may not change the public addresses: run the command on a file server"
-        );
-        ensure!(
-            self.replica.read(State::has_remediation),
-            "the public addresses cannot be changed until all nodes run this release: see `holdfast status`"
         );
         Ok(())
     }
@@ -217,27 +213,7 @@ impl ClusterAddresses {
     /// Follows and saves the replicated list, and proposes an initial list if the cluster has none. Never
     /// returns.
     pub async fn run(self: Arc<Self>, data_dir: PathBuf) {
-        tokio::join!(self.follow(), self.keep_saved(&data_dir), self.propose_first(), self.add_missing_tag());
-    }
-
-    /// If the address list in the replicated state has no authentication tag, proposes the same list again
-    /// with a tag. The tag can be missing in a cluster that was upgraded from release 0.2.0, because the
-    /// cluster may have committed the list before it had the key for computing tags.
-    async fn add_missing_tag(&self) {
-        let authenticator = self.replica.authenticator();
-        while self.has_samba && !authenticator.is_required() {
-            let revision = self.replica.read(|state| {
-                state.address_list().filter(|list| list.tag.is_empty()).map(|_| state.next_address_revision())
-            });
-            if let Some(revision) = revision
-                && authenticator.key_id().is_some()
-                && self.accept()
-                && let Ok(list) = self.proposal(revision, &self.get())
-            {
-                self.replica.propose_until_answered(Command::SetAddressList(list)).await;
-            }
-            sleep(RETRY_INTERVAL).await;
-        }
+        tokio::join!(self.follow(), self.keep_saved(&data_dir), self.propose_first());
     }
 
     async fn follow(&self) {
@@ -281,7 +257,7 @@ impl ClusterAddresses {
         if !self.has_samba || (known.entries.is_empty() && !known.is_of_cluster) {
             return;
         }
-        self.replica.until(State::has_remediation).await;
+        self.replica.until(|state| state.settings().is_some()).await;
         let first_revision =
             |state: &State| state.address_list().is_none().then(|| state.next_address_revision());
         let Some(revision) = self.replica.read(first_revision) else { return };

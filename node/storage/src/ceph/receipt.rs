@@ -1,8 +1,7 @@
 //! The receipt that a CephFS fence returns. It lists blocklist entries, which the fenced node removes when it
 //! comes back.
 //!
-//! A receipt consists of addresses separated by spaces, followed by an authentication tag. The tag is omitted
-//! while the cluster may still have a node of release 0.2.0.
+//! A receipt consists of addresses separated by spaces, followed by an authentication tag.
 
 use std::net::SocketAddr;
 
@@ -67,9 +66,8 @@ mod tests {
 
     #[test]
     fn only_the_genuine_receipt_of_this_node_lifts_a_fence() {
-        let authenticator = Authenticator::default();
+        let authenticator = Authenticator::of_file_server();
         authenticator.set_key(b"key");
-        authenticator.require();
         let receipt = with_tag(ADDRESSES, NODE, &authenticator);
         let addresses = read(&receipt, NODE, &authenticator).unwrap();
         assert_eq!(format!("{} {}", addresses[0], addresses[1]), ADDRESSES);

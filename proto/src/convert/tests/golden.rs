@@ -1,4 +1,4 @@
-//! Tests that data stored by any release can still be read.
+//! Tests that the stored formats do not change by accident.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -72,9 +72,9 @@ fn user() -> Sid {
     Sid("S-1-5-21-1-2-3-1000".into())
 }
 
-/// An open as the first release stored it. Each field has a different value, so that the test notices swapped
-/// fields. Fields that were added later are unset.
-pub(super) fn first_description() -> OpenDescription {
+/// An open without its optional fields. Each other field has a different value, so that the test notices
+/// swapped fields.
+pub(super) fn plain_description() -> OpenDescription {
     OpenDescription {
         durable_file_id: OPEN,
         create_guid: CreateGuid([1; 16]),
@@ -118,7 +118,7 @@ fn description() -> OpenDescription {
         oplock: Oplock::Lease(lease()),
         oplock_state: OplockState::Breaking,
         allocation_size: 32,
-        ..first_description()
+        ..plain_description()
     }
 }
 
@@ -161,10 +161,10 @@ pub(super) fn requests() -> Named<Request> {
         released: vec![ByteRangeLock { offset: 97, length: 98, exclusive: false }],
         taken: vec![ByteRangeLock { offset: 99, length: 100, exclusive: true }],
     };
-    let batch = OpenDescription { oplock: Oplock::Batch, app_instance: None, ..first_description() };
+    let batch = OpenDescription { oplock: Oplock::Batch, app_instance: None, ..plain_description() };
     vec![
-        ("grant", grant(first_description())),
-        ("update", Request::Update(vec![batch, first_description()].into())),
+        ("grant", grant(plain_description())),
+        ("update", Request::Update(vec![batch, plain_description()].into())),
         ("disconnect", Request::Disconnect(OPEN)),
         ("close", Request::Close(OPEN)),
         ("serve-share", Request::ServeShare(share())),
@@ -180,8 +180,8 @@ pub(super) fn requests() -> Named<Request> {
         ("serve-share-at", Request::ServeShareAt { share: share(), directories }),
         ("file-changing", Request::FileChanging(changing)),
         ("file-synced", Request::FileSynced(synced)),
-        ("grant-file-state", grant(OpenDescription { file_state: Some(FILE_STATE), ..first_description() })),
-        ("grant-relaxed", grant(OpenDescription { file_state: Some(relaxed), ..first_description() })),
+        ("grant-file-state", grant(OpenDescription { file_state: Some(FILE_STATE), ..plain_description() })),
+        ("grant-relaxed", grant(OpenDescription { file_state: Some(relaxed), ..plain_description() })),
         ("update-by-digest", Request::Update(by_digest)),
         ("update-locks", Request::Update(locks.into())),
     ]
@@ -249,7 +249,6 @@ pub(super) fn commands() -> Named<Command> {
             }),
         ),
         ("change-fence-target-with-tags", Command::ChangeFenceTarget(target_change_with_tags())),
-        ("set-sick", Command::SetSick { node: NodeId(2), is_sick: true }),
         ("clients-wait", Command::ClientsWait { owner: OWNER, wait: true }),
         ("storage-attach", change_storage(StorageChange::Attach { host: "files2".into() })),
         ("storage-release", change_storage(StorageChange::Release)),
@@ -345,7 +344,7 @@ pub(super) fn records() -> Named<Record> {
         first_outstanding: 38,
         responses: [(38, Outcome::Granted), (39, Outcome::Rejected(fenced()))].into(),
         drained_at: None,
-        is_sick: false,
+        is_unhealthy: false,
         remediation: None,
         fence_target: None,
         storage: None,
@@ -384,7 +383,7 @@ pub(super) fn records() -> Named<Record> {
     };
     let open = |description, arbiter, state| open_since(description, arbiter, state, Timestamp(0));
     let with_address = OpenDescription { client_address: "192.0.2.7".into(), ..description() };
-    let batch = OpenDescription { oplock: Oplock::Batch, app_instance: None, ..first_description() };
+    let batch = OpenDescription { oplock: Oplock::Batch, app_instance: None, ..plain_description() };
     let connected = OpenState::Connected { owner: OWNER };
     let waits =
         |keeper| OpenState::Disconnected { keeper, durable_open_scavenger_timeout: Timestamp(70_000) };
@@ -418,11 +417,11 @@ pub(super) fn records() -> Named<Record> {
             "node-fenced-machine",
             Record::Node(NodeId(2), Node { fence_target: Some(with_machine.into()), ..drained.clone() }),
         ),
-        ("node-sick", Record::Node(NodeId(2), Node { is_sick: true, ..drained.clone() })),
+        ("node-unhealthy", Record::Node(NodeId(2), Node { is_unhealthy: true, ..drained.clone() })),
         ("node-down", Record::Node(NodeId(2), down)),
         ("share", Record::Share(share(), OWNER)),
         ("directories", Record::Directories(share(), ["/srv/a", "/srv/b"].map(Directory::new).into())),
-        ("open-connected", open(first_description(), Arbiter::SmbServer, connected)),
+        ("open-connected", open(plain_description(), Arbiter::SmbServer, connected)),
         ("open-kept", open(batch.clone(), Arbiter::SmbServer, waits(Some(OWNER)))),
         ("open-orphaned", open(batch, Arbiter::SmbServer, waits(None))),
         ("meta-next-event", meta(93)),
@@ -546,17 +545,15 @@ fn limits() -> Limits {
         shares_max: 124,
         outstanding_max: 125,
         locks_max: 127,
-        retired: [126, 128, 129, 130, 131],
         opens_per_entry_max: 132,
         ..Limits::DEFAULT
     }
 }
 
-/// Checks that each golden file in `testdata/v1` still decodes to its sample value. Some files are from the
-/// first release, which had fewer fields. `UPDATE=1 cargo test` writes missing files, but never changes an
-/// existing one.
+/// Checks that each golden file in `testdata/v1` still decodes to its sample value. `UPDATE=1 cargo test`
+/// writes missing files, but never changes an existing one.
 #[test]
-fn data_of_earlier_releases_can_still_be_read() {
+fn every_golden_file_decodes_to_its_sample() {
     fn check<M, T>(message: &'static str, samples: Named<T>)
     where
         M: Message + Default + for<'a> From<&'a T>,
@@ -628,26 +625,6 @@ fn data_of_earlier_releases_can_still_be_read() {
     check_message("AppliedMeta", "meta-next-event", &pb::AppliedMeta { next_event: 95, ..meta.clone() });
     let unix_origin_ms = 1_796_000_000_000;
     check_message("AppliedMeta", "meta-unix-origin", &pb::AppliedMeta { unix_origin_ms, ..meta });
-}
-
-/// In release 0.1.0, an SMB server that used the gRPC API could let the cluster decide conflicts between
-/// opens. This is no longer supported, so decoding the messages stored for such a server must fail with
-/// advice for the operator.
-#[test]
-fn state_of_a_grpc_server_of_0_1_0_is_refused_with_advice() {
-    let read = |name| {
-        let file = format!("{}/testdata/unsupported/{name}.bin", env!("CARGO_MANIFEST_DIR"));
-        std::fs::read(file).expect("the file is committed")
-    };
-    let commands = ["command/register-node-cluster", "command/create"];
-    let records =
-        ["record/node-cluster", "record/open-cluster", "record/break-lease", "record/delete-pending"];
-    let commands = commands.map(|name| decode::<pb::Command, Command>("Command", &read(name)).map(drop));
-    let records = records.map(|name| decode::<pb::Record, Record>("Record", &read(name)).map(drop));
-    for decoded in commands.into_iter().chain(records) {
-        let error = decoded.expect_err("no rule can apply it").to_string();
-        assert!(error.contains("run 0.1.0, or stop all nodes"), "{error}");
-    }
 }
 
 fn history_rows() -> [(&'static str, pb::history_record::Row); 8] {

@@ -307,15 +307,7 @@ impl Server {
             let reply = self.reply_to(query, id, self.clients.connected[&caller.client].is_command);
             return self.clients.respond(caller.client, reply);
         }
-        // A `clusterd` of release 0.1.0 exits if it receives a forwarded query, so forward the query only if
-        // no member runs that release. Only later releases send a `Resources` report, so check that every
-        // member has sent one.
-        let is_known = self
-            .members
-            .resources_of_all(&self.databases.paths)
-            .iter()
-            .all(|(_, resources)| resources.is_some());
-        let members = if is_known { self.members.at(destination) } else { Vec::new() };
+        let members = self.members.at(destination);
         self.ask(members, message(Kind::Query(packet.to_vec())), Question::Query(caller));
     }
 

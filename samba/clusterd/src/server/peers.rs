@@ -23,6 +23,7 @@ use super::{Event, Events, PendingQuestion, Question, Server, TICK, sidecar};
 use crate::connection::{Connection, Frames, Stream};
 use crate::handshake::{Identity, Network};
 use crate::link::Link;
+use crate::numbering;
 use crate::packet::{self, CURRENT_NODE, DatabaseId, NO_NODE, Packet, database_id};
 use crate::protocol::{Input, MemberId, Message, Record, Request};
 use crate::records::{Output, Purpose, RecordKey, Value, Waiter};
@@ -83,7 +84,7 @@ impl Members {
 
     /// Samba's number of this node.
     pub(super) fn pnn(&self) -> u32 {
-        self.identity.numbering.pnn(self.identity.node)
+        numbering::pnn(self.identity.node)
     }
 
     pub(super) fn resources(&self, paths: &Paths) -> pb::Resources {
@@ -110,7 +111,7 @@ impl Members {
         let is_meant = |node: u64| match destination {
             NO_NODE => false,
             CURRENT_NODE => node == self.identity.node.0,
-            other => other > CURRENT_NODE || node == self.identity.numbering.node(other).0,
+            other => other > CURRENT_NODE || node == numbering::node(other).0,
         };
         self.cluster
             .members
@@ -331,7 +332,7 @@ impl Server {
                 self.members.answer(from, id, Kind::Answer(true));
             }
             Some(Kind::Deliver(pb::Delivery { srvid, data })) => {
-                self.clients.deliver(self.members.identity.numbering.pnn(node), srvid, &data)
+                self.clients.deliver(numbering::pnn(node), srvid, &data)
             }
             Some(Kind::Exists(process)) => {
                 let exists = self.sidecar.is_committing(process.pid) || self.clients.process_exists(process);

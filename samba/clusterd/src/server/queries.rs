@@ -13,7 +13,7 @@ use tracing::warn;
 
 use super::Server;
 use crate::handshake::Identity;
-use crate::numbering::Numbering;
+use crate::numbering;
 use crate::packet::{self, FAILED, NO_NODE, Query, joined, list};
 
 /// The flags of a node, and the srvids of ctdbd's own messages (CTDB's `protocol.h`).
@@ -59,18 +59,18 @@ impl Overview {
                 (false, true) if node.is_reachable => DISABLED | STOPPED,
                 (false, _) => DISCONNECTED | UNHEALTHY,
             };
-            (identity.numbering.pnn(NodeId(id)), (flags, node.ip.parse().unwrap_or(NOWHERE)))
+            (numbering::pnn(NodeId(id)), (flags, node.ip.parse().unwrap_or(NOWHERE)))
         };
-        let highest = known.keys().last().map_or(0, |id| identity.numbering.pnn(NodeId(*id)));
+        let highest = known.keys().last().map_or(0, |id| numbering::pnn(NodeId(*id)));
         let unused = (0..highest.min(DELETED_MAX)).map(|number| (number, (DELETED, NOWHERE)));
         unused.chain(known.into_iter().map(describe)).collect()
     }
 
     /// Encodes each public address as a `struct ctdb_public_ip`. `smbd` does not offer these addresses for
     /// multichannel.
-    fn public_ips(&self, numbering: Numbering) -> impl Iterator<Item = Vec<u8>> {
+    fn public_ips(&self) -> impl Iterator<Item = Vec<u8>> {
         let holders = self.reported.holders.iter();
-        let held = holders.filter_map(|(ip, node)| Some((ip.parse().ok()?, numbering.pnn(NodeId(*node)))));
+        let held = holders.filter_map(|(ip, node)| Some((ip.parse().ok()?, numbering::pnn(NodeId(*node)))));
         let all: BTreeMap<_, _> =
             self.public_addresses.iter().map(|address| (*address, NO_NODE)).chain(held).collect();
         all.into_iter().map(|(address, holder)| joined(&[holder], &[&packet::socket_address(address)]))
@@ -107,7 +107,7 @@ impl Server {
     /// and changes more often.
     pub(super) fn announce_leader(&self) {
         if let Some(leader) = self.overview.reported.leader.filter(|_| self.sidecar.is_connected()) {
-            let leader = self.members.identity.numbering.pnn(NodeId(leader));
+            let leader = numbering::pnn(NodeId(leader));
             self.clients.deliver(self.members.pnn(), LEADER, &leader.to_ne_bytes());
         }
     }
@@ -123,7 +123,6 @@ impl Server {
         let status = |status: u32| Some((status.cast_signed(), Vec::new()));
         let databases = &self.databases.attached;
         let has_leader = self.overview.reported.leader.is_some();
-        let numbering = self.members.identity.numbering;
         let data = match query {
             Query::Pnn => return status(self.members.pnn()),
             Query::Pid => return status(std::process::id()),
@@ -163,14 +162,14 @@ impl Server {
             // 1 as invalid.
             Query::VnnMap => {
                 let members = self.members.cluster.members.iter();
-                let numbers = list(members.map(|member| joined(&[numbering.pnn(member.node)], &[])));
+                let numbers = list(members.map(|member| joined(&[numbering::pnn(member.node)], &[])));
                 joined(&[self.members.cluster.view as u32 + 1], &[&numbers])
             }
-            Query::PublicAddresses => list(self.overview.public_ips(numbering)),
+            Query::PublicAddresses => list(self.overview.public_ips()),
             // The reply has no active interface (`u32::MAX`) and an empty interface list, because `clusterd`
             // manages no interfaces.
             Query::PublicAddress(address) => {
-                let found = self.overview.public_ips(numbering).find(|entry| entry.ends_with(address))?;
+                let found = self.overview.public_ips().find(|entry| entry.ends_with(address))?;
                 [found, joined(&[u32::MAX, 0], &[])].concat()
             }
             Query::Interfaces => list([]),

@@ -22,7 +22,6 @@ use super::{Caller, Databases, Event, Server, TICK};
 use crate::Paths;
 use crate::connection::Connection;
 use crate::handshake::Identity;
-use crate::numbering::Numbering;
 use crate::packet::database_id;
 use crate::persistent::{self, Contents, Write, Written};
 use crate::protocol::View;
@@ -227,7 +226,7 @@ impl Server {
         ensure!(origin.is_none() || origin == cluster.origin, "the cluster has discarded its state");
         let is_first = origin != cluster.origin;
         if let Some(origin) = cluster.origin.filter(|_| is_first) {
-            self.adopt_numbering(&update);
+            self.write_nodes_file();
             let Databases { paths, directory, .. } = &mut self.databases;
             let path = directory.insert(persistent::directory(paths, origin, self.members.identity.instance));
             persistent::create(paths, path).with_context(|| format!("cannot create {}", path.display()))?;
@@ -270,20 +269,6 @@ impl Server {
             Ok(Event::Updated(Box::new(update), cluster, written))
         });
         Ok(())
-    }
-
-    /// Adopts the cluster's node numbering, which is stored in a row of the persistent databases. `update`
-    /// must be the first update that contains the databases, because that update has all their rows.
-    fn adopt_numbering(&mut self, update: &pb::Update) {
-        let identity = &mut self.members.identity;
-        let databases = update.transactions.iter().chain(&update.snapshots);
-        let notes = databases.filter(|transaction| transaction.database == persistent::RESTORED);
-        let rows = notes.flat_map(|transaction| &transaction.rows);
-        identity.numbering =
-            Numbering::noted_in(rows.filter_map(|row| identity.key.open(persistent::RESTORED, &row.sealed)));
-        self.records.set_number(identity.numbering, identity.node);
-        self.databases.pnn = self.members.pnn();
-        self.write_nodes_file();
     }
 
     pub(super) fn on_updated(
@@ -369,8 +354,7 @@ fn read_initial_contents(libtdb: &Tdb, paths: &Paths, identity: &Identity) -> an
     for (name, contents) in databases {
         let records = contents.records.len();
         info!(database = name, records, "restoring a database from this node's copy");
-        // Split the database into small transactions. After `holdfast quorum force`, the cluster version
-        // (which determines the features that nodes may use) may be too low to allow large transactions.
+        // Split the database into small transactions. Each of them fits into one log entry.
         let mut whole = contents.seal(&name, &identity.key);
         let mut sequence = 0;
         let mut rest = &std::mem::take(&mut whole.rows)[..];

@@ -140,7 +140,7 @@ fn delete_as_user(frame: &Frame, deletion: &Deletion) -> Result<Deleted, Status>
     // Reload the configuration, because the main process may not know a new share yet.
     // SAFETY: this process is not connected to any share.
     unsafe { smbd::reload_services(ptr::null_mut(), ptr::null_mut(), true) };
-    let (session, user) = session_of(frame, &deletion.owner, deletion.groups.0.as_deref(), deletion.uid)?;
+    let (session, user) = session_of(frame, &deletion.owner, deletion.groups.as_deref(), deletion.uid)?;
     let share = share_named(frame, &deletion.share).ok_or(status::BAD_NETWORK_NAME)?;
     let path = RelativePath::new(&deletion.path).ok_or(OUTSIDE_SHARE)?;
     let Some(root) = root_of(frame, share, &user, &deletion.directory)? else {

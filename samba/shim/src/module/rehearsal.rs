@@ -19,7 +19,7 @@ use std::time::Duration;
 use std::{io, ptr};
 
 use shim_protocol::paths::RelativePath;
-use shim_protocol::{Appended, DEVICE_LINE, Refusal, Rehearsal, Rehearsed, Reply, Request, RootDetails};
+use shim_protocol::{DEVICE_LINE, Refusal, Rehearsal, Rehearsed, Reply, Request, RootDetails};
 
 use super::impersonation::{as_user, c_string, connect_unchecked, session_of, share_named};
 use super::{moved_file, reclaim, sync};
@@ -86,7 +86,7 @@ fn run() {
         // Leave the share before waiting for the sidecar, because a working directory there would block an
         // unmount.
         let _ = std::env::set_current_dir("/");
-        ask(Some(Rehearsed { cpu_ns: cpu_ns() - began_ns, details: Appended(Some(details)), ..result }));
+        ask(Some(Rehearsed { cpu_ns: cpu_ns() - began_ns, details, ..result }));
     }
 }
 
@@ -180,7 +180,7 @@ fn client_of(job: &Rehearsal) -> CString {
 
 /// Makes the token of the handle's user, and loads the configuration for that user and client.
 fn log_on(frame: &Frame, job: &Rehearsal) -> Result<Opaque, &'static str> {
-    let (session, user) = session_of(frame, &job.owner, job.groups.0.as_deref(), 0)
+    let (session, user) = session_of(frame, &job.owner, job.groups.as_deref(), 0)
         .map_err(|_| "its user has no account here: see `pdbedit -Lv` and `getent passwd`")?;
     let client = client_of(job);
     let user = user.as_ptr();

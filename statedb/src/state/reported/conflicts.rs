@@ -7,9 +7,7 @@
 //! among themselves, so their reports are trusted and always recorded.
 
 use crate::state::share_mode;
-use crate::state::{
-    Arbiter, CloseReason, ClusterVersion, EventKind, Open, OpenDescription, Owner, Rejection, State,
-};
+use crate::state::{Arbiter, CloseReason, EventKind, Open, OpenDescription, Owner, Rejection, State};
 
 impl State {
     /// Refuses the `reported` open if it conflicts with an open of another SMB server. Never refuses a report
@@ -65,7 +63,6 @@ impl State {
             let cached = before.oplock.caching();
             let caches = reported.oplock.caching();
             (before.granted_access, before.share_access) == (reported.granted_access, reported.share_access)
-                && (caches != cached || self.has_version(ClusterVersion::STORAGE_FENCE))
                 && caches.is_within(cached)
         })
     }

@@ -78,7 +78,7 @@ fn a_lost_or_foreign_record_is_noticed() {
         let dir = written(20);
         let (store, _) = open(dir.path());
         let harmed =
-            with_database(store.dir(), "harm", |db| Ok(db.open_tree("applied-0").map(|tree| harm(&tree))));
+            with_database(store.dir(), "harm", |db| Ok(db.open_tree(super::TREE).map(|tree| harm(&tree))));
         harmed.expect("it opens").expect("it has the tree");
         assert!(matches!(store.load(), Err(StoreError::Damaged { .. })));
     }

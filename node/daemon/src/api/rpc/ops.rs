@@ -271,11 +271,6 @@ impl Ops for OpsService {
             let changed = wanted.iter().map(|setting| (setting.name.as_str(), setting.value));
             let values = Values::of_cluster(&before).with(changed);
             let values = values.map_err(|problems| Status::invalid_argument(problems.to_string()))?;
-            if values.remediation != before.remediation as u64 && !self.raft.read(State::has_remediation) {
-                return Err(Status::invalid_argument(
-                    "remediation: not until all nodes run this release; see `holdfast status`",
-                ));
-            }
             self.raft
                 .read(|state| state.check_new_limits(&values.limits.into()))
                 .map_err(|error| Status::invalid_argument(error.to_string()))?;
@@ -348,7 +343,7 @@ impl Ops for OpsService {
             Ok::<_, Status>(pb::DrainNodeResponse {
                 warnings,
                 notes,
-                drain: node.drained_at.filter(|_| !node.is_sick),
+                drain: node.drained_at.filter(|_| !node.is_unhealthy),
                 opens,
                 shares: shares.map(|(share, _)| share.to_string()).collect(),
                 targets,

@@ -17,7 +17,7 @@ use proto::pb::ops::v1::{Cost, Finding};
 use samba::OpenImage;
 use samba::config::{SambaConfig, ShareSection};
 use samba::records::file_key;
-use shim_protocol::{Appended, FileState, NOT_OFFERED, Rehearsal};
+use shim_protocol::{FileState, NOT_OFFERED, Rehearsal};
 use statedb::{CopiedOpens, Directory, DurableFileId, NodeId, Open, OpenDescription, ShareName, Sid};
 use support::health_warning::{Topic, finding};
 
@@ -39,7 +39,7 @@ const FAILED_OF_USER_MAX: usize = 2;
 const PROOF_KEPT_FOR: Duration = Duration::from_secs(60);
 
 /// When the rehearsal of a handle fails here, the node that owns the handle repeats it for comparison. We
-/// wait at most this long for its result, because a node with an older release never sends one.
+/// wait at most this long for its result, because that node may be unable to rehearse.
 const OWNER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// FILE_WRITE_DATA and FILE_APPEND_DATA (MS-SMB2 2.2.13.1.1).
@@ -270,11 +270,7 @@ impl HandleJobs {
     /// Records the successes of a round and removes their jobs. Failed jobs stay, so that they are retried.
     pub(super) fn settle(&mut self) {
         self.jobs.retain(|id, handle| {
-            // The shim of release 0.2.0 does not support jobs that have a user but no file, so ignore its
-            // failures for such jobs.
-            let is_unsupported = handle.job.rehearsal.path.is_empty()
-                && handle.job.answer().is_some_and(|result| result.details.0.is_none());
-            if handle.job.failure().is_some() && !is_unsupported {
+            if handle.job.failure().is_some() {
                 if handle.failing_since.is_none() {
                     handle.failing_since = Some(Instant::now());
                     // Forget this user's last success, so that another of their handles is rehearsed soon.
@@ -384,7 +380,7 @@ fn reclaim_of(open: &OpenDescription, config: &SambaConfig) -> Option<Rehearsal>
         file: file_key(open.file),
         state: expected_state(open),
         access: image.entry().access_mask.0,
-        groups: Appended(image.groups().map(Vec::from)),
+        groups: image.groups().map(Vec::from),
     })
 }
 

@@ -40,8 +40,7 @@ const ADOPTED_AFTER: Duration = Duration::from_secs(15);
 /// The maximum number of shares that a finding lists by name.
 const NAMED_MAX: usize = 4;
 
-/// The upper limit for the reported number of failed shares. It must match the limit in release 0.2.0,
-/// because old and new nodes compare their numbers during an upgrade.
+/// The upper limit for the reported number of failed shares.
 const FAULTS_MAX: usize = 8;
 
 /// A share that gets its first client is tried at once, unless it was already tried within this time.
@@ -57,25 +56,12 @@ const READING_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Roots(BTreeMap<String, KnownRoot>);
 
-/// An entry of [`Roots`]. It is stored as a JSON array, which is the format of release 0.2.0.
+/// An entry of [`Roots`].
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(from = "(u32, String)", into = "(u32, String)")]
 struct KnownRoot {
     /// The checksum of the share's options when this entry was made. The entry is ignored if they change.
     options_checksum: u32,
     root: String,
-}
-
-impl From<(u32, String)> for KnownRoot {
-    fn from((options_checksum, root): (u32, String)) -> Self {
-        Self { options_checksum, root }
-    }
-}
-
-impl From<KnownRoot> for (u32, String) {
-    fn from(known: KnownRoot) -> Self {
-        (known.options_checksum, known.root)
-    }
 }
 
 impl Roots {
@@ -336,7 +322,7 @@ impl ShareJob {
     }
 
     fn details(&self) -> Option<&RootDetails> {
-        self.job.answer()?.details.0.as_ref()
+        Some(&self.job.answer()?.details)
     }
 
     fn is_on_local_disk(&self) -> bool {
@@ -469,7 +455,7 @@ fn has_storage_module(section: &ShareSection) -> bool {
 }
 
 fn errno_of(result: &Rehearsed) -> Option<Errno> {
-    let errno = result.details.0.as_ref()?.errno;
+    let errno = result.details.errno;
     (errno != 0).then(|| Errno::from_raw(errno.cast_signed()))
 }
 

@@ -28,8 +28,7 @@ use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use samba::records::{Holder, OpenGlobal, SharedRecord};
 use statedb::{
-    ClientGuid, ClusterVersion, DurableFileId, FileKey, Millis, Open, OpenDescription, Outcome, Request,
-    ShareName, State,
+    ClientGuid, DurableFileId, FileKey, Millis, Open, OpenDescription, Outcome, Request, ShareName, State,
 };
 use support::{os, tasks};
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
@@ -292,15 +291,14 @@ pub(crate) async fn outdate_earlier_claims(proposer: &Proposer, replica: &Replic
     let serves_orphans = replica.read(|state| {
         state.shares().any(|(share, serving)| serving == proposer.owner() && state.has_orphans(share))
     });
-    if serves_orphans && replica.timeouts().version() >= ClusterVersion::REMEDIATION {
+    if serves_orphans {
         // The request fails only if the incarnation is over or the sidecar is exiting.
         let _ = propose_and_apply(proposer, replica, Request::ClaimAhead { opens: Vec::new() }).await;
     }
 }
 
 fn is_worthwhile(replica: &Replica) -> bool {
-    replica.timeouts().version() >= ClusterVersion::REMEDIATION
-        && replica.read(State::disconnected_len) >= ORPHANS_MIN
+    replica.read(State::disconnected_len) >= ORPHANS_MIN
 }
 
 fn orphans_by_client<'a>(opens: impl Iterator<Item = &'a Open>, share: &ShareName) -> OrphansByClient {

@@ -30,7 +30,7 @@ use parking_lot::Mutex;
 use samba::OpenImage;
 use samba::records::{file_key, file_of_key};
 use shim_protocol::paths::OUTSIDE_SHARE;
-use shim_protocol::{Appended, Deleted, Deletion, Reply};
+use shim_protocol::{Deleted, Deletion, Reply};
 use statedb::{DeletePending, DeleteState, FileKey, Outcome, Request, ShareName};
 use support::error_chain::chain;
 use support::tasks;
@@ -361,6 +361,6 @@ fn describe(file: FileKey, pending: &DeletePending) -> Result<Deletion, Deleted>
         state: file_state::for_smbd(pending.file_state, shim_protocol::time_of_day_ns()),
         owner: image.open_global().open_owner.to_string().into(),
         uid: image.entry().uid,
-        groups: Appended(image.groups().map(Vec::from)),
+        groups: image.groups().map(Vec::from),
     })
 }

@@ -17,7 +17,7 @@ use cluster::replica::Replica;
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
 use proto::pb::ops::v1::Cost;
-use statedb::{ClusterVersion, Directory, NodeId, Owner, ShareName, State, StorageState};
+use statedb::{Directory, NodeId, Owner, ShareName, State, StorageState};
 use support::mounts::MountTable;
 use tokio::sync::watch;
 use tracing::warn;
@@ -184,10 +184,7 @@ impl Gate {
         let is_ready = |state: &State| {
             let is_attached = match state.storage(self.replica.id()) {
                 Some(own) => own.state == StorageState::Attached,
-                None => {
-                    !self.context.fences_storage
-                        || self.replica.timeouts().version() < ClusterVersion::STORAGE_FENCE
-                }
+                None => !self.context.fences_storage,
             };
             is_attached && !self.policy.waits_for_fence(state, client)
         };
