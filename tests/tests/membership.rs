@@ -113,18 +113,13 @@ async fn one_node_and_then_all_nodes_get_other_addresses() {
 }
 
 #[test(Long)]
-async fn an_edited_list_adds_no_node_and_status_says_so() {
+async fn the_data_directory_of_another_cluster_is_refused() {
     let mut cluster = start(without_samba(), 3, 0).await;
     cluster.kill(0).unwrap();
-    let more = r#"nodes = [{ id = 44, address = "127.0.0.1:1" }, { id = 55, address = "127.0.0.1:2" },"#;
-    replace_in(cluster.config_file(0), "nodes = [", more);
-    cluster.start_sidecar(0).unwrap();
-    cluster.wait_for_warning(1, "only `holdfast join` adds a node").await.unwrap();
-    cluster.wait_for_members().await.unwrap();
-
-    cluster.kill(0).unwrap();
-    replace_in(cluster.config_file(0), "[cluster]", "[cluster]\nid = \"abc\"");
+    let mut file = node::node_file::NodeFile::load(cluster.config_file(0)).unwrap().unwrap();
+    file.cluster_id = Some("abc".to_owned());
+    file.save(cluster.config_file(0)).unwrap();
     cluster.start_sidecar(0).unwrap();
     let ended = cluster.wait_until("its end", 0, |_| false).await.unwrap_err().to_string();
-    assert!(ended.contains("correct [cluster] id"), "{ended}");
+    assert!(ended.contains("correct cluster_id in node.toml"), "{ended}");
 }

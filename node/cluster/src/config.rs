@@ -184,31 +184,31 @@ impl Peer {
     pub fn problems(nodes: &[Self], may_form: bool, problems: &mut Vec<String>) {
         if nodes.len() > NODES_MAX.into() || (may_form && nodes.len().is_multiple_of(2)) {
             problems.push(format!(
-                "[cluster] nodes: {} given; use 3 or 5, which survive the loss of 1 or 2 nodes (1 and 7 are also allowed; an even number has no advantage, and needs [cluster] id)",
+                "nodes in node.toml: {} given; use 3 or 5, which survive the loss of 1 or 2 nodes (1 and 7 are also allowed; an even number has no advantage, and needs cluster_id)",
                 nodes.len()
             ));
         }
         let mut seen = BTreeMap::new();
         for node in nodes {
             if node.id == 0 {
-                problems.push(format!("[cluster] nodes: {} has id 0; ids begin at 1", node.address));
+                problems.push(format!("nodes in node.toml: {} has id 0; ids begin at 1", node.address));
             }
             if let Some(other) = seen.insert(node.id, &node.address) {
                 problems.push(format!(
-                    "[cluster] nodes: id {} is given to {other} and to {}",
+                    "nodes in node.toml: id {} is given to {other} and to {}",
                     node.id, node.address
                 ));
             }
-            problems.extend(node.problem().map(|problem| format!("[cluster] nodes: {problem}")));
+            problems.extend(node.problem().map(|problem| format!("nodes in node.toml: {problem}")));
             if !node.name.is_empty()
                 && nodes.iter().any(|other| other.id < node.id && other.name == node.name)
             {
-                problems.push(format!("[cluster] nodes: two nodes have the name {}", node.name));
+                problems.push(format!("nodes in node.toml: two nodes have the name {}", node.name));
             }
         }
         let addresses: BTreeSet<_> = nodes.iter().map(|node| &node.address).collect();
         if addresses.len() < nodes.len() {
-            problems.push("[cluster] nodes: two nodes have the same address".to_owned());
+            problems.push("nodes in node.toml: two nodes have the same address".to_owned());
         }
     }
 }

@@ -139,7 +139,7 @@ impl Members {
         }
     }
 
-    /// The active nodes as entries of `[cluster] nodes`.
+    /// The active nodes as entries of `node.toml`.
     pub fn entries(&self) -> impl Iterator<Item = Peer> {
         self.active().map(|(id, node)| Peer { id, name: node.name.clone(), address: node.address.clone() })
     }

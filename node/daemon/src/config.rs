@@ -6,13 +6,14 @@
 //! together. The configuration is passed as a value; nothing here is global. Each component defines and
 //! checks its own section, and this module assembles them.
 //!
-//! The file can be the same on all nodes, because the [`NodeFile`] beside it identifies the node. If there is
-//! no node file, as in release 0.2.0, the configuration must contain `[cluster] nodes` and `[node] id`.
+//! The file can be the same on all nodes, because the [`NodeFile`] beside it identifies the node.
+
+pub mod retired;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use cluster::config::{LimitsConfig, Peer, TimingConfig, WrittenTiming};
 use serde::{Deserialize, Serialize};
 use smb_service::config::SambaConfig;
@@ -54,11 +55,13 @@ pub struct ClusterConfig {
     /// The name of the cluster, 1 to 64 bytes.
     pub name: String,
     /// The id of an existing cluster, as `holdfast nodes` shows it. If the id is set, this node joins no
-    /// other cluster, and never forms a new one.
+    /// other cluster, and never forms a new one. It comes from the [`NodeFile`].
+    #[serde(skip_deserializing)]
     pub id: Option<String>,
     /// The initial members of a new cluster. After the cluster has been formed, this node still reads its own
-    /// address from this list. The other entries then serve only to find the cluster.
-    #[serde(default)]
+    /// address from this list. The other entries then serve only to find the cluster. The list comes from the
+    /// [`NodeFile`].
+    #[serde(skip_deserializing)]
     pub nodes: Vec<Peer>,
     /// The initial public addresses. They apply only until the cluster has a list of its own.
     #[serde(default)]
@@ -75,10 +78,10 @@ pub struct ClusterConfig {
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeConfig {
-    /// The id of this node in `[cluster] nodes`.
-    #[serde(default)]
+    /// The id of this node, from the [`NodeFile`].
+    #[serde(skip_deserializing)]
     pub id: u64,
-    /// The address to listen on, if it differs from the node's address in `[cluster] nodes`. Set it behind a
+    /// The address to listen on, if it differs from the node's address in `node.toml`. Set it behind a
     /// NAT, or to listen on all interfaces.
     pub listen: Option<SocketAddr>,
     /// The directory for the Raft log and the stored state.
@@ -147,34 +150,30 @@ impl Config {
     ///
     /// Fails if the text cannot be parsed, or if [`Config::problems`] finds any problem.
     pub fn parse(path: &Path, text: &str, node_file: Option<NodeFile>) -> anyhow::Result<Self> {
-        let mut file = path.display().to_string();
-        let sets_observe =
-            |all: toml::Table| all.get("cluster").is_some_and(|cluster| cluster.get("observe").is_some());
-        ensure!(
-            !toml::from_str(text).is_ok_and(sets_observe),
-            "observe mode no longer exists: remove [cluster] observe from {file}, and Holdfast protects handles as soon as it starts"
-        );
-        let mut config: Self =
-            toml::from_str(text).with_context(|| format!("the configuration {file} cannot be parsed"))?;
-        config.path = path.to_owned();
+        let file = path.display();
+        let mut config = Self::without_node(path, text)?;
         let beside = NodeFile::beside(path).display().to_string();
-        let names_a_node = config.node.id != 0 || !config.cluster.nodes.is_empty();
-        if let Some(node_file) = node_file {
-            ensure!(
-                !names_a_node,
-                "{beside} says which node this is: remove [cluster] nodes and [node] id from {file}"
-            );
-            config.adopt(node_file);
-            file += &format!(" with {beside}");
-        } else {
-            ensure!(
-                names_a_node,
+        let Some(node_file) = node_file else {
+            bail!(
                 "this machine is not a node, because {beside} is missing: run `holdfast init` or `holdfast join`"
             );
-        }
+        };
+        config.adopt(node_file);
         let problems = config.problems();
-        ensure!(problems.is_empty(), "the configuration {file} is not usable:\n{}", Problems(problems));
+        ensure!(
+            problems.is_empty(),
+            "the configuration {file} with {beside} is not usable:\n{}",
+            Problems(problems)
+        );
         Ok(config)
+    }
+
+    /// Parses `text`, the content of the file at `path`. The result lacks the values of the [`NodeFile`].
+    pub(crate) fn without_node(path: &Path, text: &str) -> anyhow::Result<Self> {
+        retired::refuse(path, text)?;
+        let config: Self = toml::from_str(text)
+            .with_context(|| format!("the configuration {} cannot be parsed", path.display()))?;
+        Ok(Self { path: path.to_owned(), ..config })
     }
 
     fn adopt(&mut self, file: NodeFile) {
@@ -195,11 +194,7 @@ impl Config {
     /// Whether this node is a file server or only a voter.
     #[must_use]
     pub fn role(&self) -> Role {
-        match &self.node_file {
-            Some(file) => file.role,
-            None if self.samba.is_some() || self.node.handle_socket.is_some() => Role::FileServer,
-            None => Role::Voter,
-        }
+        self.node_file.as_ref().map_or(Role::FileServer, |file| file.role)
     }
 
     fn initial(&self) -> Option<&Initial> {
@@ -223,14 +218,14 @@ impl Config {
 
     /// Returns the nodes that count as known when the DFS and public address settings are validated.
     ///
-    /// If `node.toml` exists, every node that those settings mention counts as known. Removing a node from
+    /// Every node that those settings mention counts as known. Removing a node from
     /// the cluster deletes it from `node.toml`, but the settings may still mention it. That must not keep the
     /// remaining sidecars from starting.
     fn nameable_nodes(&self) -> Vec<Peer> {
         let dfs = self.samba.iter().flat_map(|samba| &samba.dfs);
         let servers = dfs.flat_map(|dfs| &dfs.servers).map(|server| server.node);
         let preferred = self.cluster.public_addresses.iter().filter_map(|address| address.preferred_node);
-        let named = servers.chain(preferred).filter(|_| self.node_file.is_some());
+        let named = servers.chain(preferred);
         self.cluster.nodes.iter().cloned().chain(named.map(|id| Peer::unnamed(id, String::new()))).collect()
     }
 
@@ -273,7 +268,9 @@ impl Config {
             problems.push("[cluster] name: must have 1 to 64 bytes".to_owned());
         }
         if self.cluster.id.is_some() && self.cluster.parsed_id().is_none() {
-            problems.push("[cluster] id: must be the hexadecimal id that `holdfast nodes` shows".to_owned());
+            problems.push(
+                "cluster_id in node.toml: must be the hexadecimal id that `holdfast nodes` shows".to_owned(),
+            );
         }
         Peer::problems(nodes, self.cluster.id.is_none(), &mut problems);
         let addresses = &self.cluster.public_addresses;
@@ -282,7 +279,7 @@ impl Config {
         self.first_timing().problems(&mut problems);
         self.cluster.limits.problems(&mut problems);
         if !nodes.iter().any(|node| node.id == self.node.id) {
-            problems.push(format!("[node] id = {}: the cluster has no such node", self.node.id));
+            problems.push(format!("id = {} in node.toml: the cluster has no such node", self.node.id));
         }
         if self.node.data_dir.as_os_str().is_empty() {
             problems.push("[node] data_dir: must not be empty".to_owned());
@@ -311,8 +308,7 @@ impl Config {
             problems.push(format!("[node] log = {:?}: {error}", self.node.log));
         }
         if self.clusterd().is_ok() && self.node.id > clusterd::NODE_ID_MAX {
-            problems
-                .push(format!("[samba.clusterd]: needs a [node] id of at most {}", clusterd::NODE_ID_MAX));
+            problems.push(format!("[samba.clusterd]: needs a node id of at most {}", clusterd::NODE_ID_MAX));
         }
         if let Some(storage) = &self.storage {
             storage.problems(&mut problems);
@@ -332,7 +328,7 @@ impl Config {
         problems
     }
 
-    /// This node's entry in `[cluster] nodes`.
+    /// This node's entry in `node.toml`.
     #[must_use]
     pub fn own_entry(&self) -> Option<&Peer> {
         self.cluster.nodes.iter().find(|node| node.id == self.node.id)
@@ -357,16 +353,12 @@ mod tests {
         let text = r#"
             [cluster]
             name = "files"
-            nodes = [
-                { id = 1, address = "127.0.0.1:7401" },
-                { id = 2, address = "127.0.0.1:7402" },
-                { id = 3, address = "127.0.0.1:7403" },
-            ]
             [node]
-            id = 2
             data_dir = "/var/lib/holdfast"
         "#;
-        let mut config = toml::from_str(text).expect("the sample is well formed");
+        let mut config: Config = toml::from_str(text).expect("the sample is well formed");
+        config.node.id = 2;
+        config.cluster.nodes = (1..=3).map(|id| Peer::unnamed(id, format!("127.0.0.1:740{id}"))).collect();
         edit(&mut config);
         config.problems()
     }
@@ -396,8 +388,8 @@ mod tests {
     #[test]
     fn the_limits_of_the_file_become_the_limits_of_the_state() {
         let limits = |text: &str| -> Limits {
-            let nodes = "[cluster]\nname = \"files\"\nnodes = []\n";
-            let node = "[node]\nid = 1\ndata_dir = \"/d\"\n";
+            let nodes = "[cluster]\nname = \"files\"\n";
+            let node = "[node]\ndata_dir = \"/d\"\n";
             let config: Config =
                 toml::from_str(&format!("{nodes}[cluster.limits]\n{text}{node}")).expect("well formed");
             config.cluster.limits.into()
@@ -446,7 +438,7 @@ mod tests {
     #[test]
     fn only_an_existing_cluster_may_have_an_even_number_of_nodes() {
         for (id, expected) in
-            [(None, "2 given"), (Some("files"), "[cluster] id: must be"), (Some("1f"), "[]")]
+            [(None, "2 given"), (Some("files"), "cluster_id in node.toml: must be"), (Some("1f"), "[]")]
         {
             let problems = config(|config| {
                 config.cluster.nodes.pop();

@@ -564,7 +564,7 @@ fn transport(config: &Config) -> anyhow::Result<Transport> {
 /// Opens the listener of this node's port, and the HTTP listener if one is configured.
 fn listen(config: &Config) -> anyhow::Result<(TcpListener, Option<TcpListener>)> {
     let mut ports = Ports::inherit();
-    let node = config.own_entry().context("[cluster] nodes has no entry for this node")?;
+    let node = config.own_entry().context("node.toml has no entry for this node")?;
     let address: SocketAddr = match config.node.listen {
         Some(address) => address,
         None => {
@@ -601,7 +601,7 @@ async fn require_to_be_alone(
     transport: &Transport,
     process_nonce: u64,
 ) -> anyhow::Result<()> {
-    let address = &config.own_entry().context("[cluster] nodes has no entry for this node")?.address;
+    let address = &config.own_entry().context("node.toml has no entry for this node")?.address;
     let endpoint = Endpoint::from_shared(format!("http://{address}"))?
         .connect_timeout(SELF_CHECK_TIMEOUT)
         .timeout(SELF_CHECK_TIMEOUT);
@@ -612,7 +612,7 @@ async fn require_to_be_alone(
     match status.await {
         Ok(status) if status.process_nonce == process_nonce => Ok(()),
         Ok(status) => bail!(
-            "another holdfast (node {}) answers at {address}, the address of node {}: two nodes must not have the same id; set [node] id",
+            "another holdfast (node {}) answers at {address}, the address of node {}: two nodes must not have the same id; correct node.toml",
             status.node_id,
             config.node.id
         ),

@@ -83,7 +83,11 @@ impl NodeFile {
     ///
     /// Fails if the file cannot be written.
     pub fn save(&self, config: &Path) -> anyhow::Result<()> {
-        write(&Self::beside(config), format!("{HEADER}\n{}", toml::to_string(self)?), Readers::All)
+        write(&Self::beside(config), self.text()?, Readers::All)
+    }
+
+    pub(crate) fn text(&self) -> anyhow::Result<String> {
+        Ok(format!("{HEADER}\n{}", toml::to_string(self)?))
     }
 }
 

@@ -33,7 +33,7 @@ pub(super) const MANIFEST: &str = "holdfast-backup.json";
 pub(super) const FILES: &str = "files";
 
 /// The version of the archive's layout.
-pub(super) const FORMAT: u32 = 1;
+pub(super) const FORMAT: u32 = 2;
 
 /// The arguments of both `backup` and `restore`.
 #[derive(Debug, Args)]

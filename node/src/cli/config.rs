@@ -97,7 +97,7 @@ fn effective(
     flatten("", written, &mut in_file);
     let of_file = all.into_iter().map(|(name, value)| {
         let origin = match &*name {
-            "cluster.id" | "cluster.nodes" | "node.id" if config.node_file.is_some() => "node.toml",
+            "cluster.id" | "cluster.nodes" | "node.id" => "node.toml",
             _ if in_file.contains_key(&name) => "file",
             _ => "default",
         };
@@ -137,11 +137,9 @@ mod tests {
         let text = r#"
             [cluster]
             name = "files"
-            nodes = [{ id = 1, address = "192.0.2.1:7400" }]
             [cluster.timing]
             node_down_after_ms = 700
             [node]
-            id = 1
             data_dir = "/var/lib/holdfast"
             log_format = "json"
         "#;

@@ -15,7 +15,9 @@ use anyhow::{Context, ensure};
 use clap::Args;
 use cluster::net::tls::Tls;
 use cluster::raft::backup as state;
-use daemon::config::Config;
+use daemon::config::{Config, retired};
+use daemon::node_file::NodeFile;
+use statedb::store::directory::MARKER;
 use steering::public_addresses::list::FILE as ADDRESSES;
 
 use super::archive::{Archive, Entry, LEN_MAX, TEMPORARY, create_file};
@@ -24,6 +26,9 @@ use super::backup::{Backup, FILES, FORMAT, MANIFEST, Manifest};
 /// The directories into which a restore may write by default, in addition to the directory that contains the
 /// configuration file.
 const USUAL_DIRS: [&str; 2] = ["/var/lib/holdfast", "/var/lib/holdfast-clusterd"];
+
+/// The format of the backups of release 0.3.0. Only their configuration differs from [`FORMAT`].
+const FORMAT_OF_0_3_0: u32 = 1;
 
 /// The maximum number of unexpected paths that the error message lists.
 const NAMED_MAX: usize = 20;
@@ -79,7 +84,10 @@ impl Plan {
     fn of(Archive(mut all): Archive) -> anyhow::Result<Self> {
         let manifest = all.remove(Path::new(MANIFEST)).and_then(|entry| entry.content);
         let manifest: serde_json::Value = serde_json::from_slice(&manifest.context("it has no manifest")?)?;
-        ensure!(manifest["format"] == FORMAT, "its format is unknown: install the release that has made it");
+        ensure!(
+            manifest["format"] == FORMAT || manifest["format"] == FORMAT_OF_0_3_0,
+            "its format is unknown: install the release that has made it"
+        );
         let manifest: Manifest = serde_json::from_value(manifest).context("its manifest is invalid")?;
         let entries: BTreeMap<_, _> = all
             .into_iter()
@@ -97,7 +105,28 @@ impl Plan {
         // Validate the files for the data directory. Skip the list of public addresses, which the sidecar
         // validates whenever it reads the file.
         let cluster_id = state::check(of_state.filter(|(name, _)| name != ADDRESSES).collect())?;
-        Ok(Self { manifest, cluster_id, entries })
+        let mut plan = Self { manifest, cluster_id, entries };
+        if plan.manifest.format == FORMAT_OF_0_3_0 {
+            plan.convert_configuration().context("its configuration is invalid")?;
+        }
+        if let Some(databases) = &plan.manifest.databases {
+            plan.entries.insert(databases.with_file_name(MARKER), Entry::private(""));
+        }
+        Ok(plan)
+    }
+
+    fn convert_configuration(&mut self) -> anyhow::Result<()> {
+        let config = self.manifest.config.clone();
+        let node_file = NodeFile::beside(&config);
+        let text = |path: &Path| {
+            self.entries.get(path).and_then(|entry| entry.content.as_deref()).map(str::from_utf8).transpose()
+        };
+        let converted =
+            retired::convert(text(&config)?.unwrap_or_default(), text(&node_file)?, self.cluster_id)?;
+        let mode = self.entries[&config].mode;
+        self.entries.insert(config, Entry { mode, content: Some(converted.config.into()) });
+        self.entries.insert(node_file, Entry { mode, content: Some(converted.node_file.into()) });
+        Ok(())
     }
 
     fn database_link(&self) -> Option<PathBuf> {

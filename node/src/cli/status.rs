@@ -94,7 +94,7 @@ pub(super) fn nodes(query: &Query) -> anyhow::Result<()> {
     query.print(status.nodes.iter().map(|node| node_json(&status, node)), &text)
 }
 
-/// The id of the cluster, as in `[cluster] id`.
+/// The id of the cluster, as in `node.toml`.
 pub(super) fn cluster_id(status: &StatusResponse) -> String {
     format!("{:016x}", status.cluster_id)
 }

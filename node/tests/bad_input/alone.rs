@@ -69,7 +69,7 @@ fn a_second_sidecar_with_the_same_id_is_refused() {
     second.listen = Some(free_endpoint());
     let error = refused(second.run());
     let address = first.address().to_string();
-    assert_says(&error, &["another holdfast (node 1) answers at", &address, "set [node] id"]);
+    assert_says(&error, &["another holdfast (node 1) answers at", &address, "correct node.toml"]);
     running.assert_lives();
 }
 

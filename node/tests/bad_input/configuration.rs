@@ -9,7 +9,6 @@ use crate::sidecar::{Site, assert_says, free_endpoint, holdfast, refused};
 const SOUND: &str = r#"
 [cluster]
 name = "files"
-nodes = [{ id = 1, address = "127.0.0.1:7400" }]
 [cluster.timing]
 heartbeat_interval_ms = 60
 leader_lease_ms = 300
@@ -18,13 +17,13 @@ self_fence_after_ms = 1200
 clock_skew_max_ms = 50
 node_down_after_ms = 1300
 [node]
-id = 1
 plain_text = true
 data_dir = "/nonexistent/holdfast"
 "#;
 
 fn refused_config(text: &str) -> String {
     let site = Site::alone();
+    site.write_node_file(&site.members);
     let path = site.write_config(text);
     let error = refused_file(&path);
     assert_says(&error, &[&path.display().to_string()]);
@@ -56,28 +55,33 @@ fn numbers_at_the_end_of_their_range_do_not_overflow() {
         assert_says(&error, &["[cluster.timing]", &format!("{name} ({})", i64::MAX), "does not hold"]);
     }
     let error = refused_config(&SOUND.replace("heartbeat_interval_ms = 60", "heartbeat_interval_ms = -1"));
-    assert_says(&error, &["line 6", "heartbeat_interval_ms", "-1"]);
+    assert_says(&error, &["line 5", "heartbeat_interval_ms", "-1"]);
 }
 
 #[test]
 fn all_problems_are_reported_together() {
-    let error = refused_config(
-        r#"
-        [cluster]
-        name = ""
+    let site = Site::alone();
+    let node_file = r#"
+        id = 9
+        role = "file-server"
         nodes = [
             { id = 1, address = "nowhere" },
             { id = 1, address = ":7400" },
             { id = 0, address = "a host:7400" },
             { id = 4, address = "127.0.0.1:0" },
         ]
+        "#;
+    std::fs::write(site.path("node.toml"), node_file).expect("a file");
+    let path = site.write_config(
+        r#"
+        [cluster]
+        name = ""
         [cluster.timing]
         heartbeat_interval_ms = 60
         leader_lease_ms = 100
         [cluster.limits]
         state_bytes_max = 0
         [node]
-        id = 9
         data_dir = ""
         log = "node=loud"
         [samba]
@@ -85,11 +89,13 @@ fn all_problems_are_reported_together() {
         smb_conf = ""
         "#,
     );
+    let error = refused_file(&path);
     assert_says(
         &error,
         &[
+            &path.display().to_string(),
             "[cluster] name: must have 1 to 64 bytes",
-            "[cluster] nodes: 4 given; use 3 or 5",
+            "nodes in node.toml: 4 given; use 3 or 5",
             "\"nowhere\", is not host:port",
             "\":7400\", is not host:port",
             "\"a host:7400\", is not host:port",
@@ -98,7 +104,7 @@ fn all_problems_are_reported_together() {
             "ids begin at 1",
             "3 × heartbeat_interval_ms (60) ≤ leader_lease_ms (100) does not hold",
             "[cluster.limits] state_bytes_max = 0",
-            "[node] id = 9: the cluster has no such node",
+            "id = 9 in node.toml: the cluster has no such node",
             "[node] data_dir: must not be empty",
             "[node] log = \"node=loud\"",
             "[samba] run_dir: must not be empty",
@@ -117,13 +123,13 @@ fn a_run_directory_with_a_too_long_path_is_refused() {
 #[test]
 fn a_misspelt_field_is_reported_with_its_line_and_the_valid_names() {
     let error = refused_config(&SOUND.replace("heartbeat_interval_ms", "heartbeat_ms"));
-    assert_says(&error, &["line 6", "unknown field `heartbeat_ms`", "`heartbeat_interval_ms`"]);
+    assert_says(&error, &["line 5", "unknown field `heartbeat_ms`", "`heartbeat_interval_ms`"]);
 }
 
 #[test]
 fn a_value_of_the_wrong_type_and_a_missing_section_are_reported() {
-    let listen = SOUND.replace("id = 1\nplain", "id = 1\nlisten = \"everywhere\"\nplain");
-    assert_says(&refused_config(&listen), &["line 14", "listen", "invalid socket address"]);
+    let listen = SOUND.replace("plain", "listen = \"everywhere\"\nplain");
+    assert_says(&refused_config(&listen), &["line 12", "listen", "invalid socket address"]);
     let (cluster, _) = SOUND.split_once("[node]").expect("it has one");
     assert_says(&refused_config(cluster), &["missing field `node`"]);
     assert_says(&refused_config("\u{0}\u{1}[["), &["line 1"]);
@@ -156,7 +162,8 @@ fn a_file_that_cannot_be_read_is_reported_with_the_reason() {
 fn refused_with_tls(address: &str) -> String {
     let text = SOUND.replace("plain_text = true", "tls = \"/nonexistent/tls\"");
     let site = Site::alone();
-    refused_file(&site.write_config(&text.replace("127.0.0.1:7400", address)))
+    site.write_node_file(&[address]);
+    refused_file(&site.write_config(&text))
 }
 
 #[test]

@@ -17,6 +17,7 @@ mod full_disk;
 mod hostile_frames;
 mod hostile_peers;
 mod log;
+mod old_release;
 mod samba;
 mod samba_check;
 mod sidecar;

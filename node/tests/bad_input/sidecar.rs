@@ -97,14 +97,11 @@ impl Site {
 
     /// Writes the configuration of this site, and returns its path.
     pub(crate) fn config(&self) -> PathBuf {
-        let member = |(index, address): (usize, &SocketAddr)| {
-            format!("    {{ id = {}, address = \"{address}\" }},\n", index + 1)
-        };
-        let members: String = self.members.iter().enumerate().map(member).collect();
-        let mut text = format!("[cluster]\nname = \"{CLUSTER}\"\nnodes = [\n{members}]\n");
+        self.write_node_file(&self.members);
+        let mut text = format!("[cluster]\nname = \"{CLUSTER}\"\n");
         text += &format!("[cluster.timing]\n{TIMING}");
         text += &format!(
-            "[node]\nid = 1\nplain_text = true\ndata_dir = \"{}\"\noperator_socket = \"{}\"\n",
+            "[node]\nplain_text = true\ndata_dir = \"{}\"\noperator_socket = \"{}\"\n",
             self.data_dir.display(),
             self.path("operator.sock").display(),
         );
@@ -127,6 +124,15 @@ impl Site {
             );
         }
         self.write_config(&text)
+    }
+
+    /// Writes the `node.toml` of the first of the nodes with these addresses.
+    pub(crate) fn write_node_file(&self, addresses: &[impl std::fmt::Display]) {
+        let mut text = String::from("id = 1\nrole = \"file-server\"\n");
+        for (index, address) in addresses.iter().enumerate() {
+            text += &format!("[[nodes]]\nid = {}\naddress = \"{address}\"\n", index + 1);
+        }
+        fs::write(self.path("node.toml"), text).expect("a node file");
     }
 
     /// Writes `text` to the node's configuration file, and returns the file's path.

@@ -55,8 +55,7 @@ impl Discovery {
         }
     }
 
-    /// Exchanges memberships with all peers. `configured` lists the nodes from `[cluster] nodes` in the
-    /// configuration file. Never returns.
+    /// Exchanges memberships with all peers. `configured` lists the nodes from `node.toml`. Never returns.
     pub(super) async fn discover(self: Arc<Self>, configured: Vec<Peer>) {
         let with_peer = |peer, address: String| {
             // Also try the configured address. If all nodes have moved at once, only the configuration knows

@@ -119,7 +119,7 @@ impl RaftNodeConfig {
     fn check(&self, members: &Members) -> Result<(), StartError> {
         if members.cluster_id != 0 && self.cluster_id.is_some_and(|id| id != members.cluster_id) {
             return Err(StartError::State(anyhow!(
-                "the data directory belongs to the cluster {:016x}: correct [cluster] id, or move the directory away",
+                "the data directory belongs to the cluster {:016x}: correct cluster_id in node.toml, or move the directory away",
                 members.cluster_id
             )));
         }

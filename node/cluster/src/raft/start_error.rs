@@ -14,7 +14,7 @@ pub enum StartError {
     State(anyhow::Error),
     /// The membership does not have this node.
     #[error(
-        "node {0} was removed from the cluster, or the data directory is another node's: if `holdfast nodes` on another node lists this id, empty the data directory; otherwise correct [node] id, or disable this service"
+        "node {0} was removed from the cluster, or the data directory is another node's: if `holdfast nodes` on another node lists this id, empty the data directory; otherwise correct the id in node.toml, or disable this service"
     )]
     NoMember(u64),
     /// Any other failure. The next start may succeed.

@@ -69,9 +69,7 @@ pub(crate) async fn run(parts: Arc<Parts>, mut calls: mpsc::Receiver<Call>) {
     loop {
         let call = tokio::select! {
             Some(call) = calls.recv() => Some(call),
-            () = sleep(POLL_INTERVAL), if admission.config.node_file.is_some() => None,
-            // The listener has stopped, which means that the sidecar is shutting down.
-            else => std::future::pending().await,
+            () = sleep(POLL_INTERVAL) => None,
         };
         let failure = admission.record().await.err().map(|error| format!("{error:#}"));
         if let Some(error) = failure.as_ref().filter(|_| failure != admission.failure) {
@@ -328,11 +326,8 @@ fn for_all_nodes(text: String) -> anyhow::Result<String> {
         let address = value.as_str().and_then(|address| address.parse::<SocketAddr>().ok());
         address.is_some_and(|address| !address.ip().is_loopback() && !address.ip().is_unspecified())
     };
-    if let Some(Value::Table(cluster)) = common.get_mut("cluster") {
-        cluster.retain(|key, _| !matches!(key, "id" | "nodes"));
-    }
     if let Some(Value::Table(node)) = common.get_mut("node") {
-        node.retain(|key, value| key != "id" && !is_of_this_machine(value));
+        node.retain(|_, value| !is_of_this_machine(value));
     }
     Ok(if common == written { text } else { common.to_string() })
 }
@@ -346,7 +341,7 @@ mod tests {
     fn a_new_node_inherits_nothing_that_belongs_to_one_node() {
         assert_eq!(for_all_nodes(SAMPLE.to_owned()).unwrap(), SAMPLE);
         let common = "cluster.name = 'files'\nnode.data_dir = '/d'\nnode.http = '0.0.0.0:7480'\n";
-        let own = "cluster.nodes = []\nnode.id = 1\nnode.listen = '192.0.2.1:7400'";
+        let own = "node.listen = '192.0.2.1:7400'";
         let inherited = for_all_nodes(format!("{common}{own}")).unwrap();
         assert_eq!(inherited.parse::<Table>().unwrap(), common.parse::<Table>().unwrap());
     }

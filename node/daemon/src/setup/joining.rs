@@ -40,17 +40,17 @@ pub struct Joined {
     pub has_other_configuration: bool,
 }
 
-/// Whether this machine is already a cluster node, judging by the configuration at `path` and the `node.toml`
-/// beside it.
+/// Whether this machine is already a cluster node, judging by the `node.toml` beside the configuration at
+/// `path`.
 ///
 /// # Errors
 ///
 /// Fails if the configuration exists but cannot be read or parsed.
 pub fn is_member(path: &Path) -> anyhow::Result<bool> {
-    let written = read_if_there(path)?.map(|text| toml::from_str::<Config>(&text)).transpose();
-    let written =
-        written.with_context(|| format!("the configuration {} cannot be parsed", path.display()))?;
-    Ok(NodeFile::beside(path).exists() || written.is_some_and(|config| config.node.id != 0))
+    if let Some(text) = read_if_there(path)? {
+        Config::without_node(path, &text)?;
+    }
+    Ok(NodeFile::beside(path).exists())
 }
 
 /// Whether a [`join`](fn@join) has begun here, and was not [finished](finish).

@@ -69,7 +69,7 @@ impl Formation {
     ) -> Result<pb::FormResponse, Status> {
         let is_new = self.may_form();
         if is_new && request.node_ids != Vec::from_iter(self.identity.nodes()) {
-            return Err(Status::failed_precondition("its [cluster] nodes has other ids"));
+            return Err(Status::failed_precondition("its node.toml has other ids"));
         }
         if request.all_are_new && is_new {
             self.voting.remember().await.map_err(|error| Status::internal(error.to_string()))?;

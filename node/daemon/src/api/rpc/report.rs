@@ -183,7 +183,6 @@ impl Parts {
             (Topic::Addresses, Attention, self.own_addresses.warnings()),
             (Topic::Starved, Attention, of(smbd.timer_kills.warning())),
             (Topic::Hook, Attention, smbd.hooks.warnings()),
-            (Topic::Settings, Attention, of(self.wrong_list_of_nodes())),
             (Topic::Settings, Attention, of(self.forgotten_upgrade())),
         ];
         let of_tls = if let Transport::Tls(tls) = &self.transport { tls.findings() } else { Vec::new() };
@@ -199,33 +198,6 @@ impl Parts {
         let others =
             others.into_iter().flat_map(|(topic, all)| all.into_iter().map(move |found| topic.mark(found)));
         others.chain(texts).chain(smbd.survey.findings()).collect()
-    }
-
-    /// Returns a warning about the `[cluster] nodes` list in this node's configuration in two cases: the list
-    /// includes a node that is not a cluster member, or the list could cause a second cluster to form.
-    fn wrong_list_of_nodes(&self) -> Option<String> {
-        if self.config.node_file.is_some() {
-            return None;
-        }
-        let cluster = &self.config.cluster;
-        let members = self.raft.members();
-        if let Some(unknown) = cluster.nodes.iter().find(|node| node.id > members.last_node_id) {
-            return Some(format!(
-                "its [cluster] nodes has the id {}, which is not a member: only `holdfast join` adds a node",
-                unknown.id
-            ));
-        }
-        // If no cluster id is configured, the listed nodes form a new cluster whenever all of them have empty
-        // data directories. The list may name nodes that have since been removed, and those could form a
-        // second cluster beside the existing one. So warn unless the list includes a majority of the current
-        // members.
-        let listed = cluster.nodes.iter().filter(|node| members.get(node.id).is_some()).count();
-        (cluster.id.is_none() && listed <= members.regular().len() / 2).then(|| {
-            format!(
-                "its [cluster] nodes lists no majority, and could form a second cluster after a loss of data: add id = \"{:016x}\" to [cluster], and restart its sidecar",
-                members.cluster_id
-            )
-        })
     }
 
     fn forgotten_upgrade(&self) -> Option<String> {
