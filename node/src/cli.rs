@@ -53,7 +53,6 @@ use std::{env, io, thread};
 use anyhow::Context;
 use clap::{CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
-use daemon::VERSION;
 use daemon::telemetry;
 use statedb::ClusterVersion;
 use support::error_chain::chain;
@@ -72,7 +71,8 @@ Exit codes:
 
 /// Keeps the durable handles of SMB clients alive when their file server node dies.
 #[derive(Debug, Parser)]
-#[command(name = "holdfast", version = VERSION, about, max_term_width = 100, after_help = EXIT_CODES)]
+#[command(name = "holdfast", version = daemon::version(), about)]
+#[command(max_term_width = 100, after_help = EXIT_CODES)]
 struct Cli {
     #[command(subcommand)]
     verb: Verb,

@@ -5,5 +5,9 @@ use std::process::ExitCode;
 use statedb::ClusterVersion;
 
 fn main() -> ExitCode {
+    // Only this file reads the commit, so that a new commit recompiles no library.
+    if let Some(commit) = option_env!("HOLDFAST_COMMIT").filter(|commit| !commit.is_empty()) {
+        daemon::set_commit(commit);
+    }
     node::cli::main(ClusterVersion::NEWEST)
 }

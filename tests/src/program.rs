@@ -1,4 +1,12 @@
-//! The common `main` and arguments of the programs of the harness.
+//! The programs of the harness, and their common `main` and arguments.
+//!
+//! They are in this library because an async function is compiled in each crate that awaits it. As crates of
+//! their own, the programs would each compile most of the harness again.
+
+pub mod bench;
+pub mod chaos;
+pub mod conformance;
+pub mod demo;
 
 use std::{error::Error, process::ExitCode};
 
@@ -20,7 +28,7 @@ const INTERRUPTED: u8 = 130;
 ///
 /// On SIGINT, the future that `work` returned is dropped. Dropping it stops all servers that it has started,
 /// and removes their files.
-pub fn main<A, W>(work: impl FnOnce(A) -> W) -> ExitCode
+fn main<A, W>(work: impl FnOnce(A) -> W) -> ExitCode
 where
     A: Parser,
     W: Future<Output = Result<ExitCode, Box<dyn Error>>>,

@@ -64,8 +64,17 @@ use crate::api::rpc::ops::OpsService;
 use crate::api::{exchange, http, key, readiness, remediate, rpc};
 use crate::config::Config;
 
-/// The version of this program. In a release build, it includes the commit.
-pub const VERSION: &str = env!("HOLDFAST_VERSION");
+static VERSION: OnceLock<String> = OnceLock::new();
+
+/// Adds the commit from which this program was built to its [`version`]. Only the first call has an effect.
+pub fn set_commit(commit: &str) {
+    VERSION.get_or_init(|| format!("{} ({commit})", env!("CARGO_PKG_VERSION")));
+}
+
+/// The version of this program. In a package, it includes the commit.
+pub fn version() -> &'static str {
+    VERSION.get().map_or(env!("CARGO_PKG_VERSION"), String::as_str)
+}
 
 /// The sidecar uses mimalloc, because each SMB open causes hundreds of small allocations on every node. With
 /// glibc's allocator, a commit takes 25 % more CPU time. The `Cap` wrapper sets no limit, and is used only to
@@ -141,7 +150,7 @@ pub fn run_clusterd(config: &Config) -> anyhow::Result<()> {
         std::process::abort();
     }));
     let node = NodeId(config.node.id);
-    let version = VERSION;
+    let version = version();
     info!(node_id = %node, version, socket = %paths.samba_socket().display(), "starting clusterd");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let Err(error) = runtime.block_on(async {
@@ -206,7 +215,7 @@ async fn run_until_stopped(
     spawn_lasting("sighup", ignore_hang_ups(signal(SignalKind::hangup())?));
     let transport = transport(&config)?;
     telemetry::learn_names(config.cluster.nodes.iter().cloned());
-    info!(node_id = config.node.id, address = %listener.local_addr()?, version = VERSION, "starting");
+    info!(node_id = config.node.id, address = %listener.local_addr()?, version = version(), "starting");
     let http_listener = http_listener.map(tokio::net::TcpListener::from_std).transpose()?;
 
     let lease = Arc::new(ServiceLease::default());
@@ -317,7 +326,7 @@ async fn start_parts(
     let clusterd = config
         .clusterd()
         .ok()
-        .map(|(paths, _)| Arc::new(Clusterd::new(paths, VERSION, Arc::clone(&addresses), replica.clone())));
+        .map(|(paths, _)| Arc::new(Clusterd::new(paths, version(), Arc::clone(&addresses), replica.clone())));
     let own_addresses = OwnAddresses::new(
         Arc::clone(&addresses),
         config.samba.is_some(),

@@ -19,6 +19,7 @@ use support::error_chain::chain;
 use support::health_warning::HealthWarning;
 use support::mounts::MountTable;
 use support::{os, tasks};
+use futures::future::BoxFuture;
 use tokio::net::{UnixListener, UnixSocket, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
@@ -151,7 +152,17 @@ impl SmbService {
     }
 
     /// Accepts connections of smbd processes until `stop` is cancelled.
-    pub async fn run(
+    pub fn run(
+        self: Arc<Self>,
+        listener: UnixListener,
+        addresses: Arc<OwnAddresses>,
+        stop: CancellationToken,
+    ) -> BoxFuture<'static, ()> {
+        // Without the box, the caller's crate would compile most async functions of this one.
+        Box::pin(self.accept_connections(listener, addresses, stop))
+    }
+
+    async fn accept_connections(
         self: Arc<Self>,
         listener: UnixListener,
         addresses: Arc<OwnAddresses>,

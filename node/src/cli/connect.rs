@@ -189,5 +189,6 @@ impl Connection {
 /// Fails if the runtime cannot be created, or the future fails.
 pub fn ask<T>(question: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(question)
+    // Box the future, so that tokio's code is not compiled again for each command.
+    runtime.block_on(futures::FutureExt::boxed_local(question))
 }

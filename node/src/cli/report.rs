@@ -201,7 +201,7 @@ fn system() -> String {
     let now = rfc3339(support::os::unix_ms()).unwrap_or_default();
     let cores = thread::available_parallelism().map_or(0, usize::from);
     let mut text =
-        format!("holdfast {}, {}, {cores} cores, {now}\n", daemon::VERSION, std::env::consts::ARCH);
+        format!("holdfast {}, {}, {cores} cores, {now}\n", daemon::version(), std::env::consts::ARCH);
     for (file, prefix) in [
         ("/etc/os-release", "PRETTY_NAME="),
         ("/proc/sys/kernel/osrelease", ""),

@@ -171,7 +171,7 @@ impl HealthWarning {
 
 #[test]
 fn the_manual_has_an_entry_for_each_finding_and_for_nothing_else() {
-    let page = include_str!("../../../docs/reference/findings.md");
+    let page = std::fs::read_to_string("../../docs/reference/findings.md").expect("it is in the manual");
     let mut documented = Vec::new();
     for entry in page.split("\n### ").skip(1) {
         let (id, text) = entry.split_once('\n').expect("a heading ends its line");

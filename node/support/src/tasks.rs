@@ -28,7 +28,7 @@ pub async fn failed() -> anyhow::Error {
 
 /// Starts a task that runs until the daemon stops.
 pub fn spawn_lasting(name: &'static str, task: impl Future<Output: Send> + Send + 'static) -> JoinHandle<()> {
-    spawn(name, task.map(move |_| fail(name, "ended unexpectedly")))
+    spawn(name, task.boxed().map(move |_| fail(name, "ended unexpectedly")))
 }
 
 /// Like [`spawn_lasting`], for a task that never returns. It is dropped when `stop` is cancelled.
@@ -37,7 +37,7 @@ pub fn spawn_until(
     name: &'static str,
     task: impl Future<Output: Send> + Send + 'static,
 ) {
-    spawn_lasting(name, stop.clone().run_until_cancelled_owned(task));
+    spawn_lasting(name, stop.clone().run_until_cancelled_owned(task.boxed()));
 }
 
 /// Starts a task that is allowed to finish, such as the task for a connection, a request or an incarnation.

@@ -356,7 +356,6 @@ mod tests {
 
     use super::*;
 
-    const SECURITY: &str = include_str!("../../../../docs/operating/security.md");
 
     fn caller(name: &str, remote: &str) -> Caller {
         let address = |text: &str| SocketAddr::new(text.parse().expect("an address"), 7400);
@@ -402,7 +401,7 @@ mod tests {
             expected += &(row.replace("|  |", "| |").replace("|  |", "| |") + "\n");
         }
         assert!(
-            SECURITY.contains(&expected),
+            std::fs::read_to_string("../../docs/operating/security.md").expect("it is in the manual").contains(&expected),
             "docs/operating/security.md must contain this table:\n{expected}"
         );
     }

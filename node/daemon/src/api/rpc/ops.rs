@@ -216,7 +216,7 @@ impl Ops for OpsService {
         let troubles = self.raft.applied.events().troubles();
         let response = self.raft.read(|state| pb::StatusResponse {
             node_id: self.parts.config.node.id,
-            version: crate::VERSION.to_owned(),
+            version: crate::version().to_owned(),
             role: raft.role.to_owned(),
             term: raft.term,
             // Report the leader only if it has a quorum.

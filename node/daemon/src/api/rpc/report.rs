@@ -100,7 +100,7 @@ impl Parts {
         let lease = self.smbd.replica.timeouts().now().self_fence_after();
         let lease_pauses = self.smbd.lease.pauses().report(lease);
         NodeReport {
-            version: crate::VERSION.to_owned(),
+            version: crate::version().to_owned(),
             role: self.raft.status().role.to_owned(),
             applied_index: self.raft.applied().borrow().map(|applied| applied.index),
             has_samba: self.config.samba.is_some(),
