@@ -79,6 +79,7 @@ pub(crate) struct StoredGeneration {
     /// The settings that this generation inherits from the previous one.
     pub(crate) timing: Option<TimingConfig>,
     pub(crate) limits: Option<LimitsConfig>,
+    /// Stored as its [position](statedb::RemediationLimit::position).
     pub(crate) remediation: Option<u64>,
 }
 

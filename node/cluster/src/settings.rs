@@ -24,9 +24,9 @@ pub struct Values {
     pub timing: config::TimingConfig,
     /// `[cluster.limits]`.
     pub limits: LimitsConfig,
-    /// The most disruptive step that the cluster may take automatically against a faulty node, as an index
-    /// into [`RemediationLimit::ALL`]. This setting cannot be given in the configuration file.
-    pub remediation: u64,
+    /// The most disruptive step that the cluster may take automatically against a faulty node. This setting
+    /// cannot be given in the configuration file.
+    pub remediation: RemediationLimit,
 }
 
 impl Values {
@@ -36,14 +36,14 @@ impl Values {
         Self {
             timing: settings.timing.into(),
             limits: settings.limits.into(),
-            remediation: settings.remediation as u64,
+            remediation: settings.remediation,
         }
     }
 
+    /// The settings that are numbers.
     fn fields(&mut self) -> impl Iterator<Item = (&'static str, &mut u64)> {
-        let Self { timing, limits, remediation } = self;
-        let others = [
-            ("remediation", remediation),
+        let Self { timing, limits, remediation: _ } = self;
+        let timeouts = [
             ("heartbeat_interval_ms", &mut timing.heartbeat_interval_ms),
             ("leader_lease_ms", &mut timing.leader_lease_ms),
             ("disk_sync_max_ms", &mut timing.disk_sync_max_ms),
@@ -51,13 +51,16 @@ impl Values {
             ("clock_skew_max_ms", &mut timing.clock_skew_max_ms),
             ("node_down_after_ms", &mut timing.node_down_after_ms),
         ];
-        others.into_iter().chain(limits.fields())
+        timeouts.into_iter().chain(limits.fields())
     }
 
-    /// All values with their names, in the order of the sample configuration.
+    /// All values with their names, in the order of the sample configuration. The remediation limit is
+    /// given as its position in [`RemediationLimit::ALL`].
     #[must_use]
     pub fn named(mut self) -> Vec<(&'static str, u64)> {
-        self.fields().map(|(name, value)| (name, *value)).collect()
+        let mut named = vec![("remediation", self.remediation.position())];
+        named.extend(self.fields().map(|(name, value)| (name, *value)));
+        named
     }
 
     /// Returns a copy of these settings with the name-value pairs in `changed` applied. If `changed` sets
@@ -71,8 +74,15 @@ impl Values {
     pub fn with<'a>(mut self, changed: impl IntoIterator<Item = (&'a str, u64)>) -> Result<Self, Problems> {
         let mut problems = Vec::new();
         let mut timing = WrittenTiming::default();
+        let mut remediation = Some(self.remediation);
         for (name, value) in changed {
-            timing.field(name).into_iter().for_each(|field| *field = Some(value));
+            if name == "remediation" {
+                remediation = RemediationLimit::at(value);
+                continue;
+            }
+            if let Some(field) = timing.field(name) {
+                *field = Some(value);
+            }
             match self.fields().find(|(known, _)| *known == name) {
                 Some((_, field)) => *field = value,
                 None => problems
@@ -80,7 +90,9 @@ impl Values {
             }
         }
         self.timing = timing.change(self.timing);
-        if RemediationLimit::at(self.remediation).is_none() {
+        if let Some(limit) = remediation {
+            self.remediation = limit;
+        } else {
             problems.push("remediation: must be report, cordon, drain, end-smbd or fence".to_owned());
         }
         self.timing.problems(&mut problems);
@@ -106,7 +118,7 @@ impl From<Values> for SettingsChange {
         Self::Set {
             timing: values.timing.into(),
             limits: values.limits.into(),
-            remediation: RemediationLimit::at(values.remediation).unwrap_or_default(),
+            remediation: values.remediation,
         }
     }
 }
@@ -257,7 +269,11 @@ mod tests {
     use super::*;
 
     fn defaults() -> Values {
-        Values { timing: config::TimingConfig::default(), limits: LimitsConfig::default(), remediation: 4 }
+        Values {
+            timing: config::TimingConfig::default(),
+            limits: LimitsConfig::default(),
+            remediation: RemediationLimit::Fence,
+        }
     }
 
     #[test]
@@ -268,7 +284,7 @@ mod tests {
         let (timing, limits) = text.split_at(text.find("state_bytes_max").expect("the first limit"));
         let timing: config::TimingConfig = toml::from_str(timing).expect("all of them are timeouts");
         let limits: LimitsConfig = toml::from_str(limits).expect("all of them are limits");
-        assert_eq!(Values { timing, limits, remediation: 4 }, defaults());
+        assert_eq!(Values { timing, limits, remediation: RemediationLimit::Fence }, defaults());
     }
 
     #[test]

@@ -61,6 +61,12 @@ impl RemediationLimit {
         Self::ALL.get(usize::try_from(position).ok()?).copied()
     }
 
+    /// The position of this limit in [`Self::ALL`].
+    #[must_use]
+    pub fn position(self) -> u64 {
+        self as u64
+    }
+
     /// Whether the cluster may take a step.
     #[must_use]
     pub fn allows(self, step: Step) -> bool {

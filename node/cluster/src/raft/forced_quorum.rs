@@ -109,6 +109,6 @@ pub(super) fn inherited_settings(applied: &AppliedState) -> Option<StoredGenerat
         generation: Default::default(),
         timing: Some(values.timing),
         limits: Some(values.limits),
-        remediation: Some(values.remediation),
+        remediation: Some(values.remediation.position()),
     })
 }
