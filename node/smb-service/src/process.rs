@@ -1,7 +1,6 @@
 //! The processes of `smbd`: which ones belong to this node, and the connection to each.
 
 pub(crate) mod admission;
-pub(crate) mod answers;
 pub(crate) mod connection;
 pub(crate) mod file_state;
 pub mod processes;

@@ -103,6 +103,8 @@ pub fn replies() -> Vec<Reply> {
         Reply::Proceed,
         Reply::Refuse { tdb_error: TdbError::Lock },
         Reply::Skip,
+        Reply::UnprotectedShare,
+        Reply::SyncEachChange,
         Reply::Need { keys: vec![wanted(Database::Locking), wanted(Database::Brlock)] },
         Reply::SelfFence,
         Reply::Retry,

@@ -166,8 +166,8 @@ pub enum Request {
     },
     /// Reports that Samba has admitted a client to a file share, but has not accessed the share's storage
     /// yet. If the reply is [`Reply::Proceed`], the tree connect lasts until the process sends
-    /// [`Request::LeaveShare`]. If it is [`Reply::Skip`], Holdfast does not protect the share, and the
-    /// process sends no further requests about this tree connect.
+    /// [`Request::LeaveShare`]. If it is [`Reply::UnprotectedShare`], the process sends no further requests
+    /// about this tree connect.
     TreeConnect {
         /// The TreeId, which is the key of the tree connect's record.
         tree_id: u32,
@@ -435,11 +435,13 @@ pub enum Reply {
     },
     /// Do not call libtdb, but return success. `smbd` will then detect by itself that it must not change the
     /// record, and will send its client the usual response.
-    ///
-    /// Three requests give this reply another meaning. After [`Request::TreeConnect`], the share is not
-    /// protected. After [`Request::Relaxed`], the tree connect must stay `strict`. After
-    /// [`Request::Changing`], the announcement was not recorded, so the process must sync each change.
     Skip,
+    /// The reply to a [`Request::TreeConnect`] for a share that Holdfast does not protect. The client enters
+    /// the share without passing the gate.
+    UnprotectedShare,
+    /// A [`Request::Relaxed`] or [`Request::Changing`] was not recorded, so the process must sync each change
+    /// before acknowledging it.
+    SyncEachChange,
     /// The sidecar needs these records before it can reply.
     Need {
         /// The keys of the records.
@@ -655,6 +657,8 @@ messages!(Reply {
     0x8A => Rehearse(rehearsal),
     0x8B => Purged { leases },
     0x8C => Redirect { receiver, share_file_id },
+    0x8D => UnprotectedShare,
+    0x8E => SyncEachChange,
     0xA0 => NotDurable,
 });
 

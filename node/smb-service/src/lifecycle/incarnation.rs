@@ -107,14 +107,15 @@ impl Incarnation {
                 return Ok(self.enter_share(connect(tree_id), &root).await?);
             }
             Request::Relaxed { tree_id } => {
-                let allowed = self.gate.tree_connects().note_relaxed(connect(tree_id), &self.opens.smbd);
-                return Ok(allowed.into());
+                return Ok(self.gate.tree_connects().note_relaxed(connect(tree_id), &self.opens.smbd));
             }
             Request::LeaveShare { tree_id } => self.gate.leave(&connect(tree_id)).await?,
             Request::Look { database: Database::OpenGlobal, ref key } => {
                 // Delay the lookup until the open is ready to be reclaimed. Samba's scavenger does not have
                 // to wait, because it reads an open's record only to delete it.
-                if let Some(open) = open_of_key(key).filter(|_| !connection.is_scavenger()) {
+                if let Some(open) = open_of_key(key)
+                    && !connection.is_scavenger()
+                {
                     return Ok(self.look_up(open, connection).await);
                 }
             }

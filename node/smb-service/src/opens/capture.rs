@@ -241,7 +241,7 @@ impl Capture {
                 let own = own.iter().copied().map(open_of).collect();
                 let report =
                     FileChanging { file: file_of(file), opens: own, until_ns, changes_data, is_dirty };
-                return Ok(file_changes::file_changing(opens, report).await?.into());
+                return file_changes::file_changing(opens, report).await;
             }
             (Unreported { .. }, _) => return Err(Refused::Unreported),
             _ => return Err(connection.unexpected(request.name(), "StoreOpen").into()),
@@ -343,18 +343,20 @@ impl Capture {
             self.opens.index().remove(id);
         }
         let local = self.opens.index().get(id).cloned();
-        let local = match local.ok_or_else(|| self.opens.replica.verified_open(id)) {
-            Ok(local @ LocalOpen { process: None, .. }) => return Ok((Standing::Kept, Some(local))),
-            Ok(local) => Some(local),
-            Err(None) => None,
-            // The open belongs to this node but is not in the local index. It was proposed before this
-            // sidecar restarted, and committed only after the index had been rebuilt.
-            Err(Some(open)) if open.connected_through() == Some(self.opens.proposer.owner()) => {
-                Some(LocalOpen::committed(open.description, Some(UNKNOWN_PROCESS)))
-            }
-            Err(Some(open)) => {
-                return Ok((Standing::Elsewhere, Some(LocalOpen::committed(open.description, None))));
-            }
+        let local = match local {
+            Some(LocalOpen { process: None, .. }) => return Ok((Standing::Kept, local)),
+            Some(_) => local,
+            None => match self.opens.replica.verified_open(id) {
+                None => None,
+                // The open belongs to this node but is not in the local index. It was proposed before this
+                // sidecar restarted, and committed only after the index had been rebuilt.
+                Some(open) if open.connected_through() == Some(self.opens.proposer.owner()) => {
+                    Some(LocalOpen::committed(open.description, Some(UNKNOWN_PROCESS)))
+                }
+                Some(open) => {
+                    return Ok((Standing::Elsewhere, Some(LocalOpen::committed(open.description, None))));
+                }
+            },
         };
         let holder = match local.as_ref().and_then(|local| local.process) {
             Some(holder) if ![process, UNKNOWN_PROCESS].contains(&holder) => Some(holder),

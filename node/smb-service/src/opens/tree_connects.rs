@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::{fs, io};
 
+use shim_protocol::Reply;
 use statedb::ShareName;
 use tracing::warn;
 
@@ -18,7 +19,6 @@ use crate::drop_one;
 use crate::installation::SmbdSetup;
 use crate::installation::host::TreeConnectRecord;
 use crate::process::admission::descends_from;
-use crate::process::answers::AllowedDurability;
 
 /// The tree connects of one instance of the SMB service. Each takes about 50 bytes.
 #[derive(Debug, Default)]
@@ -127,20 +127,20 @@ impl TreeConnects {
     /// Records that a tree connect uses `relaxed` durability. If this cannot be recorded, the tree connect
     /// has to stay `strict`, because `holdfast status` assumes that every unrecorded tree connect is
     /// `strict`.
-    pub(crate) fn note_relaxed(&mut self, connect: TreeConnect, smbd: &SmbdSetup) -> AllowedDurability {
-        let Some(share) = self.share_of(&connect) else { return AllowedDurability::Strict };
+    pub(crate) fn note_relaxed(&mut self, connect: TreeConnect, smbd: &SmbdSetup) -> Reply {
+        let Some(share) = self.share_of(&connect) else { return Reply::SyncEachChange };
         let key = (connect.process, share.clone());
         if self.relaxed.contains_key(&key) {
-            return AllowedDurability::Relaxed;
+            return Reply::Proceed;
         }
         let journal = Journal::of_relaxed(smbd);
         if let Err(error) = journal.add(connect, share) {
             journal.remove(connect);
             warn!(%share, %error, run_dir = %smbd.run_dir.display(), "a tree connect is strict instead of relaxed: cannot record it in the run directory");
-            return AllowedDurability::Strict;
+            return Reply::SyncEachChange;
         }
         self.relaxed.insert(key, connect);
-        AllowedDurability::Relaxed
+        Reply::Proceed
     }
 
     /// Whether a process uses a share in `relaxed` mode.

@@ -90,7 +90,7 @@ impl TreeConnect {
             Request::TreeConnect { tree_id, share, is_home: conn.is_home(), is_smb1: conn.is_smb1() };
         self.gate.set(match connection::ask(&request) {
             Some(Reply::Proceed) => Gate::Connected,
-            Some(Reply::Skip) => Gate::Unprotected,
+            Some(Reply::UnprotectedShare) => Gate::Unprotected,
             refusal => return Err(Unavailable::of(refusal.as_ref())),
         });
         Ok(())
@@ -252,7 +252,10 @@ pub(super) fn note_open(conn: Conn) -> Option<Vec<u8>> {
 /// `realpath` call; otherwise it is requested here. Every CREATE calls this function, so no open can bypass
 /// the check.
 pub(super) fn entered(conn: Conn) -> Result<Option<Protected>, Status> {
-    let Some(connect) = tree_connect_of(conn).filter(|_| !self_fence::is_passive()) else { return Ok(None) };
+    let Some(connect) = tree_connect_of(conn) else { return Ok(None) };
+    if self_fence::is_passive() {
+        return Ok(None);
+    }
     let gate = &connect.gate;
     match gate.get() {
         Gate::Unprotected => Ok(None),

@@ -117,7 +117,7 @@ impl Share {
         let share = name.clone();
         let is_protected = match ask(Request::TreeConnect { tree_id, share, is_home, is_smb1: false }) {
             Some(Reply::Proceed) => true,
-            Some(Reply::Skip) => false,
+            Some(Reply::UnprotectedShare) => false,
             refusal => return Err(refusal),
         };
         if is_protected {

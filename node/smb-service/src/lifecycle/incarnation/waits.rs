@@ -27,7 +27,6 @@ use tracing::{info, warn};
 use super::Incarnation;
 use crate::opens::tree_connects::TreeConnect;
 use crate::opens::tree_connects::gate::{GateDecision, Root};
-use crate::process::answers::UnprotectedShare;
 use crate::process::connection::SmbdConnection;
 use crate::{CLIENT_POLL_INTERVAL, history};
 
@@ -44,7 +43,7 @@ impl Incarnation {
         let process = connect.process;
         let shares = &self.opens.smbd.shares;
         let reply = if shares.is_unprotected(share, is_home) {
-            Reply::from(UnprotectedShare)
+            Reply::UnprotectedShare
         } else if is_smb1 {
             // SMB1 is refused because its requests bypass the functions that the shim intercepts.
             warn!(%share, pid = process, "refusing an SMB1 client, which could see outdated files; to admit it, add the share to unprotected_shares");

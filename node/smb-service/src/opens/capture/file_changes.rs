@@ -8,18 +8,18 @@
 
 use std::time::Instant;
 
+use shim_protocol::Reply;
 use statedb::{FileChanging, FileSynced, Outcome, Request};
 
 use crate::opens::local_opens::LocalOpens;
-use crate::process::answers::Announcement;
 use crate::process::refused::Refused;
 
 /// Reports changes that a process is about to make.
-pub(crate) async fn file_changing(opens: &LocalOpens, report: FileChanging) -> Result<Announcement, Refused> {
+pub(crate) async fn file_changing(opens: &LocalOpens, report: FileChanging) -> Result<Reply, Refused> {
     // Nothing has to be committed if the file has no protected opens. The shim can still ask about such a
     // file, because the filter that it checks in the shared page has false positives.
     if !opens.key_filter.has_file(report.file) {
-        return Ok(Announcement::Accepted);
+        return Ok(Reply::Proceed);
     }
     let arrived_at = Instant::now();
     let _in_order = opens.lock_file(report.file).await;
@@ -27,7 +27,7 @@ pub(crate) async fn file_changing(opens: &LocalOpens, report: FileChanging) -> R
         opens.index().set_announced(*id, Some((report.until_ns, Some(arrived_at))));
     }
     let (_, outcome) = opens.proposer.propose(Request::FileChanging(report)).await?;
-    Ok(if outcome == Outcome::Updated { Announcement::Accepted } else { Announcement::NotRecorded })
+    Ok(if outcome == Outcome::Updated { Reply::Proceed } else { Reply::SyncEachChange })
 }
 
 /// Extends the announcements of file changes that `smbd` has not yet reported as synced. An announcement
