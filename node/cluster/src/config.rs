@@ -176,7 +176,7 @@ impl Peer {
         if !is_host_and_port(address) || address.len() > ADDRESS_LEN_MAX {
             return Some(format!("the address of node {id}, {address:?}, is not host:port"));
         }
-        Self::check_name(name).err().filter(|_| !name.is_empty())
+        if name.is_empty() { None } else { Self::check_name(name).err() }
     }
 
     /// Validates the list of nodes, and appends a message to `problems` for each error. `may_form` is true if

@@ -151,7 +151,10 @@ pub(crate) fn encode(members: &Members, generation: Generation) -> Vec<u8> {
 pub(crate) fn decode(bytes: &[u8], generation: Generation) -> Option<Members> {
     let (checksum, message) = bytes.split_first_chunk()?;
     let is_sound = crc32fast::hash(message) == u32::from_le_bytes(*checksum);
-    let known = pb::KnownMembership::decode(message).ok().filter(|_| is_sound)?;
+    if !is_sound {
+        return None;
+    }
+    let known = pb::KnownMembership::decode(message).ok()?;
     let members = Members::try_from(known.membership?).ok()?;
     // Discard the stored log position if it is from another generation, because each generation has its own
     // log.

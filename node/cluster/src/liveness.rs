@@ -605,7 +605,9 @@ impl Shared {
         }
         table.leads(leading.term);
         let steps_down = table.should_step_down(leading.since.elapsed(), now);
-        if let Some(until) = table.aside_until.filter(|_| steps_down.is_some()) {
+        if let Some(until) = table.aside_until
+            && steps_down.is_some()
+        {
             self.aside_until.store(until.as_ns(), Ordering::Relaxed);
         }
         match steps_down {
@@ -675,7 +677,9 @@ impl Shared {
         // Copy the owner into a variable to release the borrow of the watch channel. `self_fence` writes to
         // the same channel, and would deadlock if the borrow were still held.
         let owner = *self.lease.owner().borrow();
-        owner.into_iter().for_each(|owner| self.lease.self_fence(owner));
+        if let Some(owner) = owner {
+            self.lease.self_fence(owner);
+        }
     }
 
     fn note_stalls(&self, stalls: Stalls, now: LeaseInstant) {
@@ -742,7 +746,10 @@ impl Shared {
         // A leader grants no lease until it has applied all entries of earlier leaders. Those entries may
         // declare the service down, or change the timeouts.
         let may_grant = leading.caught_up && self.identity.timeouts.are_agreed();
-        let Some(followed_at) = followed_at.filter(|_| may_grant) else { return LeaseResponse::RetryLater };
+        let Some(followed_at) = followed_at else { return LeaseResponse::RetryLater };
+        if !may_grant {
+            return LeaseResponse::RetryLater;
+        }
         let quorum_age = now.since(followed_at);
         let timeouts = self.identity.timeouts.now();
         let mut detector = self.detector(&leading, &timeouts);

@@ -270,7 +270,9 @@ impl ServiceLease {
     /// Prevents the next start of the sidecar from resuming the lease. Call this after a startup error that
     /// will occur again.
     pub fn resume_no_more(&self) {
-        self.resumed.get().into_iter().for_each(|marker| marker.begin(LeaseInstant::now() - RESUMED_FOR_MAX));
+        if let Some(marker) = self.resumed.get() {
+            marker.begin(LeaseInstant::now() - RESUMED_FOR_MAX);
+        }
     }
 
     /// Removes the resume marker. Call this once this sidecar is handling the requests of the SMB service
@@ -368,7 +370,9 @@ impl ServiceLease {
 
     fn count_self_fence(&self, page: Option<&dyn LeasePage>) {
         self.self_fences.inc();
-        page.into_iter().for_each(LeasePage::count_self_fence);
+        if let Some(page) = page {
+            page.count_self_fence();
+        }
     }
 
     /// Ends an incarnation that the cluster has declared down. Its processes end at once.
@@ -460,7 +464,9 @@ impl ServiceLease {
         // The sender lives in `self`, so the wait cannot end with an error.
         while fenced.changed().await.is_ok() {
             let owner = *fenced.borrow_and_update();
-            owner.into_iter().for_each(&fence);
+            if let Some(owner) = owner {
+                fence(owner);
+            }
         }
     }
 }

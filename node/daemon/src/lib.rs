@@ -372,7 +372,9 @@ fn attach_point(
     let Parts { config, raft, smbd: service::Context { lease, .. }, .. } = parts;
     let is_open = config.samba.is_none();
     let point = AttachPoint::new(Arc::clone(raft), Arc::clone(lease), is_open, stop.clone());
-    if let Some(page) = config.lease_page().filter(|_| is_open) {
+    if let Some(page) = config.lease_page()
+        && is_open
+    {
         lease.show_in(ShimPage(LeaseWriter::create(&page, LEASE_PAGE_MODE)?));
         match resumed {
             Some(owner) => {

@@ -186,7 +186,9 @@ impl Context {
         registry.register("smbd_wait_seconds", help, self.waits.clone());
         let help = "Number of commits that an smbd process had to wait for";
         registry.register("smbd_awaited_commits", help, self.awaited_commits.clone());
-        self.clusterd.iter().for_each(|clusterd| clusterd.register_metrics(registry));
+        if let Some(clusterd) = &self.clusterd {
+            clusterd.register_metrics(registry);
+        }
         self.degraded.register_metrics(registry);
         self.timer_kills.register_metrics(registry);
         let help = "Age of the oldest smbd request that this sidecar has not yet answered";

@@ -43,7 +43,10 @@ impl History {
 impl Observer for History {
     fn applied(&self, entries: &[AppliedEntry], are_new: bool) {
         self.opens.apply(entries);
-        for entry in entries.iter().filter(|_| are_new) {
+        if !are_new {
+            return;
+        }
+        for entry in entries {
             self.failovers.add(entry);
             entry.transitions.iter().for_each(|transition| self.reclaims.add(transition));
             self.reclaims.add_refused(entry.command(), &entry.outcome);

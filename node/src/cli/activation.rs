@@ -321,7 +321,9 @@ impl<'a> Activation<'a> {
             "it reaches no quorum; do all firewalls admit the nodes' port?"
         );
         node.answer(node.ops().settings(SettingsRequest {}).await)?;
-        if let Some((paths, _)) = self.config.clusterd().ok().filter(|_| !self.ctdb_serves) {
+        if let Ok((paths, _)) = self.config.clusterd()
+            && !self.ctdb_serves
+        {
             ensure!(
                 self.needs_undrain().await? || clusterd::transfer::has_joined(&paths),
                 "its clusterd does not serve"

@@ -45,7 +45,9 @@ fn examine(doctor: &Doctor, findings: &mut Findings) -> Result<(Severity, String
     findings.ok("configuration", format!("{} is valid", path.display()));
     let status = status::fetch(&doctor.query);
     let is_well = status.as_ref().is_ok_and(|status| status::severity(status) == Severity::Ok);
-    if let Some(samba) = config.samba.as_ref().filter(|_| !is_well) {
+    if let Some(samba) = &config.samba
+        && !is_well
+    {
         findings.samba(&super::addresses::with_saved_list(&config), samba, &doctor.shim);
     }
     let status = status.map_err(|error| {

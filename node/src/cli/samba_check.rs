@@ -198,7 +198,8 @@ smbd.display(), functions.join(", ")
     fn smb_conf(&mut self, cluster: &ClusterConfig, samba: &SambaConfig) {
         let Some(conf) = self.read_smb_conf(samba) else { return };
         self.protected_shares(samba, &conf);
-        if let Some(problem) = conf.address_problem.as_ref().filter(|_| !cluster.public_addresses.is_empty())
+        if let Some(problem) = &conf.address_problem
+            && !cluster.public_addresses.is_empty()
         {
             let advice = "change it: smbd has to listen on public addresses that are added after its start";
             self.problem("smb.conf", problem, advice);

@@ -600,7 +600,9 @@ impl OwnAddresses {
 pub async fn keep(list: Arc<[PublicAddressConfig]>, lease: Arc<ServiceLease>) -> Infallible {
     loop {
         let left = lease.until().borrow().map(LeaseInstant::left).filter(|left| !left.is_zero());
-        if let Some(left) = left.filter(|_| !list.is_empty()) {
+        if let Some(left) = left
+            && !list.is_empty()
+        {
             let here = idle_clients::own_addresses().unwrap_or_default();
             for entry in list.iter().filter(|entry| here.contains(&entry.address)) {
                 if let Err(error) = Interface::extend(entry, &list, lifetime(left)).await {

@@ -122,9 +122,9 @@ impl<D: Fence> Fencer<D> {
     }
 
     pub(crate) fn fence_timeout(&self, state: StorageState) -> Duration {
-        match self.driver.as_ref().filter(|_| state == StorageState::Fencing) {
-            Some(driver) => driver.delay() + self.timeout,
-            None => LAST_TIMEOUT,
+        match &self.driver {
+            Some(driver) if state == StorageState::Fencing => driver.delay() + self.timeout,
+            _ => LAST_TIMEOUT,
         }
     }
 

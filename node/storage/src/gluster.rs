@@ -258,7 +258,10 @@ impl Gluster {
 /// would never time out, so waiting would not fence the node.
 async fn is_frozen(replica: &Replica, node: NodeId) -> bool {
     let peer = replica.members().entries().find(|peer| peer.id == node.0);
-    let Some(peer) = peer.filter(|_| !replica.is_reachable(node)) else { return false };
+    let Some(peer) = peer else { return false };
+    if replica.is_reachable(node) {
+        return false;
+    }
     matches!(timeout(CONNECT_TIMEOUT, TcpStream::connect(peer.address)).await, Ok(Ok(_)))
 }
 

@@ -354,8 +354,10 @@ impl OwnMounts {
 async fn unmount(point: &str) -> Result<()> {
     let table = os::run_blocking(Mounts::read).await?;
     let Some(mount) = table.at(point.as_ref()) else { return Ok(()) };
-    for other in table.depending_on(mount).filter(|_| !mount.is_local_disk()) {
-        warn!(point = %other.point, "unmounting the storage also breaks this nested or bind mount; mount it again");
+    if !mount.is_local_disk() {
+        for other in table.depending_on(mount) {
+            warn!(point = %other.point, "unmounting the storage also breaks this nested or bind mount; mount it again");
+        }
     }
     // A lazy unmount is safe only for CephFS and FUSE, where `--force` ends the client for good. The client
     // of any other file system would live on, and could still write.

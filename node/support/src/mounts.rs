@@ -347,9 +347,15 @@ fn unescape(field: &[u8]) -> String {
     let mut rest = field;
     while let Some((&first, after)) = rest.split_first() {
         let digits = after.get(..3).and_then(|digits| std::str::from_utf8(digits).ok());
-        match digits.and_then(|digits| u8::from_str_radix(digits, 8).ok()).filter(|_| first == b'\\') {
-            Some(byte) => (bytes.push(byte), rest = &after[3..]).1,
-            None => (bytes.push(first), rest = after).1,
+        match digits.and_then(|digits| u8::from_str_radix(digits, 8).ok()) {
+            Some(byte) if first == b'\\' => {
+                bytes.push(byte);
+                rest = &after[3..];
+            }
+            _ => {
+                bytes.push(first);
+                rest = after;
+            }
         }
     }
     String::from_utf8_lossy(&bytes).into_owned()

@@ -43,7 +43,10 @@ pub(crate) async fn close(stream: UnixStream, reason: String) {
     // standard error for its structured log.
     let is_other_program =
         |pid: &Pid| proc_file(*pid, "comm") != proc_file(rustix::process::getpid(), "comm");
-    if let Some(pid) = peer(&stream).filter(|_| still_waits).filter(is_other_program) {
+    if let Some(pid) = peer(&stream)
+        && still_waits
+        && is_other_program(&pid)
+    {
         tell(pid, reason).await;
     }
 }

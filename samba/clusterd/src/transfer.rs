@@ -212,7 +212,8 @@ pub fn rekey(paths: &Paths, key: &crate::Key) -> anyhow::Result<Vec<Transferred>
 /// The name of the database and the number of the node, for a file such as `passdb.tdb.0`.
 fn numbered(file: &Path) -> Option<(&str, u32)> {
     let (name, number) = file.file_name()?.to_str()?.rsplit_once('.')?;
-    Some((name, number.parse().ok()?)).filter(|_| name.ends_with(".tdb"))
+    let number = number.parse().ok()?;
+    name.ends_with(".tdb").then_some((name, number))
 }
 
 pub(crate) fn files_in(source: &Path) -> std::io::Result<Vec<PathBuf>> {

@@ -16,7 +16,8 @@ impl RelativePath {
     /// Validates a path, which may be empty. Returns `None` if it is absolute, or contains `..` or NUL.
     #[must_use]
     pub fn new(bytes: &[u8]) -> Option<Self> {
-        CString::new(bytes).ok().filter(|_| path(bytes).is_relative() && !climbs(bytes)).map(Self)
+        let is_allowed = path(bytes).is_relative() && !climbs(bytes);
+        if is_allowed { CString::new(bytes).ok().map(Self) } else { None }
     }
 
     /// The path for Samba.
@@ -60,7 +61,7 @@ impl ShareRoot {
             matches(root, path(&template)) || matches_behind_links(root, path(&template))
         };
         let is_allowed = root.is_absolute() && !climbs(recorded) && (fits(configured.user) || fits(b""));
-        CString::new(recorded).ok().filter(|_| is_allowed).map(Self)
+        if is_allowed { CString::new(recorded).ok().map(Self) } else { None }
     }
 
     /// The path for Samba.

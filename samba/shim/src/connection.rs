@@ -282,7 +282,9 @@ impl Connection {
 
     /// Sends a request and waits for the reply. Disconnects if the connection or the hello fails.
     fn converse(&mut self, request_id: u32, frame: &[u8], wait: &Wait) -> Result<Reply, Failure> {
-        if let Some(tdb_error) = self.refusal().filter(|_| !self_fence::is_bound()) {
+        if let Some(tdb_error) = self.refusal()
+            && !self_fence::is_bound()
+        {
             return Ok(Reply::Refuse { tdb_error });
         }
         let conversed = self.exchange(request_id, frame, wait);

@@ -259,7 +259,9 @@ impl OpenTable {
         let (file, share, lease) = keys(slots.get(slot));
         slots.chain(by_file, Index::File, file, slot);
         slots.chain(by_share, Index::Share, share, slot);
-        lease.into_iter().for_each(|key| slots.chain(by_lease, Index::Lease, key, slot));
+        if let Some(key) = lease {
+            slots.chain(by_lease, Index::Lease, key, slot);
+        }
         if deletes_in_smb_cluster(self.slots.get(slot)) {
             self.deleting.insert(id);
         }
@@ -271,7 +273,9 @@ impl OpenTable {
         let (file, share, lease) = keys(slots.get(slot));
         slots.unchain(by_file, Index::File, &file, slot);
         slots.unchain(by_share, Index::Share, &share, slot);
-        lease.iter().for_each(|key| slots.unchain(by_lease, Index::Lease, key, slot));
+        if let Some(key) = &lease {
+            slots.unchain(by_lease, Index::Lease, key, slot);
+        }
         self.deleting.remove(&id);
         self.unindex_state(id, slot);
     }

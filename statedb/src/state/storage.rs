@@ -77,7 +77,9 @@ impl State {
     pub(super) fn change_fence_target(&mut self, change: &TargetChange) -> Outcome {
         let only_adds = change.terms.is_none() && change.machine.is_none() && change.removed.is_empty();
         let is_kept = self.storage(change.node).is_some_and(StorageClient::keeps_target);
-        if let Some(node) = self.nodes.get_mut(&change.node).filter(|_| only_adds || !is_kept) {
+        if let Some(node) = self.nodes.get_mut(&change.node)
+            && (only_adds || !is_kept)
+        {
             node.fence_target.get_or_insert_default().apply(change);
         }
         Outcome::Updated

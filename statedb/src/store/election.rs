@@ -210,7 +210,9 @@ impl ElectionStore {
                 "it is older than the vote in the log",
             ));
         }
-        if let Some(newest) = newest.filter(|_| voted != newest) {
+        if voted != newest
+            && let Some(newest) = newest
+        {
             slots.write(&encode_vote(newest))?;
         }
         // If no `Record` is stored, the directory is new. Proceed as if the node had stopped cleanly.

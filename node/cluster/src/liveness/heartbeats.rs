@@ -153,7 +153,9 @@ fn responded(shared: &Shared, peer: u64, sent: Sent, response: pb::HeartbeatResp
     {
         let mut table = shared.table();
         table.heard(peer, LeaseInstant::now());
-        if let Some(term) = sent.leads_in.filter(|_| response.follows) {
+        if let Some(term) = sent.leads_in
+            && response.follows
+        {
             table.followed(peer, term, sent.at);
         }
     }
@@ -164,7 +166,9 @@ fn responded(shared: &Shared, peer: u64, sent: Sent, response: pb::HeartbeatResp
     }
     if let (Some(service), Some(timeouts), true) = (sent.service, sent.interim, response.endorses) {
         let until = shared.interim().endorsed(peer, sent.at + timeouts.self_fence_after());
-        until.into_iter().for_each(|until| shared.lease.prolong(service, until));
+        if let Some(until) = until {
+            shared.lease.prolong(service, until);
+        }
     }
     let (Some(service), Some(response)) = (sent.service, response.service.map(LeaseResponse::from)) else {
         return;

@@ -91,7 +91,9 @@ mod tests {
             (6500, None, true, false),
             (7000, None, true, true),
         ] {
-            attempt.into_iter().for_each(|began| listening.note_failed_attempt(3, at(began)));
+            if let Some(began) = attempt {
+                listening.note_failed_attempt(3, at(began));
+            }
             listening.update(reaches_quorum, &[3], Duration::from_millis(600), at(ms));
             assert_eq!(listening.has_tried_all_peers, has_tried_all_peers, "at {ms} ms");
         }

@@ -114,7 +114,7 @@ impl CertificateName {
     /// The id of the node, if it is a node's name.
     #[must_use]
     pub fn node(&self) -> Option<u64> {
-        self.which.parse().ok().filter(|_| self.role == Role::Node)
+        if self.role == Role::Node { self.which.parse().ok() } else { None }
     }
 }
 

@@ -356,7 +356,9 @@ pub(super) fn open(
     let log = LogStore::open(&data_dir.join("log"))?;
     let boot = os::boot_id().context(cannot("read the machine's boot id for", &data_dir))?;
     let left = unless_full(memory_dir.as_deref().map(LeftTail::open))?;
-    memory_dir.as_deref().into_iter().for_each(make_private);
+    if let Some(dir) = memory_dir.as_deref() {
+        make_private(dir);
+    }
     let log_is_restored = match &left {
         Some(left) => {
             left.restore(Writer { boot, nonce: election::newest_start(&data_dir)?.nonce() }, &log)?

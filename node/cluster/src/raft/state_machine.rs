@@ -297,7 +297,9 @@ impl StateMachine {
                 Machine::new(State::new(limits), ReplicatedHistory::default(), StoredMembership::default())
             }
         };
-        machine.state.settings().into_iter().for_each(|settings| identity.timeouts.adopt(settings));
+        if let Some(settings) = machine.state.settings() {
+            identity.timeouts.adopt(settings);
+        }
         let next_index = machine.state.applied().map_or(0, |applied| applied.index + 1);
         ensure!(
             next_index >= log_begins,
@@ -394,7 +396,9 @@ impl StateMachine {
             machine.time_since = Instant::now();
         }
         let changes = machine.state.take_changes();
-        if let Some(settings) = machine.state.settings().filter(|_| changes.settings) {
+        if let Some(settings) = machine.state.settings()
+            && changes.settings
+        {
             self.shared.identity.timeouts.adopt(settings);
             machine.settings_index = machine.state.applied().map(|applied| applied.index);
         }

@@ -72,7 +72,9 @@ pub(crate) async fn run(parts: Arc<Parts>, mut calls: mpsc::Receiver<Call>) {
             () = sleep(POLL_INTERVAL) => None,
         };
         let failure = admission.record().await.err().map(|error| format!("{error:#}"));
-        if let Some(error) = failure.as_ref().filter(|_| failure != admission.failure) {
+        if let Some(error) = &failure
+            && failure != admission.failure
+        {
             warn!(error, "failed to record the members in node.toml; retrying");
         }
         admission.failure = failure;

@@ -145,7 +145,9 @@ impl Founding {
         }
         let mut leftovers = vec![config.node.tls.clone(), authority.dir().to_owned(), config.key_file()];
         leftovers.retain(|file| file.exists());
-        if let Some(file) = leftovers.first().filter(|_| !note(path).exists()) {
+        if let Some(file) = leftovers.first()
+            && !note(path).exists()
+        {
             bail!("{} exists, so nothing was written. If no cluster uses it, move it away", file.display());
         }
         Ok(Self { config, text: provided.is_none().then_some(text), node_file, leftovers })

@@ -70,7 +70,9 @@ pub fn missing(
             "Samba listens on all addresses of this machine.",
         ));
     }
-    if let Some(paths) = samba.clusterd_paths().filter(|_| !ctdb_serves) {
+    if let Some(paths) = samba.clusterd_paths()
+        && !ctdb_serves
+    {
         let cost = "Samba needs Holdfast to run, and has the users and secrets of the first file server.";
         lines.push(Line::new("clustering", "yes", cost));
         lines.push(Line::new("ctdbd socket", &paths.samba_socket().to_string_lossy(), cost));

@@ -312,7 +312,9 @@ impl World {
     fn connect_clients(&mut self) {
         let serving = self.state.nodes().filter(|(_, node)| node.can_serve() && node.drained_at.is_none());
         let best = serving.map(|(id, _)| id).min_by_key(|id| self.state.step_in_force(*id).is_some());
-        if let Some(id) = best.filter(|_| !self.state.clients_wait()) {
+        if let Some(id) = best
+            && !self.state.clients_wait()
+        {
             self.machine(id).clients += std::mem::take(&mut self.waiting);
         }
         for machine in self.machines.values_mut() {

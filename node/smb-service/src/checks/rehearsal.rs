@@ -425,7 +425,9 @@ impl Rehearser<'_> {
         self.plan.follow_machine().await;
         self.plan.follow_clients();
         for key in self.hanging.take_retries(self.plan.mounts()) {
-            self.plan.job(&key).into_iter().for_each(job::Job::try_again);
+            if let Some(job) = self.plan.job(&key) {
+                job.try_again();
+            }
         }
         if let Some(_in_use) = hooks.use_storage() {
             self.run_jobs(process).await;
@@ -433,7 +435,9 @@ impl Rehearser<'_> {
         let may_wait = self.may_wait();
         for key in self.hanging.processes.keys() {
             let may_wait = may_wait || self.plan.is_on_declared_mount(key);
-            self.plan.job(key).into_iter().for_each(|job| job.note_hang(may_wait));
+            if let Some(job) = self.plan.job(key) {
+                job.note_hang(may_wait);
+            }
         }
         if !self.has_databases {
             let opened = with_databases(&opens.smbd, replica, &opens.key_filter, |_| ());

@@ -55,7 +55,9 @@ pub(crate) async fn retry<T, F: Future<Output = Result<T, SmbServiceError>>>(
         let mut was_missing = false;
         loop {
             let owner = *context.lease.owner().borrow();
-            if let Some(owner) = owner.filter(|_| failed_at.elapsed() >= LEASE_KEPT_FOR) {
+            if let Some(owner) = owner
+                && failed_at.elapsed() >= LEASE_KEPT_FOR
+            {
                 warn!(
                     "smbd is running but cannot be served; ending its lease, so that another node takes over"
                 );
@@ -64,9 +66,11 @@ pub(crate) async fn retry<T, F: Future<Output = Result<T, SmbServiceError>>>(
             let smb_conf = samba.smb_conf.clone();
             let run_dir = samba.run_dir.clone();
             let missing = os::run_blocking(move || why_missing(&smb_conf, &run_dir)).await;
-            match missing.filter(|_| is_of_smb_conf(&error)) {
-                Some(missing) => context.survey.set(Topic::SmbConf, Some(missing).into()),
-                None => break,
+            match missing {
+                Some(missing) if is_of_smb_conf(&error) => {
+                    context.survey.set(Topic::SmbConf, Some(missing).into())
+                }
+                _ => break,
             }
             was_missing = true;
             sleep(MISSING_INTERVAL).await;

@@ -55,7 +55,9 @@ impl Clusterd {
                     let pid = stream.peer_cred().ok().and_then(|process| Pid::from_raw(process.pid()?));
                     if let Err(error) = self.serve(stream, &mut requests).await {
                         error!("killing clusterd, so that it is started again: {error:#}");
-                        pid.into_iter().for_each(|pid| _ = kill_process(pid, Signal::KILL));
+                        if let Some(pid) = pid {
+                            _ = kill_process(pid, Signal::KILL);
+                        }
                     }
                 }
                 Err(error) if [ErrorKind::NotFound, ErrorKind::ConnectionRefused].contains(&error.kind()) => {
@@ -178,15 +180,17 @@ impl Clusterd {
         sent.public_addresses = public;
         let mut update =
             pb::Update { cluster: Some(cluster.into()), addresses, public_addresses, ..Default::default() };
-        for (name, newest) in databases.newest().iter().filter(|_| cluster.origin.is_some()) {
-            let known = sent.status.sequences.insert(name.to_string(), newest.sequence).unwrap_or(0);
-            if known.checked_add(1) == Some(newest.sequence) && !newest.rows.is_empty() {
-                update.transactions.push(newest.into());
-            } else if known != newest.sequence {
-                // `clusterd` cannot catch up from the newest transaction alone, and the state keeps no older
-                // ones, so send the whole database.
-                let snapshot = Transaction { rows: databases.rows_of(name), ..newest.clone() };
-                update.snapshots.push(snapshot.into());
+        if cluster.origin.is_some() {
+            for (name, newest) in databases.newest().iter() {
+                let known = sent.status.sequences.insert(name.to_string(), newest.sequence).unwrap_or(0);
+                if known.checked_add(1) == Some(newest.sequence) && !newest.rows.is_empty() {
+                    update.transactions.push(newest.into());
+                } else if known != newest.sequence {
+                    // `clusterd` cannot catch up from the newest transaction alone, and the state keeps no
+                    // older ones, so send the whole database.
+                    let snapshot = Transaction { rows: databases.rows_of(name), ..newest.clone() };
+                    update.snapshots.push(snapshot.into());
+                }
             }
         }
         Some(update)

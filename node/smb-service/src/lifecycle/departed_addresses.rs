@@ -128,9 +128,11 @@ impl Addresses {
             let used = sockets.iter().filter_map(|inode| address_of.get(inode).copied());
             let (lost, working): (Vec<IpAddr>, Vec<IpAddr>) =
                 used.partition(|address| gone.contains(address));
-            match lost.first().copied().filter(|_| is_wanted || working.is_empty()) {
-                Some(address) => stranded.entry(address).or_default().push(process),
-                None => self.spared.extend(lost),
+            match lost.first().copied() {
+                Some(address) if is_wanted || working.is_empty() => {
+                    stranded.entry(address).or_default().push(process)
+                }
+                _ => self.spared.extend(lost),
             }
         }
         self.absent.retain(|address, _| !due.contains(address));

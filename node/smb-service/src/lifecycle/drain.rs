@@ -297,11 +297,13 @@ impl Drainer {
         // Wait until the storage is released. If `smbd` were ended while this node is still attached to the
         // storage, that could trigger a storage fence.
         let storage = self.replica.read(|state| state.storage(self.replica.id()).map(|client| client.state));
-        if let Some(clusterd) = self.registrar.context.clusterd.as_ref().filter(|_| is_due)
+        if let Some(clusterd) = &self.registrar.context.clusterd
+            && is_due
             && storage != Some(statedb::StorageState::Attached)
             && clusterd.leave().await
+            && let Some(owner) = owner
         {
-            owner.into_iter().for_each(|owner| self.registrar.end_incarnation(owner));
+            self.registrar.end_incarnation(owner);
         }
     }
 

@@ -380,7 +380,9 @@ impl Registrar {
         self.end_predecessor(before, was_up && !reattaches).await;
         self.follow_version(hello);
         if !reattaches {
-            Journal::of(&self.smbd).iter().for_each(Journal::clear);
+            if let Some(journal) = Journal::of(&self.smbd) {
+                journal.clear();
+            }
             Journal::of_relaxed(&self.smbd).clear();
         }
         let tree_connects = match reattaches {

@@ -168,7 +168,9 @@ impl Members {
                 peer.connection.is_none() && peer.dialing.as_ref().is_none_or(|task| task.is_finished())
             };
             let address = self.addresses.get(&node.0);
-            if let Some(address) = address.filter(|_| self.peers.get(instance).is_some_and(is_idle)) {
+            if let Some(address) = address
+                && self.peers.get(instance).is_some_and(is_idle)
+            {
                 let dial =
                     self.greet(events, (network.dial)(*node, address.clone()), Some(*node), Some(*instance));
                 self.peers.entry(*instance).or_default().dialing =

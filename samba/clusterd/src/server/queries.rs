@@ -106,7 +106,9 @@ impl Server {
     /// Announces the oldest member as CTDB's leader. Raft's leader is not used, because it may run no Samba,
     /// and changes more often.
     pub(super) fn announce_leader(&self) {
-        if let Some(leader) = self.overview.reported.leader.filter(|_| self.sidecar.is_connected()) {
+        if let Some(leader) = self.overview.reported.leader
+            && self.sidecar.is_connected()
+        {
             let leader = numbering::pnn(NodeId(leader));
             self.clients.deliver(self.members.pnn(), LEADER, &leader.to_ne_bytes());
         }

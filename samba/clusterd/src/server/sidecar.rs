@@ -225,7 +225,9 @@ impl Server {
         let origin = std::mem::replace(&mut self.sidecar.origin, cluster.origin);
         ensure!(origin.is_none() || origin == cluster.origin, "the cluster has discarded its state");
         let is_first = origin != cluster.origin;
-        if let Some(origin) = cluster.origin.filter(|_| is_first) {
+        if let Some(origin) = cluster.origin
+            && is_first
+        {
             self.write_nodes_file();
             let Databases { paths, directory, .. } = &mut self.databases;
             let path = directory.insert(persistent::directory(paths, origin, self.members.identity.instance));
@@ -309,7 +311,9 @@ impl Server {
         }
         self.update_peers(&before.members);
         let DatabaseCluster { view, members, origin, .. } = &self.members.cluster;
-        if let Some(own) = own.filter(|_| *view != before.view) {
+        if let Some(own) = own
+            && *view != before.view
+        {
             let nodes: Vec<_> = members.iter().map(|member| member.node.0).collect();
             info!(view, ?nodes, "clusterd membership changed");
             self.view_began_at = std::time::SystemTime::now();

@@ -103,7 +103,7 @@ impl Server {
             let database = database_id(&transaction.database);
             // Lock the record of the transaction lock only if it exists. It may be missing, because a
             // database import commits without taking the transaction lock.
-            caller.locked = Some(database).filter(|_| self.records.has(&lock_of(database)));
+            caller.locked = self.records.has(&lock_of(database)).then_some(database);
             if caller.locked.is_some() && !self.records.lock(&lock_of(database))? {
                 self.sealed.push(SealedTransaction { caller, transaction });
                 continue;

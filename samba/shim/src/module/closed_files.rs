@@ -181,7 +181,7 @@ fn sync_later(fsp: Fsp) -> Result<(), Plan> {
     let duplicates = plan_for(file).duplicate()?;
     // If the handle is for a named stream, sync the stream's descriptor too. A stream without a descriptor is
     // stored in an extended attribute, so the sync of its base file covers it.
-    let stream = fsp.base().filter(|_| !fsp.has(Flag::Pathref)).and_then(|_| fsp.duplicate());
+    let stream = if fsp.base().is_some() && !fsp.has(Flag::Pathref) { fsp.duplicate() } else { None };
     background(|state| {
         if state.next.files.len() < BATCH_FILES_MAX {
             state.next.files.push(duplicates.with(stream));

@@ -221,7 +221,9 @@ pub(super) unsafe extern "C" fn create_file(
         closed_files::note_change(fsp);
         [Part::Inode, Part::Entry].into_iter().for_each(|part| unsynced::note(fsp.file_id(), part));
     }
-    if let Some(fsp) = opened.filter(|_| before.nlink != 0) {
+    if let Some(fsp) = opened
+        && before.nlink != 0
+    {
         storage_clock::note_if_future(
             fsp.file_id(),
             stamp::nanoseconds(before.ctime.tv_sec, before.ctime.tv_nsec),

@@ -303,7 +303,10 @@ pub(super) fn locate(
 unsafe extern "C" fn ndr_pull_vfs_default_durable_cookie(ndr: Opaque, flags: c_int, cookie: Cookie) -> c_int {
     // SAFETY: the caller's arguments are passed through.
     let result = unsafe { cookie::ndr_pull_vfs_default_durable_cookie(ndr, flags, cookie) };
-    let Some(reclaim) = opening().filter(|_| result == 0) else { return result };
+    let Some(reclaim) = opening() else { return result };
+    if result != 0 {
+        return result;
+    }
     let refusal = keeping_errno(|| reclaim.accept(cookie)).err();
     // SAFETY: the cookie is on the stack of Samba's reconnect function, and is used only during that call.
     let cookie = unsafe { cookie.kept() };

@@ -147,7 +147,9 @@ fn rehearse(
             smbd::smbd_unbecome_authenticated_pipe_user();
         }
     }
-    if let Some(conn) = entered.ok().filter(|_| session != system) {
+    if let Ok(conn) = entered
+        && session != system
+    {
         return reclaim_as(conn, session, job, &directory);
     }
     if entered.is_ok_and(|conn| !conn.bypasses_kernel()) {

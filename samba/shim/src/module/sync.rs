@@ -245,9 +245,11 @@ impl Plan {
         let mut others = Vec::new();
         for &fsp in self.handles.iter().chain(&self.opened) {
             // The descriptor stays open, because Samba handles no request until the thread is joined.
-            match fsp.kernel_descriptor().filter(|_| fsp.name().stream().is_none()) {
-                Some(descriptor) => threads.push((descriptor, spawn("sync", move || fsync(descriptor)))),
-                None => others.push(fsp),
+            match fsp.kernel_descriptor() {
+                Some(descriptor) if fsp.name().stream().is_none() => {
+                    threads.push((descriptor, spawn("sync", move || fsync(descriptor))))
+                }
+                _ => others.push(fsp),
             }
         }
         let result = meanwhile();

@@ -83,7 +83,9 @@ unsafe extern "C" fn waitpid(wanted: libc::pid_t, result: *mut c_int, options: c
     // SAFETY: `status` is writable. This calls `wait4` instead of the real `waitpid`, because finding the
     // real `waitpid` needs `dlsym`. This function may run in a signal handler, which must not call `dlsym`.
     let child = unsafe { libc::wait4(wanted, status, options, ptr::null_mut()) };
-    if let Some(table) = table().filter(|_| child > 0) {
+    if let Some(table) = table()
+        && child > 0
+    {
         // SAFETY: `wait4` has just written the status.
         table.reaped(child.cast_unsigned(), unsafe { *status }, now_ns() / NS_PER_MS);
     }

@@ -162,7 +162,10 @@ impl OpenLookup {
                 .filter(|open| open.holder().is_none_or(|holder| !state.is_up(holder)));
             orphans.map(|open| open.description.durable_file_id).collect()
         });
-        let Some(smbd) = self.smbd.lock().clone().filter(|_| !orphans.is_empty()) else { return Ok(()) };
+        let Some(smbd) = self.smbd.lock().clone() else { return Ok(()) };
+        if orphans.is_empty() {
+            return Ok(());
+        }
         let record = smbd.opens.share_modes_of(file, connection).await?;
         // If the requesting process has locked the share modes, do not make it wait. Placing the orphans
         // needs the same lock.

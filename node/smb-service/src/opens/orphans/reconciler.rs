@@ -704,7 +704,10 @@ impl Reconciler {
     /// Proposes requests for the SMB service of this node, and waits until they are applied here.
     async fn propose(&self, requests: Vec<Request>) {
         let proposer = self.proposer.borrow().clone();
-        let Some(proposer) = proposer.filter(|_| !requests.is_empty()) else { return };
+        let Some(proposer) = proposer else { return };
+        if requests.is_empty() {
+            return;
+        }
         match proposer.propose_all(requests.clone()).await {
             Ok(decided) => {
                 for (request, (log_id, outcome)) in requests.iter().zip(decided) {

@@ -263,7 +263,9 @@ impl Gate {
     /// Handles a tree disconnect. While this node is drained, this does not release the share. Instead,
     /// `lifecycle::drain` releases the shares once the `smbd` processes of their clients have exited.
     pub(crate) async fn leave(&self, connect: &TreeConnect) -> Result<(), RequestError> {
-        self.journal.iter().for_each(|journal| journal.remove(*connect));
+        if let Some(journal) = &self.journal {
+            journal.remove(*connect);
+        }
         let left = self.tree_connects().remove(connect);
         self.has_left(connect.process, left.into_iter().collect()).await
     }
