@@ -307,6 +307,7 @@ impl State {
             Request::ClaimAhead { opens } => self.claim_ahead(owner, opens),
             Request::GrantClaim { open, left } => self.grant_claim(owner, *open, *left),
             Request::RefuseClaim { open, reason } => self.refuse_claim(owner, *open, *reason),
+            Request::NoteLateReclaim(open) => Ok(self.note_late_reclaim(owner, *open)),
             Request::Unprotect { open, reason } => self.unprotect(owner, *open, *reason),
             Request::FileChanging(report) => Ok(self.file_changing(owner, report)),
             Request::FileSynced(report) => Ok(self.file_synced(owner, report)),
@@ -329,6 +330,17 @@ impl State {
         let open = claim.durable_file_id;
         let rejection = rejection.clone();
         self.emit(None, EventKind::ReclaimRefused { open, owner, rejection });
+    }
+
+    /// Emits the event for a reclaim that the SMB server has refused by itself. If the open exists, the
+    /// client's request did not match it.
+    fn note_late_reclaim(&mut self, owner: Owner, open: DurableFileId) -> Outcome {
+        let rejection = match self.open(open) {
+            Some(_) => Rejection::CreateGuidMismatch(open),
+            None => Rejection::OpenNotFound(open),
+        };
+        self.emit(None, EventKind::ReclaimRefused { open, owner, rejection });
+        Outcome::Updated
     }
 
     /// The newest applied entry.

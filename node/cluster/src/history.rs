@@ -107,7 +107,10 @@ pub enum FailoverProgress {
 fn asked_for(command: &Command) -> Option<DurableFileId> {
     match command {
         Command::FromSmbServer { request: Request::Claim(reclaim), .. } => Some(reclaim.durable_file_id),
-        Command::FromSmbServer { request: Request::RefuseClaim { open, .. }, .. } => Some(*open),
+        Command::FromSmbServer {
+            request: Request::RefuseClaim { open, .. } | Request::NoteLateReclaim(open),
+            ..
+        } => Some(*open),
         _ => None,
     }
 }

@@ -16,7 +16,7 @@ macro_rules! requests {
             Request = $pb {
                 value:
                     FileDeleted Grant Update Disconnect Close ServeShare ReleaseShare Claim FileChanging
-                    FileSynced KeepFile;
+                    FileSynced KeepFile NoteLateReclaim;
                 message:
                     ServeShareAt = pb::ServeShareAt { share, directories }
                     ClaimAhead = pb::ClaimAhead { opens }

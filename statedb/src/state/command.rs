@@ -237,6 +237,9 @@ pub enum Request {
         /// Why the reclaim was refused.
         reason: CloseReason,
     },
+    /// Reports that the SMB server has refused a reclaim without a [`Self::Claim`], for example because the
+    /// open was already closed. The attempt appears in the events and in the failover history.
+    NoteLateReclaim(DurableFileId),
     /// A file is about to be changed.
     FileChanging(FileChanging),
     /// Changes of a file are on stable storage.
@@ -431,6 +434,7 @@ impl Request {
             Self::ClaimAhead { .. } => "claim-ahead",
             Self::GrantClaim { .. } => "grant-claim",
             Self::RefuseClaim { .. } => "refuse-claim",
+            Self::NoteLateReclaim(_) => "note-late-reclaim",
             Self::Unprotect { .. } => "unprotect",
             Self::FileChanging(_) => "file-changing",
             Self::FileSynced(_) => "file-synced",
@@ -453,7 +457,7 @@ impl fmt::Display for Request {
                 let mut opens = update.opens.iter().map(|open| open.durable_file_id).chain(locks);
                 opens.try_for_each(|open| write!(f, " open={open}"))
             }
-            Self::Disconnect(id) | Self::Close(id) => write!(f, " open={id}"),
+            Self::Disconnect(id) | Self::Close(id) | Self::NoteLateReclaim(id) => write!(f, " open={id}"),
             Self::ServeShare(share) | Self::ReleaseShare(share) => write!(f, " share={share}"),
             Self::ServeShareAt { share, directories } => {
                 write!(f, " share={share}")?;

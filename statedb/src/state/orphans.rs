@@ -98,6 +98,7 @@ impl State {
             Request::GrantClaim { open, .. }
             | Request::RefuseClaim { open, .. }
             | Request::Unprotect { open, .. }
+            | Request::NoteLateReclaim(open)
             | Request::Disconnect(open)
             | Request::Close(open) => self.file_of(*open).into_iter().collect(),
             Request::FileChanging(FileChanging { file, .. })

@@ -35,9 +35,10 @@ impl State {
             Request::FileChanging(report) => Some(report.file),
             Request::FileSynced(report) => Some(report.file),
             Request::Claim(claim) => of_open(claim.durable_file_id),
-            Request::GrantClaim { open, .. } | Request::Disconnect(open) | Request::Close(open) => {
-                of_open(*open)
-            }
+            Request::GrantClaim { open, .. }
+            | Request::NoteLateReclaim(open)
+            | Request::Disconnect(open)
+            | Request::Close(open) => of_open(*open),
             Request::Update(update) => {
                 let locked = update.locks.iter().map(|change| of_open(change.open));
                 let files = update.opens.iter().map(|open| Some(open.file)).chain(locked);

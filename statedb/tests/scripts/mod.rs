@@ -33,6 +33,7 @@
 //! grant-claim OWNER open=ID left=T
 //! unprotect OWNER open=ID                   its user is over budget
 //! refuse-claim OWNER open=ID                its file has gone back to an older state
+//! note-late-reclaim OWNER open=ID
 //! file-changing OWNER file=NAME [open=ID] [data] [dirty]
 //! file-synced OWNER file=NAME open=ID
 //! file-deleted OWNER file=NAME
@@ -108,6 +109,7 @@ scripts! {
     grant_and_close,
     identity,
     kept_after_disconnect,
+    late_reclaim,
     limits,
     node_down_and_reclaim,
     node_down_in_steps,

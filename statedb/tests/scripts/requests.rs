@@ -70,6 +70,7 @@ pub(crate) fn request(
         "grant-claim" => Request::GrantClaim { open: open(args)?, left: args.required("left", length)? },
         "unprotect" => Request::Unprotect { open: open(args)?, reason: CloseReason::UserBudget },
         "refuse-claim" => Request::RefuseClaim { open: open(args)?, reason: CloseReason::FileRolledBack },
+        "note-late-reclaim" => Request::NoteLateReclaim(open(args)?),
         "file-changing" => Request::FileChanging(FileChanging {
             file: files.key(&args.required("file", text)?),
             opens: args.take("open", open_id)?.into_iter().collect(),

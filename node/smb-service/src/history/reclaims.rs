@@ -90,7 +90,9 @@ impl Reclaims {
     /// Counts a refused attempt to reclaim an open. Does nothing for any other command or outcome.
     pub(super) fn add_refused(&self, command: &Command, outcome: &Outcome) {
         let Command::FromSmbServer { request, .. } = command else { return };
-        if matches!(request, Request::Claim(_)) && matches!(outcome, Outcome::Rejected(_)) {
+        if let (Request::Claim(_), Outcome::Rejected(_)) | (Request::NoteLateReclaim(_), _) =
+            (request, outcome)
+        {
             self.refused.inc();
         }
     }
@@ -138,6 +140,7 @@ mod tests {
         for (request, outcome, count) in [
             (Request::Claim(reclaim), &refusal, 1),
             (Request::Claim(reclaim), &Outcome::Updated, 0),
+            (Request::NoteLateReclaim(fixtures::ID), &Outcome::Updated, 1),
             (Request::Close(fixtures::ID), &refusal, 0),
         ] {
             let origin = Origin { owner: fixtures::OWNER, sequence: 0, first_outstanding: 0 };

@@ -174,6 +174,7 @@ pub(super) fn requests() -> Named<Request> {
         ("grant-claim", Request::GrantClaim { open: OPEN, left: Millis(66) }),
         ("unprotect", Request::Unprotect { open: OPEN, reason: CloseReason::UserBudget }),
         ("refuse-claim", Request::RefuseClaim { open: OPEN, reason: CloseReason::FileRolledBack }),
+        ("note-late-reclaim", Request::NoteLateReclaim(OPEN)),
         ("keep-file", Request::KeepFile(FILE)),
         ("grant-app-instance", grant(description())),
         ("file-deleted", Request::FileDeleted(FILE)),

@@ -18,8 +18,8 @@ use samba::OpenImage;
 use samba::records::OpenGlobal;
 use shim_protocol::{Refusal, Reply};
 use statedb::{
-    AccessMask, CloseReason, CreateGuid, DurableFileId, Instance, Millis, Open, OpenDescription, Outcome,
-    Reclaim, Rejection, Request, State,
+    AccessMask, CloseReason, DurableFileId, Instance, Millis, Open, OpenDescription, Outcome, Reclaim,
+    Rejection, Request, State,
 };
 use support::error_chain::chain;
 use support::tasks;
@@ -247,17 +247,14 @@ impl Capture {
     }
 
     /// Tells the failover history that a client has tried and failed to reclaim `open`. The history is
-    /// derived from the log, so this proposes a claim that the cluster is certain to reject. That is needed
-    /// only if the log does not show the attempt yet, as happens if `open` was already closed or was claimed
-    /// in advance.
+    /// derived from the log, so a request is needed if the log does not show the attempt yet. That happens if
+    /// `open` was already closed or was claimed in advance.
     pub(crate) fn report_late_reclaim(&self, open: DurableFileId) {
-        /// A GUID that matches no open, so that the claim fails even if a new open has reused the id.
-        const NO_CREATE_GUID: CreateGuid = CreateGuid([0xFF; 16]);
         let history = self.opens.replica.history();
         if history.is_unclaimed(open) || history.awaits_claim(open) {
             let opens = Arc::clone(&self.opens);
-            let claim = Request::Claim(Reclaim { durable_file_id: open, create_guid: NO_CREATE_GUID });
-            tasks::spawn("capture-late-reclaim", async move { drop(opens.propose(claim).await) });
+            let note = Request::NoteLateReclaim(open);
+            tasks::spawn("capture-late-reclaim", async move { drop(opens.propose(note).await) });
         }
     }
 
