@@ -3,6 +3,7 @@
 
 use std::os::unix::fs::PermissionsExt;
 
+use node::node_file::{Initial, NodeFile};
 use statedb::ClusterVersion;
 use tempfile::TempDir;
 
@@ -72,21 +73,12 @@ fn assert_fails(result: anyhow::Result<String>, why: &str) {
     assert!(error.contains(why), "{error}");
 }
 
-/// The first node holds the CA. Its configuration lists no other node, which is normal for the node that
-/// founded the cluster.
+/// The first node has founded the cluster, and holds the CA.
 #[test(Ci)]
 async fn the_first_machine_is_restored_and_rejoins_instead_of_forming_a_second_cluster() {
     let mut cluster = Cluster::start(without_samba()).await.unwrap();
     let servers = cluster.attach_servers().await.unwrap();
-    let mut config: toml::Table = fs::read_to_string(cluster.config_file(0)).unwrap().parse().unwrap();
-    config["cluster"]["nodes"].as_array_mut().unwrap().truncate(1);
-    config["node"]["tls"] = dir_of(&cluster, 0).join("tls").display().to_string().into();
-    fs::write(cluster.config_file(0), config.to_string()).unwrap();
-    for (name, target) in [("tls", "node-1"), ("pki", "")] {
-        std::os::unix::fs::symlink(cluster.authority().dir().join(target), dir_of(&cluster, 0).join(name))
-            .unwrap();
-    }
-    make_file(&make_dir(&cluster.authority().dir().join("tokens")).join("unused"), "");
+    assert!(cluster.authority().dir().join("tokens").exists());
     let hook = write_hook(&cluster, 0, "mine", "true");
     let backups = Backups::of(&mut cluster).await;
     let cluster_id = cluster.status(0).await.unwrap().cluster_id;
@@ -114,10 +106,15 @@ async fn the_first_machine_is_restored_and_rejoins_instead_of_forming_a_second_c
     cluster.start_sidecar(0).unwrap();
     cluster.wait_for_warning(0, "waiting for its peers; unreachable: 2, 3").await.unwrap();
 
-    // The control: if only the configuration is restored, the node forms a second cluster.
+    // The control: with its files as `holdfast init` left them, the node forms a second cluster.
     lose(&mut cluster, 0);
     backups.restore(&cluster, 0).await.unwrap();
     fs::remove_dir_all(data_dir(&cluster, 0)).unwrap();
+    let mut file = NodeFile::load(cluster.config_file(0)).unwrap().unwrap();
+    file.cluster_id = None;
+    file.initial = Some(Initial::default());
+    file.nodes.retain(|node| node.id == node_id(0));
+    file.save(cluster.config_file(0)).unwrap();
     cluster.start_sidecar(0).unwrap();
     let is_another = |status: &StatusResponse| ![0, cluster_id].contains(&status.cluster_id);
     cluster.wait_until("a second cluster", 0, is_another).await.unwrap();
@@ -164,12 +161,14 @@ async fn the_databases_of_a_backup_count_only_if_the_cluster_has_lost_its_own() 
 #[test(Ci)]
 async fn a_restore_overwrites_no_node_and_writes_nothing_unexpected() {
     let mut cluster = Cluster::start(without_samba()).await.unwrap();
+    // Keep the hooks outside the configuration directory, so that restoring them needs `--allow`.
+    let outside = TempDir::new().unwrap();
+    let hooks = outside.path().to_str().unwrap();
+    write_program(&outside.path().join("mine"), "true");
+    replace_in(cluster.config_file(0), cluster.hooks_dir(0).to_str().unwrap(), hooks);
     let backups = Backups::of(&mut cluster).await;
     let file = backups.file(0);
-    // The harness keeps the certificates outside the configuration directory, so restoring them needs
-    // `--allow`.
-    let pki = cluster.authority().dir().display().to_string();
-    let restore = ["restore", &file, "--allow", &pki];
+    let restore = ["restore", &file, "--allow", hooks];
     assert_fails(cluster.run(0, &["backup", &file]).await, "exists");
     assert_fails(cluster.run(0, &restore).await, "a sidecar runs");
     assert_fails(cluster.run(1, &restore).await, "--config");

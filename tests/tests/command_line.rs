@@ -11,6 +11,7 @@ use harness::{
     cluster::{RUN_AS, RUN_AS_HOLDFAST},
     net,
 };
+use node::node_file::NodeFile;
 use proto::pb::ops::v1::{ChangeNodesRequest, NewNode, change_nodes_request::Change};
 use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
 use serde_json::Value;
@@ -140,18 +141,18 @@ async fn every_command_answers_its_question() {
         &["Every durable handle is protected"],
     );
     assert_eq!(operator.ask_json(&cluster, 1, "nodes list", &[]).len(), 3);
-    assert_says(&printed(&operator.ask(&cluster, 1, "shares", &[]), 0), &["data", "node 1"]);
+    assert_says(&printed(&operator.ask(&cluster, 1, "shares", &[]), 0), &["data", "files1"]);
 
     let listed = &operator.ask_json(&cluster, 1, "handles list", &["--client", "192.0.2.7"])[0];
     assert_eq!((&listed["id"], &listed["node_id"]), (&id.clone().into(), &node_id(0).into()), "{listed:#}");
     assert!(listed["opened_at"].is_string(), "{listed:#}");
     let table = printed(&operator.ask(&cluster, 1, "handles", &["--path", "REPORT"]), 0);
-    assert_says(&table, &[&id, "data/plans/report.odt", "192.0.2.7", "node 1", "1 handle"]);
+    assert_says(&table, &[&id, "data/plans/report.odt", "192.0.2.7", "files1", "1 handle"]);
     for filter in [["--share", "other"], ["--user", "S-1-5-7"], ["--client", "192.0.2.8"], ["--after", &id]] {
         assert_says(&printed(&operator.ask(&cluster, 1, "handles", &filter), 0), &["0 handles"]);
     }
     let details = printed(&operator.ask(&cluster, 1, "handles show", &[&id]), 0);
-    assert_says(&details, &["data/plans/report.odt", "connected through node 1", "durable-v2"]);
+    assert_says(&details, &["data/plans/report.odt", "connected through files1", "durable-v2"]);
     let refused = operator.ask(&cluster, 1, "handles close", &[&id]);
     assert_says(&text(&refused.stderr), &["connected through 1.", "smbstatus", "smbcontrol"]);
     assert_eq!(refused.status.code(), Some(1));
@@ -169,7 +170,7 @@ async fn every_command_answers_its_question() {
     let explained = printed(&operator.ask(&cluster, 2, "handles explain", &[&id]), 0);
     assert_says(
         &explained,
-        &["is connected through node 2", "is reclaimed at node 2", "is not given back at node 2"],
+        &["is connected through files2", "is reclaimed at files2", "is not given back at files2"],
     );
     leave(1).await;
     assert_eq!(operator.ask_json(&cluster, 2, "handles close", &[&id])[0]["closed"], true);
@@ -334,8 +335,8 @@ async fn every_command_answers_its_question() {
     assert_says(
         &timeline,
         &[
-            "the SMB service of node 3 is declared down",
-            "the first handle is reclaimed at node 1",
+            "the SMB service of files3 is declared down",
+            "the first handle is reclaimed at files1",
             "Handles: 1 reclaimed within",
             "data/plans/budget.ods",
             "TIME LEFT",
@@ -430,6 +431,7 @@ impl DfsLinks {
             testparm.display()
         );
         fs::write(&config_file, fs::read_to_string(config).unwrap() + &samba).unwrap();
+        fs::copy(NodeFile::beside(Path::new(config)), NodeFile::beside(&config_file)).unwrap();
         Self { config: config_file.to_str().expect("UTF-8").to_owned(), _dir: dir }
     }
 }

@@ -1,6 +1,7 @@
 //! Nodes are added, removed and moved while the cluster runs. `chaos --resize` does so under load.
 
 use harness::net;
+use node::node_file::NodeFile;
 
 use crate::prelude::*;
 
@@ -59,8 +60,8 @@ async fn a_handle_moves_to_a_node_that_was_added_after_it_was_opened() {
 #[test(Long)]
 async fn a_node_that_was_away_finds_its_new_peers_or_learns_of_its_removal() {
     let mut cluster = start(without_samba(), 5, 2).await;
-    cluster.kill(0).unwrap();
-    cluster.wait_until("its silence", 1, |status| !status.nodes[0].is_reachable).await.unwrap();
+    cluster.kill(2).unwrap();
+    cluster.wait_until("its silence", 0, |status| !status.nodes[2].is_reachable).await.unwrap();
     let refused = cluster.remove_node(1).await.unwrap_err().to_string();
     assert!(refused.contains("too few healthy nodes"), "{refused}");
     join(&mut cluster, 3).await;
@@ -68,46 +69,52 @@ async fn a_node_that_was_away_finds_its_new_peers_or_learns_of_its_removal() {
     cluster.wait_for_protection(4).await.unwrap();
     cluster.kill(1).unwrap();
     cluster.remove_node(1).await.unwrap();
-    cluster.remove_node(2).await.unwrap();
+    cluster.remove_node(0).await.unwrap();
 
     // Start the two nodes that missed the membership changes. They are a majority of the old membership and
     // neither knows the current leader, but they must not form a cluster of their own.
     cluster.start_sidecar(1).unwrap();
-    cluster.start_sidecar(0).unwrap();
+    cluster.start_sidecar(2).unwrap();
     let ended = cluster.wait_until("its end", 1, |_| false).await.unwrap_err();
     assert!(ended.to_string().starts_with("the sidecar of the node with id 2 ended"), "{ended}");
     assert!(cluster.sidecar_log(1).contains("was removed from the cluster"), "{ended}");
     cluster.kill(1).unwrap();
     cluster.wait_for_members().await.unwrap();
-    cluster.wait_for_warning(0, "could form a second cluster").await.unwrap();
+    let listed = || NodeFile::load(cluster.config_file(2)).unwrap().unwrap().nodes;
+    wait::until!(listed().iter().map(|node| node.id).eq([3, 4, 5]), "the new peers in node.toml");
+}
+
+/// Changes the address of `node` in the `node.toml` of the node `at`, whose sidecar must not run.
+fn write_address(cluster: &Cluster, at: usize, node: usize, address: &str) {
+    let mut file = NodeFile::load(cluster.config_file(at)).unwrap().unwrap();
+    file.nodes.iter_mut().find(|peer| peer.id == node_id(node)).unwrap().address = address.to_owned();
+    file.save(cluster.config_file(at)).unwrap();
 }
 
 #[test(Long)]
 async fn one_node_and_then_all_nodes_get_other_addresses() {
     let mut cluster = start(without_samba(), 3, 0).await;
-    let mut listed = [(); 3].map(|()| [0, 1, 2].map(|node| cluster.address(node).to_string()));
+    let mut addresses = [0, 1, 2].map(|node| cluster.address(node).to_string());
     for moved in [&[2][..], &[0, 1, 2]] {
+        moved.iter().for_each(|&node| cluster.kill(node).unwrap());
         for &node in moved {
-            cluster.kill(node).unwrap();
             let new = net::free_endpoint().to_string();
-            for &file in moved {
-                let old = std::mem::replace(&mut listed[file][node], new.clone());
-                replace_in(cluster.config_file(file), &format!("{old:?}"), &format!("{new:?}"));
-            }
+            replace_in(cluster.config_file(node), &format!("{:?}", addresses[node]), &format!("{new:?}"));
+            moved.iter().for_each(|&at| write_address(&cluster, at, node, &new));
+            addresses[node] = new;
         }
         cluster.start_all().await.unwrap();
         let has_moved =
-            |status: &StatusResponse| status.nodes.iter().map(|node| &node.address).eq(&listed[2]);
+            |status: &StatusResponse| status.nodes.iter().map(|node| &node.address).eq(&addresses);
         cluster.wait_until("the new addresses", 0, has_moved).await.unwrap();
         cluster.wait_for_members().await.unwrap();
     }
 
     // Write the node's address differently, by adding a leading zero to its port. The cluster must notice the
     // change, although the node still answers at its old address.
-    let spelling = listed[2][2].replace(':', ":0");
-    let line = |address: &str| format!("address = {address:?}");
-    replace_in(cluster.config_file(2), &line(&listed[2][2]), &line(&spelling));
+    let spelling = addresses[2].replace(':', ":0");
     cluster.kill(2).unwrap();
+    write_address(&cluster, 2, 2, &spelling);
     cluster.start_sidecar(2).unwrap();
     cluster.wait_until("the spelling", 0, |status| status.nodes[2].address == spelling).await.unwrap();
 }
@@ -116,7 +123,7 @@ async fn one_node_and_then_all_nodes_get_other_addresses() {
 async fn the_data_directory_of_another_cluster_is_refused() {
     let mut cluster = start(without_samba(), 3, 0).await;
     cluster.kill(0).unwrap();
-    let mut file = node::node_file::NodeFile::load(cluster.config_file(0)).unwrap().unwrap();
+    let mut file = NodeFile::load(cluster.config_file(0)).unwrap().unwrap();
     file.cluster_id = Some("abc".to_owned());
     file.save(cluster.config_file(0)).unwrap();
     cluster.start_sidecar(0).unwrap();

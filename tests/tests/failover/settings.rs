@@ -83,7 +83,7 @@ async fn times_become_shorter_and_longer_and_no_node_loses_its_lease() {
     let id = format!("{:x}", held.file_id().persistent);
     let explained = cluster.holdfast(1, &["handles", "explain", &id]).output().unwrap();
     let explained = String::from_utf8(explained.stdout).unwrap();
-    for part in ["asks this node for the handle, and gets it", "is reclaimed at node 2"] {
+    for part in ["asks this node for the handle, and gets it", "is reclaimed at files2"] {
         assert!(explained.contains(part), "{explained}");
     }
     cluster.start_node(0).await.unwrap();
