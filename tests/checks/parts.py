@@ -48,7 +48,7 @@ MANUAL_SAMPLE = [
     "each_alert_fires_for_an_unhealthy_cluster_and_not_for_a_healthy_one_beside_it",
 ]
 EVENT_SAMPLE = ["typo-in-path", "many-reloads", "link-flaps", "storage-frozen-everywhere", "smbd-restart"]
-DAMAGE_SAMPLE = ["nothing", "read-only-mount", "port-blocked", "valid-users", "smbd-frozen"]
+DAMAGE_SAMPLE = ["nothing", "read-only-mount", "port-blocked", "valid-users", "smbd-frozen", "other-password"]
 
 
 def nextest(tests, options="", required=(), ignored="all"):

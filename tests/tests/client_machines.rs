@@ -60,7 +60,7 @@ async fn lose_connections(users: &mut [User], smbd: &Smbd) {
 
 #[test(EverySamba, Root)]
 async fn all_users_of_a_machine_have_their_opens_back() {
-    let cluster = ClusterOptions { users: 2, ..separate() };
+    let cluster = ClusterOptions { users: 2, ..pair() };
     let mut cluster = Cluster::start(ClusterOptions { smbd: options(), ..cluster }).await.unwrap();
     let mut users = come(&cluster.site(), cluster.smbd(0)).await;
     lose_connections(&mut users, cluster.smbd(0)).await;

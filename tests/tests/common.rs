@@ -16,7 +16,7 @@ pub(crate) fn pair() -> ClusterOptions {
     ClusterOptions::pair(PROGRAM, samba())
 }
 
-/// Three nodes with separate `smbd`s.
+/// Three separate servers, for tests that need a third file server or a Samba without `clusterd`.
 pub(crate) fn separate() -> ClusterOptions {
     ClusterOptions::with_samba(PROGRAM, samba())
 }
@@ -36,9 +36,9 @@ pub(crate) fn without_samba() -> ClusterOptions {
     ClusterOptions::without_samba(PROGRAM)
 }
 
-/// Starts [`separate`] nodes.
+/// Starts the [`pair`].
 pub(crate) async fn start_cluster() -> Cluster {
-    Cluster::start(separate()).await.unwrap()
+    Cluster::start(pair()).await.unwrap()
 }
 
 /// Starts a single `smbd` without a sidecar.
@@ -177,9 +177,9 @@ pub(crate) fn write_hook(cluster: &Cluster, node: usize, name: &str, command: &s
     hook
 }
 
-/// Returns the options of [`separate`], with an additional share that has its own directory.
+/// Returns the options of the [`pair`], with an additional share that has its own directory.
 pub(crate) fn with_share_apart(name: &str) -> ClusterOptions {
-    let mut options = separate();
+    let mut options = pair();
     options.smbd.shares_apart.push(name.to_owned());
     options
 }
@@ -275,11 +275,6 @@ pub(crate) fn certificate(cluster: &Cluster, name: &str) -> PathBuf {
     cluster.authority().issue(&name.parse().unwrap(), tomorrow).unwrap()
 }
 
-/// The `node.toml` of a node.
-pub(crate) fn node_file(cluster: &Cluster, node: usize) -> PathBuf {
-    node::node_file::NodeFile::beside(cluster.config_file(node))
-}
-
 pub(crate) fn data_dir(cluster: &Cluster, node: usize) -> PathBuf {
     cluster.config_file(node).with_file_name("data")
 }
@@ -290,10 +285,16 @@ pub(crate) async fn start_on_small_disks(options: ClusterOptions, mebibytes: u32
     if !cluster.has_holdfast() {
         return (cluster, Vec::new());
     }
-    cluster.kill_all().unwrap();
-    let mount = |node| Storage::mount_small(&data_dir(&cluster, node), mebibytes).unwrap();
-    let disks = (0..cluster.len()).map(mount).collect();
-    cluster.start_all().await.unwrap();
+    // An empty node never forms a cluster, so each one is rebuilt from the others in turn.
+    let is_rebuilt = |status: &StatusResponse| status.has_quorum && !warns_of(status, "non-voting");
+    let mut disks = Vec::new();
+    for node in 0..cluster.len() {
+        cluster.kill(node).unwrap();
+        disks.push(Storage::mount_small(&data_dir(&cluster, node), mebibytes).unwrap());
+        cluster.start_all().await.unwrap();
+        cluster.wait_until("the rebuild", node, is_rebuilt).await.unwrap();
+        cluster.wait_for_members().await.unwrap();
+    }
     (cluster, disks)
 }
 

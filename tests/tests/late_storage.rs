@@ -25,7 +25,8 @@ async fn opens_survive_if_the_storage_follows_after_the_first_clients() {
         let open = share.create(CreateRequest::durable_v2_with_lease(format!("{after:?}"))).await.unwrap();
         cluster.kill(node).unwrap();
         drop(mounted);
-        node += 1;
+        let dead = node;
+        node = cluster.next_file_server(dead);
 
         let session = client.connect(cluster.smb_address(node)).await.unwrap();
         let share = cluster.smbd(node).share_called(SHARE);
@@ -34,6 +35,6 @@ async fn opens_survive_if_the_storage_follows_after_the_first_clients() {
         mounted = Mounted::twice(&storage, &point).unwrap();
         let share = entering.await.unwrap().unwrap();
         reclaim(&share, &open).await.unwrap_or_else(|lost| panic!("mounted after {after:?}: {lost:?}"));
-        cluster.start_node(node - 1).await.unwrap();
+        cluster.start_node(dead).await.unwrap();
     }
 }

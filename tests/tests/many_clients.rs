@@ -31,7 +31,7 @@ async fn a_node_dies_with_all_its_clients_and_no_other_node_loses_its_lease() {
 #[test(Samba, Networks)]
 async fn the_accept_queue_of_smbd_is_as_long_as_the_kernel_allows() {
     let allowed = std::fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap();
-    for options in separate().plain_and_protected() {
+    for options in pair().plain_and_protected() {
         let expected = if options.protected { allowed.trim() } else { "50" };
         let cluster = Cluster::start(options).await.unwrap();
         let address = cluster.smb_address(0).to_string();

@@ -123,7 +123,7 @@ async fn the_report_of_a_failover_includes_the_time_without_a_quorum() {
 /// because they lack the entries that the last node committed while it was alone.
 #[test(Samba, Long)]
 async fn after_a_shutdown_of_all_nodes_the_others_wait_for_the_last_one() {
-    let mut cluster = start_cluster().await;
+    let mut cluster = Cluster::start(separate()).await.unwrap();
     shut_down(&mut cluster, 2).await;
     shut_down(&mut cluster, 1).await;
     let (client, _session, share) = new_client(&cluster, 0).await;

@@ -6,7 +6,7 @@ use crate::prelude::*;
 /// The first round is the control, in which the node keeps its data directory.
 #[test(Samba, Long)]
 async fn a_node_with_an_empty_directory_is_rebuilt_and_counts_for_the_majority() {
-    let mut cluster = Cluster::start(separate().with_wires()).await.unwrap();
+    let mut cluster = Cluster::start(pair().with_wires()).await.unwrap();
     let (client, _session, share) = new_client(&cluster, 0).await;
     let mut opens = Vec::new();
     for is_emptied in [false, true] {

@@ -25,8 +25,8 @@ async fn is_undisturbed(cluster: &mut Cluster, share: &Tree, open: &Opened) -> b
     let leader = cluster.leader().await.unwrap();
     let status = cluster.status(leader).await.unwrap();
     open.write(0, b"still mine").await.is_ok()
-        && status.nodes.iter().all(|node| node.up && node.incarnation == 1)
-        && (0..cluster.len()).all(|node| !cluster.smbd_mut(node).has_ended())
+        && status.nodes[cluster.file_servers()].iter().all(|node| node.up && node.incarnation == 1)
+        && cluster.file_servers().all(|node| !cluster.smbd_mut(node).has_ended())
 }
 
 /// What stops for [`PAUSE`].
@@ -63,7 +63,7 @@ async fn survives(options: ClusterOptions, pauses: &[(Paused, bool)]) -> bool {
 
 #[test(Samba, Long, Alone)]
 async fn a_pause_of_two_seconds_self_fences_a_node_only_with_the_fast_profile() {
-    let options = separate();
+    let options = pair();
     let pauses = [(Paused::Sidecar, true), (Paused::Node, false), (Paused::AllLinks, true)];
     assert!(survives(options.clone(), &pauses).await);
     assert!(!survives(options.fast(), &pauses).await);
@@ -78,7 +78,7 @@ async fn a_pause_of_two_seconds_self_fences_no_node_of_a_samba_cluster() {
 #[test(Samba, Alone)]
 async fn doctor_recommends_a_timeout_that_covers_the_pause_of_another_node() {
     let mut cluster =
-        Cluster::start(ClusterOptions { timing: TimingConfig::default(), ..separate() }).await.unwrap();
+        Cluster::start(ClusterOptions { timing: TimingConfig::default(), ..pair() }).await.unwrap();
     cluster.wait_for_protection(0).await.unwrap();
     let advice_with = |cluster: &Cluster, verdict: &str| {
         let ended = cluster.holdfast(0, &["doctor", "--output", "json"]).output().unwrap();
@@ -105,7 +105,7 @@ async fn doctor_recommends_a_timeout_that_covers_the_pause_of_another_node() {
 /// between the nodes, and that relay only delays the data.
 #[test(Samba, Networks, Long, Alone)]
 fn a_network_that_fails_for_two_seconds_self_fences_no_node() {
-    let options = separate();
+    let options = pair();
     on_machines(3, async |machines: &[Arc<Machine>]| {
         let mut cluster = Cluster::start(options.on(machines)).await.unwrap();
         let (_, _session, share) = new_client(&cluster, 0).await;
@@ -140,7 +140,7 @@ async fn fails_over_without_the_timeout(options: ClusterOptions, kill: impl FnOn
 
 #[test(Samba, Long)]
 async fn the_exit_of_smbd_waits_for_no_timeout() {
-    fails_over_without_the_timeout(separate(), |cluster| cluster.kill_smbd(0).unwrap()).await;
+    fails_over_without_the_timeout(pair(), |cluster| cluster.kill_smbd(0).unwrap()).await;
 }
 
 #[test(Samba, Ctdb, Long)]

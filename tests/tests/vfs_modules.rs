@@ -154,7 +154,7 @@ async fn reclaim_all(session: &Session, smbd: &Smbd, opens: &[Opens]) {
 #[test(EverySamba, VfsModules, Root)]
 async fn opens_survive_the_death_of_their_node_whatever_modules_their_share_has() {
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start_with(mode, ClusterOptions { smbd: options(), ..separate() }).await;
+        let mut scene = Scene::start_with(mode, ClusterOptions { smbd: options(), ..pair() }).await;
         let folders = CASES.map(|case| make_dir(&case.folder(&scene.cluster.site())));
         let client = scene.client_of("IPC$").await;
         if mode == Mode::Strict {
@@ -191,7 +191,7 @@ async fn locks_that_a_module_takes_within_a_create_come_back() {
         String::from_utf8_lossy(&list.output().unwrap().stdout).matches(" 92233720368547").count()
     };
     for mode in [Mode::Plain, Mode::Strict] {
-        let options = separate().with_share_option("vfs objects", "fruit streams_xattr");
+        let options = pair().with_share_option("vfs objects", "fruit streams_xattr");
         let options = options.with_share_option("fruit:locking", "netatalk");
         let mut scene = Scene::start_with(mode, options).await;
         let client = scene.client().await;

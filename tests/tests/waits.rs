@@ -60,7 +60,7 @@ async fn everyday_work_waits_for_a_bounded_number_of_commits() {
 async fn no_handle_expires_while_its_client_reclaims_the_others() {
     const HANDLES: u32 = 40;
     const TIMEOUT: Duration = Duration::from_secs(4);
-    for options in [separate(), all_active()] {
+    for options in [pair(), all_active()] {
         let mut cluster = Cluster::start(options).await.unwrap();
         cluster.wait_for_version(statedb::ClusterVersion::NEWEST).await.unwrap();
         let (client, _session, share) = new_client(&cluster, 0).await;

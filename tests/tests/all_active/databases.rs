@@ -7,7 +7,6 @@ use std::{
     process::{Command, Stdio},
 };
 
-use harness::cluster::Clustering;
 use samba::{
     CtdbError,
     ctdb::Connection,
@@ -64,8 +63,7 @@ async fn a_change_counts_on_all_nodes_when_its_command_returns() {
 
 #[test(EverySamba, Long)]
 async fn an_active_passive_pair_shares_its_users_and_keeps_them_without_a_quorum() {
-    let options = ClusterOptions { clustering: Clustering::Separate, ..all_active() };
-    let mut cluster = Cluster::start(options).await.unwrap();
+    let mut cluster = start_cluster().await;
     let mut owner = ConnectedClient::connect(&cluster, 0).await;
     let open = owner.open("file").await;
     assert_eq!(cluster.wait_for_protection(0).await.unwrap().shares.len(), 1, "the share has a serving node");
@@ -74,7 +72,7 @@ async fn an_active_passive_pair_shares_its_users_and_keeps_them_without_a_quorum
 
     owner.reconnect(&cluster, 1).await;
     owner.reclaim(&open).await;
-    change_password(&cluster, 2).await;
+    change_password(&cluster, 1).await;
     cluster.start_node(0).await.unwrap();
     assert_password_is_changed(&cluster, 0).await;
 

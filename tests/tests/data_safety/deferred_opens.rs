@@ -283,7 +283,7 @@ async fn a_death_at_a_random_moment_loses_only_opens_within_their_delay() {
 async fn a_drain_waits_for_the_opens_that_the_cluster_does_not_know_yet() {
     for sync_delay in [Duration::from_millis(100), Duration::ZERO] {
         let slow = harness::slow_disk::for_smbd(sync_delay, Path::new("/dev/null")).unwrap();
-        for options in [separate(), all_active()] {
+        for options in [pair(), all_active()] {
             let mut cluster = Scene::start_with(Mode::Relaxed, options.with_preload(&slow)).await.cluster;
             // Make another node the leader first. Otherwise the drain would have to transfer the leadership,
             // which would give `smbd` time to report its deferred opens.

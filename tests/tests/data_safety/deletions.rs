@@ -101,7 +101,7 @@ async fn a_pending_deletion_never_hits_what_a_program_on_the_server_has_saved() 
 #[test(Samba, VfsModules, Long)]
 async fn a_pending_deletion_goes_through_the_recycle_bin_and_the_audit_log() {
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut options = separate();
+        let mut options = pair();
         options.smbd.log_level = 1;
         let options = options
             .with_share_option("vfs objects", "full_audit recycle")
@@ -140,7 +140,7 @@ async fn a_pending_deletion_takes_the_streams_of_the_file_with_it() {
     }
     for mode in [Mode::Plain, Mode::Strict] {
         let mut scene =
-            Scene::start_with(mode, separate().with_share_option("vfs objects", "streams_depot")).await;
+            Scene::start_with(mode, pair().with_share_option("vfs objects", "streams_depot")).await;
         let client = scene.client().await;
         client.write("file:secret", OLD).await;
         mark(&client, "file").await;
@@ -158,7 +158,7 @@ async fn a_pending_deletion_finds_a_share_that_was_added_without_a_reload() {
     for mode in [Mode::Plain, Mode::Strict] {
         let mut scene = Scene::start(mode).await;
         wait::let_pass("Samba's resolution of the time of smb.conf", Duration::from_secs(1)).await;
-        for smb_conf in (0..scene.cluster.len()).map(|node| scene.cluster.smbd(node).config_file()) {
+        for smb_conf in scene.cluster.file_servers().map(|node| scene.cluster.smbd(node).config_file()) {
             let text = fs::read_to_string(&smb_conf).unwrap();
             fs::write(smb_conf, format!("{text}[new]\ncopy = {SHARE}\n")).unwrap();
         }
@@ -204,7 +204,7 @@ async fn a_pending_deletion_has_only_the_rights_of_its_user() {
 async fn a_pending_deletion_has_the_rights_of_the_forced_user() {
     for mode in [Mode::Plain, Mode::Strict] {
         let options =
-            separate().with_share_option("force user", "root").with_share_option("invalid users", "root");
+            pair().with_share_option("force user", "root").with_share_option("invalid users", "root");
         let mut scene = Scene::start_with(mode, options).await;
         let client = scene.client().await;
         let request = CreateRequest { options: CreateOptions::DIRECTORY_FILE, ..CreateRequest::new("own") };

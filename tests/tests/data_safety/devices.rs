@@ -21,7 +21,7 @@ async fn files_on_other_devices_than_the_root_of_their_share_keep_their_handles(
     const SUBVOLUMES: [&str; 3] = ["alice", "bob", "bob/nested"];
     let btrfs = FileSystem::Btrfs;
     for (mode, is_drained) in [(Mode::Plain, false), (Mode::Strict, false), (Mode::Strict, true)] {
-        let mut options = separate();
+        let mut options = pair();
         options.smbd.global_options.push(("smb1 unix extensions".to_owned(), "no".to_owned()));
         let options = options.with_volume(SHARE, btrfs).with_share_option("wide links", "yes");
         let mut scene = Scene::start_with(mode, options).await;

@@ -274,7 +274,7 @@ async fn wrong_outcomes(
         .iter()
         .flat_map(|&on| Change::ALL.map(|change| (change, on, format!("{change:?}-{on:?}"))));
     let cases: Vec<_> = cases.collect();
-    let mut options = separate();
+    let mut options = pair();
     for (change, file_system, share) in &cases {
         options = options.with_volume(share, *file_system);
         options.smbd.more_lines += &format!("[{share}]\n{}\n", change.share_option());

@@ -165,7 +165,7 @@ async fn a_client_with_two_opens_of_a_file_causes_no_contradiction_by_a_lost_con
 #[test(Samba, Long)]
 async fn a_refused_open_keeps_neither_its_file_nor_its_share() {
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start(mode).await;
+        let mut scene = Scene::start_with(mode, separate()).await;
         let client = scene.client().await;
         let open = forbidden(&scene, &client).await;
         scene.fail([&client]).await;
@@ -216,7 +216,7 @@ async fn an_attempt_after_which_samba_keeps_the_open_is_neither_a_reclaim_nor_a_
 #[test(Samba, Long)]
 async fn a_reclaim_that_another_share_refuses_leaves_the_handle() {
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut options = separate();
+        let mut options = pair();
         options.smbd.more_shares.push("view".to_owned());
         options.smbd.more_lines += "[view]\nread only = yes\n";
         let mut scene = Scene::start_with(mode, options).await;

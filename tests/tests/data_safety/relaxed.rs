@@ -49,7 +49,7 @@ async fn a_dirty_open_is_shown_as_such_and_refused_after_a_death() {
 /// refused. As a control, an open in a `strict` share must survive.
 #[test(Samba, Ext4, Ci)]
 async fn a_power_failure_that_takes_a_dirty_mark_costs_only_the_relaxed_opens() {
-    let mut options = separate().with_volume(SHARE, FileSystem::Ext4);
+    let mut options = pair().with_volume(SHARE, FileSystem::Ext4);
     options.smbd.shares_apart.push("strict".to_owned());
     options.smbd.more_lines += "[strict]\nholdfast:durability = strict\n";
     let mut scene = Scene::start_with(Mode::Relaxed, options).await;
@@ -95,10 +95,10 @@ async fn status_names_a_relaxed_tree_connect_whatever_smb_conf_says() {
     let mut scene = Scene::start(Mode::Relaxed).await;
     let client = scene.client().await;
     let cluster = &mut scene.cluster;
-    for node in 0..cluster.len() {
+    for node in cluster.file_servers() {
         replace_in(&cluster.smbd(node).config_file(), "durability = relaxed", "durability = strict");
     }
-    for node in 1..cluster.len() {
+    for node in cluster.file_servers().skip(1) {
         let is_reloaded = |status: &StatusResponse| {
             status.nodes[node].report.as_ref().is_some_and(|report| report.relaxed_shares.is_empty())
         };

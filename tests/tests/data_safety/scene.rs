@@ -37,19 +37,19 @@ pub(crate) struct Scene {
 
 impl Scene {
     pub(crate) async fn start(mode: Mode) -> Self {
-        Self::start_with(mode, separate()).await
+        Self::start_with(mode, pair()).await
     }
 
     /// Starts a scene whose default share has a file system of its own, which can lose its page cache.
     pub(crate) async fn on_volume(mode: Mode, file_system: FileSystem) -> Self {
-        Self::start_with(mode, separate().with_volume(SHARE, file_system)).await
+        Self::start_with(mode, pair().with_volume(SHARE, file_system)).await
     }
 
     /// Starts a scene. `options` describes the cluster for [`Mode::Strict`], and is adapted for the other
     /// modes.
     pub(crate) async fn start_with(mode: Mode, options: ClusterOptions) -> Self {
         let options = match mode {
-            Mode::Plain => ClusterOptions { nodes: 1, ..options.unprotected() },
+            Mode::Plain => options.unprotected().single(),
             Mode::Strict => options,
             Mode::Relaxed => options.with_share_option("holdfast:durability", "relaxed"),
         };
@@ -95,7 +95,7 @@ impl Scene {
         Visitor { client, share: share.to_owned(), tree }
     }
 
-    /// Kills the current node, and directs later connections to the next node. Without Holdfast, drops the
+    /// Kills the current node, and directs later connections to the next one. Without Holdfast, drops the
     /// connections of `visitors` instead.
     pub(crate) async fn fail(&mut self, visitors: impl IntoIterator<Item = &Visitor>) {
         if self.mode == Mode::Plain {
@@ -104,7 +104,7 @@ impl Scene {
             }
         } else {
             self.cluster.kill(self.node).unwrap();
-            self.node += 1;
+            self.node = self.cluster.next_file_server(self.node);
         }
     }
 
@@ -117,7 +117,8 @@ impl Scene {
     /// Restarts the node that was killed most recently, so that the cluster can survive another failure.
     pub(crate) async fn repair(&mut self) {
         if self.mode != Mode::Plain {
-            self.cluster.start_node(self.node - 1).await.unwrap();
+            let servers = self.cluster.file_servers().len();
+            self.cluster.start_node((self.node + servers - 1) % servers).await.unwrap();
         }
     }
 

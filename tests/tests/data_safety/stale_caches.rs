@@ -39,7 +39,9 @@ async fn assert_all_refused(scene: &Scene, client: &Visitor, opens: &[Opened]) {
 #[test(Samba, Long)]
 async fn a_write_through_a_hard_link_in_another_share_costs_the_handle() {
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start_with(mode, with_share_apart("other")).await;
+        let mut options = separate();
+        options.smbd.shares_apart.push("other".to_owned());
+        let mut scene = Scene::start_with(mode, options).await;
         let client = scene.client().await;
         for path in ["read", "written"] {
             client.write(path, OLD).await;
@@ -66,7 +68,7 @@ async fn a_write_through_a_hard_link_in_another_share_costs_the_handle() {
 #[test(Samba, Long)]
 async fn a_write_through_an_unprotected_share_costs_the_handle() {
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut options = separate();
+        let mut options = pair();
         options.smbd.global_options.push(("smb1 unix extensions".to_owned(), "no".to_owned()));
         let options =
             ClusterOptions { unprotected_shares: vec!["above".to_owned(), "wide".to_owned()], ..options };
@@ -74,7 +76,7 @@ async fn a_write_through_an_unprotected_share_costs_the_handle() {
         let site = scene.cluster.site();
         symlink(site.share_dir(), site.dir_of("wide").join(SHARE)).unwrap();
         let lines = format!("[above]\npath = {}\n[wide]\nwide links = yes\n", site.dir().display());
-        (0..scene.cluster.len()).for_each(|node| scene.cluster.smbd(node).configure(&lines).unwrap());
+        scene.cluster.file_servers().for_each(|node| scene.cluster.smbd(node).configure(&lines).unwrap());
         if mode != Mode::Plain {
             let warning = format!("the unprotected share [above] may have files in common with [{SHARE}]");
             scene.cluster.wait_for_warning(0, &warning).await.unwrap();
@@ -303,7 +305,7 @@ int ndr_pull_struct_blob_all(void *blob, void *parent, void *value, void *decode
 #[test(EverySamba, Long)]
 async fn a_write_between_the_claim_and_the_grant_ends_the_reclaim() {
     let preload = Preload::compile(PAUSE_AFTER_COMPARISON).unwrap();
-    for (options, node_of_writer) in [(separate(), 0), (all_active(), 1)] {
+    for (options, node_of_writer) in [(pair(), 0), (all_active(), 1)] {
         let cluster = Cluster::start(options.with_preload(&preload)).await.unwrap();
         let dir = cluster.site().share_dir();
         for (name, writes) in [("unchanged", false), ("changed", true)] {

@@ -11,7 +11,7 @@ async fn a_sync_that_fails_is_an_error_for_the_client() {
     let requests = ["write", "extend", "rename"];
     for mode in [Mode::Plain, Mode::Strict] {
         let options =
-            requests.iter().fold(separate(), |options, share| options.with_volume(share, FileSystem::Ext4));
+            requests.iter().fold(pair(), |options, share| options.with_volume(share, FileSystem::Ext4));
         let scene = Scene::start_with(mode, options).await;
         for request in requests {
             let client = scene.client_of(request).await;
@@ -105,8 +105,7 @@ async fn each_request_syncs_its_file_and_the_directories_that_it_has_changed() {
     .unwrap();
     // Before 4.23, Samba updates the write time 2 s after a write. On a busy machine, that update would cause
     // an extra sync in the middle of the test. Postpone the update by setting a long delay (in µs).
-    let options =
-        separate().with_preload(&logging).with_share_option("smbd:writetimeupdatedelay", "600000000");
+    let options = pair().with_preload(&logging).with_share_option("smbd:writetimeupdatedelay", "600000000");
     let scene = Scene::start_with(Mode::Strict, options).await;
     for directory in ["from", "to"] {
         make_dir(&scene.path(directory));
@@ -171,7 +170,7 @@ async fn an_error_of_one_of_concurrent_syncs_fails_all_their_writes() {
         }",
     )
     .unwrap();
-    let scene = Scene::start_with(Mode::Strict, separate().with_preload(&failing)).await;
+    let scene = Scene::start_with(Mode::Strict, pair().with_preload(&failing)).await;
     make_file(&scene.path("file"), OLD);
     let open = scene.client().await.open("file").await;
 
@@ -185,7 +184,7 @@ async fn an_error_of_one_of_concurrent_syncs_fails_all_their_writes() {
 #[test(Samba, Long)]
 async fn a_client_can_leave_its_share_during_a_sync_in_the_background() {
     let slow = slow_syncs(Duration::from_secs(3));
-    let scene = Scene::start_with(Mode::Relaxed, separate().with_preload(&slow)).await;
+    let scene = Scene::start_with(Mode::Relaxed, pair().with_preload(&slow)).await;
     let client = scene.client().await;
     client.open("file").await.write(0, NEW).await.unwrap();
     wait::let_pass("the idle time before a background sync", Duration::from_secs(2)).await;
@@ -232,7 +231,7 @@ async fn a_relaxed_share_syncs_closed_files_in_the_background() {
 }
 
 async fn changes_are_synced_with(modules: &str) {
-    let options = separate().with_volume(SHARE, FileSystem::Ext4).with_share_option("vfs objects", modules);
+    let options = pair().with_volume(SHARE, FileSystem::Ext4).with_share_option("vfs objects", modules);
     let mut scene = Scene::start_with(Mode::Strict, options).await;
     let client = scene.client().await;
     let open = client.open("file").await;
@@ -252,7 +251,7 @@ async fn changes_are_synced_with(modules: &str) {
 async fn finder_info_can_be_written_beside_a_durable_open() {
     let finder_info = [&b"AFP\0\0\0\x01\0"[..], &[0; 8], b"TEXTabcd", &[0; 36]].concat();
     let modules = ["fruit streams_xattr", "fruit streams_depot"];
-    let mut options = separate();
+    let mut options = pair();
     for (share, modules) in modules.iter().enumerate() {
         options.smbd.shares_apart.push(format!("mac{share}"));
         options.smbd.more_lines +=
@@ -335,7 +334,7 @@ async fn an_interrupted_write_does_not_replace_a_sticky_write_time() {
 #[test(Samba, Long, Alone)]
 async fn a_slow_write_that_is_in_flight_at_the_death_costs_no_handle() {
     let late = endless_write(Duration::from_secs(1));
-    let mut scene = Scene::start_with(Mode::Strict, separate().with_preload(&late)).await;
+    let mut scene = Scene::start_with(Mode::Strict, pair().with_preload(&late)).await;
     let client = scene.client().await;
     let open = open_with_write_in_flight(&scene, &client).await;
 
@@ -350,7 +349,7 @@ async fn a_slow_write_that_is_in_flight_at_the_death_costs_no_handle() {
 #[test(Samba, Long)]
 async fn a_write_waits_for_a_valid_announcement_even_if_all_commits_are_slow() {
     let endless = endless_write(Duration::ZERO);
-    let mut options = separate().with_preload(&endless);
+    let mut options = pair().with_preload(&endless);
     options.disks = Disks::awaited(Duration::from_millis(280));
     let options = options.with_share_option("aio write size", "0");
     let mut scene = Scene::start_with(Mode::Strict, options).await;
@@ -367,7 +366,7 @@ async fn a_write_waits_for_a_valid_announcement_even_if_all_commits_are_slow() {
 #[test(Samba, Ext4)]
 async fn a_cancelled_write_is_synced_and_costs_no_handle() {
     let endless = endless_write(Duration::ZERO);
-    let options = separate().with_preload(&endless).with_volume(SHARE, FileSystem::Ext4);
+    let options = pair().with_preload(&endless).with_volume(SHARE, FileSystem::Ext4);
     let mut scene = Scene::start_with(Mode::Strict, options).await;
     let client = scene.client().await;
     let open = open_with_write_in_flight(&scene, &client).await;
@@ -385,7 +384,7 @@ async fn a_cancelled_write_is_synced_and_costs_no_handle() {
 #[test(Samba, Long)]
 async fn a_clean_open_with_a_sticky_write_time_stays_clean_while_it_is_disconnected() {
     let slow = slow_syncs(Duration::from_secs(2));
-    let mut scene = Scene::start_with(Mode::Relaxed, separate().with_preload(&slow)).await;
+    let mut scene = Scene::start_with(Mode::Relaxed, pair().with_preload(&slow)).await;
     let client = scene.client().await;
     let open = client.open("file").await;
     open.set_last_write_time(LONG_AGO).await.unwrap();
@@ -405,7 +404,7 @@ async fn a_clean_open_with_a_sticky_write_time_stays_clean_while_it_is_disconnec
 #[test(Samba, Long)]
 async fn a_drain_waits_for_the_slow_sync_of_a_dirty_open() {
     let slow = slow_syncs(Duration::from_secs(4));
-    let mut scene = Scene::start_with(Mode::Relaxed, separate().with_preload(&slow)).await;
+    let mut scene = Scene::start_with(Mode::Relaxed, pair().with_preload(&slow)).await;
     let client = scene.client().await;
     let open = client.open("file").await;
     open.write(0, NEW).await.unwrap();

@@ -26,7 +26,7 @@ async fn after_failover(options: ClusterOptions) -> (Cluster, ConnectedClient, O
 }
 
 fn topologies_and_control() -> [ClusterOptions; 3] {
-    [separate(), all_active(), separate().unprotected()]
+    [pair(), all_active(), pair().unprotected()]
 }
 
 fn with_same_lease(path: &str, first: &CreateRequest) -> CreateRequest {
@@ -93,7 +93,7 @@ async fn the_lease_of_a_purged_open_gives_no_write_caching_beside_another_client
 
 #[test(Samba, Ci)]
 async fn a_closed_handle_counts_as_lost_only_when_its_client_asks_for_it() {
-    let (mut cluster, client, open, _) = after_failover(separate()).await;
+    let (mut cluster, client, open, _) = after_failover(pair()).await;
     client.share.create(CreateRequest::new(open.path())).await.unwrap();
     cluster.wait_for_failover(2, |failover| failover.purged == 1).await.unwrap();
     assert!(cluster.run(2, &["failovers"]).await.unwrap().trim().ends_with("  1 expired"));
@@ -110,7 +110,7 @@ async fn a_closed_handle_counts_as_lost_only_when_its_client_asks_for_it() {
 
 #[test(Samba, Long)]
 async fn a_handle_that_is_kept_after_a_refusal_counts_as_lost_when_it_is_closed() {
-    let (mut cluster, client, open, _) = after_failover(separate()).await;
+    let (mut cluster, client, open, _) = after_failover(pair()).await;
     let share = cluster.site().share_dir();
     fs::rename(share.join("before"), share.join("after")).unwrap();
     make_dir(&share.join("before"));
@@ -126,7 +126,7 @@ async fn an_open_that_purges_one_lease_and_breaks_another_misses_no_wake_up() {
     /// If a Samba process misses the wake-up for a lock, it retries the lock only after 5 to 9 s. The test
     /// therefore treats a wait of at least `HUNG` as a hang.
     const HUNG: Duration = Duration::from_secs(5);
-    let mut cluster = Cluster::start(separate()).await.unwrap();
+    let mut cluster = Cluster::start(pair()).await.unwrap();
     let paths = Vec::from_iter((0..40).map(|number| format!("file{number}")));
     let gone = ConnectedClient::connect(&cluster, 0).await;
     for path in &paths {

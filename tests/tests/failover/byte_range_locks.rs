@@ -65,7 +65,7 @@ async fn thousands_of_locks_survive_the_death_of_their_node() {
 /// it.
 #[test(Samba, Long)]
 async fn an_open_with_too_many_locks_goes_on_and_is_not_durable_any_more() {
-    let mut options = separate();
+    let mut options = pair();
     options.limits.push(("locks_max", 20));
     let cluster = Cluster::start(options).await.unwrap();
     let (_, _session, share) = new_client(&cluster, 0).await;
@@ -121,7 +121,7 @@ async fn lock_after_a_reconnect_and_a_death(options: ClusterOptions) {
 
 #[test(EverySamba, Ci)]
 async fn a_new_lock_after_a_failover_is_not_taken_for_a_replay() {
-    lock_after_a_reconnect_and_a_death(separate()).await;
+    lock_after_a_reconnect_and_a_death(pair()).await;
 }
 
 #[test(Samba, Long)]

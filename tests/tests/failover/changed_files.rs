@@ -173,7 +173,7 @@ async fn an_open_survives_what_usually_happens_to_its_file() {
 
     cluster.start_node(0).await.unwrap();
     cluster.kill(1).unwrap();
-    let (_session, share) = cluster.connect(&client, 2).await.unwrap();
+    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
     for open in reclaimed {
         reclaim(&share, &open).await.unwrap();
     }
@@ -212,7 +212,7 @@ async fn open_files_of_another_program(share: &Tree, directory: &Path) -> [Opene
 
 #[test(EverySamba, VfsModules, Long)]
 async fn an_open_survives_if_its_file_has_another_name_or_other_attributes_on_the_disk() {
-    let options = ClusterOptions { smbd: unusual_options(), ..separate() };
+    let options = ClusterOptions { smbd: unusual_options(), ..pair() };
     let mut cluster = Cluster::start(options).await.unwrap();
     let cases = unusual_cases(&cluster.site().share_dir());
     let (client, _session, share) = new_client(&cluster, 0).await;

@@ -42,8 +42,7 @@ async fn connected(cluster: &Cluster) -> usize {
 
 #[test(Samba, Ci)]
 async fn only_the_first_reclaim_waits_for_a_commit_and_no_stale_cache_comes_back() {
-    let Returned { mut cluster, client, session: _session, share, others } =
-        Returned::start(separate()).await;
+    let Returned { mut cluster, client, session: _session, share, others } = Returned::start(pair()).await;
     let commits = cluster.metric(1, "holdfast_smbd_awaited_commits_total").await;
     let mut reclaimed = Vec::new();
     for open in &others[2..] {
@@ -63,8 +62,9 @@ async fn only_the_first_reclaim_waits_for_a_commit_and_no_stale_cache_comes_back
     let same_key = CreateRequest::new("another file").with_lease(others[0].response().lease.unwrap());
     share.create(same_key).await.unwrap();
 
+    cluster.start_smbd(0).await.unwrap();
     cluster.kill_smbd(1).unwrap();
-    let (_session, share) = cluster.connect(&client, 2).await.unwrap();
+    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
     for open in reclaimed.iter().chain([&others[1]]) {
         reclaim(&share, open).await.unwrap().write(0, b"mine").await.unwrap();
     }
@@ -73,7 +73,7 @@ async fn only_the_first_reclaim_waits_for_a_commit_and_no_stale_cache_comes_back
 
 #[test(Samba, Long)]
 async fn unused_claims_are_returned_when_the_client_stops_reclaiming() {
-    let returned = Returned::start(separate()).await;
+    let returned = Returned::start(pair()).await;
     wait::until!(connected(&returned.cluster).await == 1, "the return of the unused claims");
     for open in &returned.others {
         reclaim(&returned.share, open).await.unwrap();
@@ -82,7 +82,7 @@ async fn unused_claims_are_returned_when_the_client_stops_reclaiming() {
 
 #[test(Samba, Long)]
 async fn an_operator_can_close_a_handle_once_its_unused_claim_is_returned() {
-    let Returned { cluster, session: _session, share, others, .. } = Returned::start(separate()).await;
+    let Returned { cluster, session: _session, share, others, .. } = Returned::start(pair()).await;
     // The sidecar gives up its unused claims once the client is idle. To prevent that, keep reclaiming
     // handles until the `handles close` command has ended.
     let keep_reclaiming = async {
@@ -110,7 +110,7 @@ async fn an_operator_can_close_a_handle_once_its_unused_claim_is_returned() {
 
 #[test(Samba, Long)]
 async fn unused_claims_are_returned_after_a_restart_of_the_sidecar() {
-    let mut returned = Returned::start(separate().with_time_for_sidecars()).await;
+    let mut returned = Returned::start(pair().with_time_for_sidecars()).await;
     restart_sidecar(&mut returned.cluster, 1);
     wait::until!(returned.cluster.status(1).await.is_ok(), "the new sidecar");
     returned.cluster.wait_for_failover(2, |failover| failover.reclaimed == 1).await.unwrap();

@@ -6,7 +6,7 @@ use crate::prelude::*;
 /// committed, but the client has had its responses and does not retry.
 #[test(Samba, Ctdb, Long, Alone)]
 async fn a_close_that_was_never_committed_leaves_nothing_behind() {
-    for options in [separate(), with_ctdb()] {
+    for options in [pair(), with_ctdb()] {
         close_without_a_commit(Cluster::start(options.with_time_for_sidecars()).await.unwrap()).await;
     }
 }
@@ -109,7 +109,8 @@ async fn smbd_asks_once_for_each_request_of_a_client() {
 #[test(Samba, Long, Alone)]
 async fn the_leadership_follows_the_load_and_no_request_fails() {
     let mut cluster = start_cluster().await;
-    let follower = (cluster.leader().await.unwrap() + 1) % 3;
+    let leader = cluster.leading_file_server().await.unwrap();
+    let follower = cluster.next_file_server(leader);
     // Use many clients. On a slow machine, a single client makes too few requests to trigger a leadership
     // transfer.
     let mut clients = Vec::new();
@@ -139,7 +140,7 @@ async fn the_leadership_follows_the_load_and_no_request_fails() {
 #[test(Samba, Long)]
 async fn a_client_can_open_a_file_again_before_its_close_is_committed() {
     let disks = Disks::awaited(Duration::from_millis(100));
-    let cluster = Cluster::start(ClusterOptions { disks, ..separate() }).await.unwrap();
+    let cluster = Cluster::start(ClusterOptions { disks, ..pair() }).await.unwrap();
     let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
     let lease = Lease::request(LeaseState::READ_HANDLE);
     for state in [LeaseState::READ_HANDLE, LeaseState::READ_WRITE_HANDLE, LeaseState::READ_HANDLE] {

@@ -28,9 +28,10 @@ fn document(output: &Output) -> Value {
     serde_json::from_slice(&output.stdout).expect("a document")
 }
 
-/// Starts three nodes, and waits until they have all heard from each other.
+/// Starts separate servers, whose `smbd`s keep running while they are drained. Waits until they have all
+/// heard from each other.
 async fn cluster() -> Cluster {
-    let mut cluster = start_cluster().await;
+    let mut cluster = Cluster::start(separate()).await.unwrap();
     cluster.wait_for_version(ClusterVersion::NEWEST).await.unwrap();
     cluster
 }
@@ -184,7 +185,7 @@ async fn a_drain_waits_for_handles_that_are_not_durable_and_ends_if_a_hook_fails
     assert!(!drained.status.success() && error.contains("holdfast events"), "{error}");
     let events = cluster.holdfast(1, &["events"]).output().unwrap();
     let events = String::from_utf8_lossy(&events.stdout);
-    assert!(events.contains("node 1: hook record released has failed: exit status: 1"), "{events}");
+    assert!(events.contains("files1: hook record released has failed: exit status: 1"), "{events}");
 
     session.ended().await;
     let _share = reclaim_at(&cluster, &client, 0, [&open]).await;
@@ -263,7 +264,7 @@ async fn a_drain_waits_for_its_hooks_and_ends_if_the_clients_can_go_nowhere() {
 /// need it.
 #[test(Samba, Long)]
 async fn the_storage_leaves_a_node_whose_smbd_has_ended() {
-    let mut cluster = cluster().await;
+    let mut cluster = start_cluster().await;
     install_script(&cluster, 0, "");
     let take_over = format!("takeover {SHARE}");
     let client = Client::new(cluster.credentials());

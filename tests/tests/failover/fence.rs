@@ -98,7 +98,7 @@ async fn a_dead_service_with_a_process_that_hangs_is_declared_down() {
 /// where it can. In the remaining cases, the sidecar enforces it.
 #[test(Samba, Long)]
 async fn an_smbd_that_cannot_be_protected_serves_no_client() {
-    let mut cluster = cluster().await;
+    let mut cluster = Cluster::start(separate()).await.unwrap();
     let client = Client::new(cluster.credentials());
     // Ignore unrelated warnings, such as those about slow disks.
     let warnings = async |cluster: &Cluster| {

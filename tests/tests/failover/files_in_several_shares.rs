@@ -142,7 +142,7 @@ async fn shares_with_the_same_files_have_one_serving_node() {
 
 #[test(Samba, Long)]
 async fn a_share_with_wide_links_keeps_no_other_node_from_an_unrelated_share() {
-    let mut options = separate();
+    let mut options = pair();
     options.smbd.global_options.push(("smb1 unix extensions".to_owned(), "no".to_owned()));
     options.smbd.shares_apart.push("wide".to_owned());
     options.smbd.more_lines += "[wide]\nwide links = yes\n";
@@ -160,7 +160,7 @@ async fn a_share_with_wide_links_keeps_no_other_node_from_an_unrelated_share() {
 /// handles.
 #[test(Samba, Long)]
 async fn a_client_of_a_share_without_durable_handles_breaks_the_leases_of_other_shares() {
-    let mut options = separate();
+    let mut options = pair();
     options.smbd.more_shares.push("brief".to_owned());
     options.smbd.more_lines += "[brief]\ndurable handles = no\n";
     for options in options.plain_and_protected() {

@@ -37,7 +37,7 @@ async fn the_panic_or_the_end_of_a_task_ends_the_sidecar_and_another_node_takes_
 
 #[test(Samba, Long)]
 async fn an_open_survives_the_death_of_its_node_while_that_node_is_a_follower() {
-    let mut cluster = start_cluster().await;
+    let mut cluster = Cluster::start(separate()).await.unwrap();
     let leader = cluster.leader().await.unwrap();
     let owner = another(&cluster, &[leader]);
     let (client, _session, share) = new_client(&cluster, owner).await;
@@ -65,11 +65,11 @@ async fn an_open_survives_the_death_of_its_node_while_that_node_is_a_follower() 
 }
 
 /// A node keeps granting opens while the leader dies. Later, the granting node becomes the leader and dies
-/// too, and its opens must survive. The nodes use certificates, as in production.
+/// too, and its opens must survive.
 #[test(Samba, Ci)]
 async fn a_node_keeps_granting_opens_when_the_leader_dies() {
-    let mut cluster = Cluster::start(separate()).await.unwrap();
-    let leader = cluster.leader().await.unwrap();
+    let mut cluster = Cluster::start(pair()).await.unwrap();
+    let leader = cluster.leading_file_server().await.unwrap();
     let owner = another(&cluster, &[leader]);
     let (client, _session, share) = new_client(&cluster, owner).await;
     let before = open_durable(&share, "before").await;
@@ -91,7 +91,7 @@ async fn a_node_keeps_granting_opens_when_the_leader_dies() {
 async fn a_cache_that_has_gone_stale_while_the_sidecar_was_away_is_not_given_back() {
     /// These additional opens make the new sidecar take longer to examine the databases.
     const OTHERS: usize = 300;
-    let mut cluster = Cluster::start(separate().with_time_for_sidecars()).await.unwrap();
+    let mut cluster = Cluster::start(pair().with_time_for_sidecars()).await.unwrap();
     let [owner, other] = [(); 2].map(|()| Client::new(cluster.credentials()));
     let (session, share) = cluster.connect(&owner, 0).await.unwrap();
     let cached = open_durable(&share, "file").await;
@@ -135,7 +135,7 @@ async fn a_paused_node_has_self_fenced_when_it_resumes() {
 /// A leader that was paused has missed the heartbeats of all nodes. It must not declare them down.
 #[test(Samba, Long)]
 async fn a_leader_that_continues_after_a_pause_declares_no_node_down() {
-    let mut cluster = start_cluster().await;
+    let mut cluster = Cluster::start(separate()).await.unwrap();
     let leader = cluster.leader().await.unwrap();
     let witness = another(&cluster, &[leader]);
     let is_up = |status: &StatusResponse, node| {
@@ -161,8 +161,8 @@ async fn a_leader_that_continues_after_a_pause_declares_no_node_down() {
 /// An isolated leader receives no heartbeats, but must not conclude that all the other nodes are down.
 #[test(Samba, Long)]
 async fn a_leader_that_is_cut_off_declares_no_node_down() {
-    let mut cluster = Cluster::start(separate().with_wires()).await.unwrap();
-    let leader = cluster.leader().await.unwrap();
+    let mut cluster = Cluster::start(pair().with_wires()).await.unwrap();
+    let leader = cluster.leading_file_server().await.unwrap();
     let successor = (leader + 1) % cluster.len();
 
     cluster.cut_off(leader);
@@ -180,7 +180,7 @@ async fn a_leader_that_is_cut_off_declares_no_node_down() {
 /// outdated event could shut down a server that has recovered since.
 #[test(Samba, Long)]
 async fn hooks_do_not_run_for_what_a_node_has_missed() {
-    let mut cluster = start_cluster().await;
+    let mut cluster = Cluster::start(separate()).await.unwrap();
     cluster.kill(2).unwrap();
     cluster.restart_smbd(1).await.unwrap();
     let log = cluster.site().dir().join("heard");

@@ -154,7 +154,7 @@ async fn an_orphan_expires_at_its_deadline() {
 async fn time_without_service_does_not_count_against_an_open_and_is_reported_in_full() {
     const TIMEOUT: Duration = Duration::from_secs(7);
     const OUTAGE: Duration = TIMEOUT.saturating_add(TOLERANCE);
-    let mut cluster = start_cluster().await;
+    let mut cluster = Cluster::start(separate()).await.unwrap();
     let leader = cluster.leader().await.unwrap();
     let [owner, survivor] = [1, 2].map(|next| (leader + next) % 3);
     let (client, _session, share) = new_client(&cluster, owner).await;
@@ -204,7 +204,7 @@ async fn an_expired_orphan_with_a_locked_record_is_removed_after_the_unlock() {
 #[test(Samba, Long)]
 async fn an_orphan_expires_at_its_deadline_after_a_restart_of_the_sidecar() {
     const TIMEOUT: Duration = Duration::from_secs(9);
-    let mut cluster = Cluster::start(separate().with_time_for_sidecars()).await.unwrap();
+    let mut cluster = Cluster::start(pair().with_time_for_sidecars()).await.unwrap();
     let (owner, session, share) = new_client(&cluster, 0).await;
     let kept_by_smbd = open_for(&share, "kept by smbd", TIMEOUT).await;
     let (_, _other_session, other_share) = new_client(&cluster, 0).await;
@@ -356,7 +356,7 @@ async fn orphans_whose_files_are_missing_do_not_block_their_shares() {
     for directory in [&storage, &prepared, &inside, &stays] {
         make_dir(directory);
     }
-    for node in 0..cluster.len() {
+    for node in cluster.file_servers() {
         let preexec =
             if node == 0 { format!("mount --bind {} %P", storage.display()) } else { "false".into() };
         let section = format!(
@@ -397,7 +397,7 @@ async fn orphans_whose_files_are_missing_do_not_block_their_shares() {
 #[test(Samba, Mounts)]
 async fn a_full_lock_directory_does_not_block_a_share() {
     const OPENS: usize = 1500;
-    let mut cluster = start_cluster().await;
+    let mut cluster = Cluster::start(separate()).await.unwrap();
     cluster.smbd_mut(1).stop().await.unwrap();
     let _small = Storage::mount_small(&cluster.smbd(1).lock_dir(), 4).unwrap();
     cluster.start_smbd(1).await.unwrap();

@@ -78,7 +78,7 @@ pub(crate) async fn fill_and_lose(
 /// The control: without Holdfast, all durable opens die with their node.
 #[test(Samba)]
 async fn without_holdfast_all_durable_opens_die_with_their_node() {
-    let mut cluster = Cluster::start(separate().unprotected()).await.unwrap();
+    let mut cluster = Cluster::start(pair().unprotected()).await.unwrap();
     let credentials = cluster.credentials();
     let address = cluster.smb_address(0);
     let share = cluster.share(0);
@@ -105,7 +105,6 @@ async fn every_acknowledged_open_survives_the_kill_of_its_node() {
     let mut cluster = start_cluster().await;
     let owner = 0;
     let survivor = 1;
-    let bystander = 2;
     let credentials = cluster.credentials();
     let address = cluster.smb_address(owner);
     let share = cluster.share(owner);
@@ -123,8 +122,9 @@ async fn every_acknowledged_open_survives_the_kill_of_its_node() {
     for client in &clients {
         assert_eq!(client.reclaim_again(address, &share).await.unwrap(), Vec::<u64>::new(), "granted twice");
     }
-    let elsewhere = Client::new(credentials).connect(cluster.smb_address(bystander)).await.unwrap();
-    assert_refused(elsewhere.tree_connect(&cluster.share(bystander)).await, NtStatus::SHARE_UNAVAILABLE);
+    cluster.start_node(owner).await.unwrap();
+    let elsewhere = Client::new(credentials).connect(cluster.smb_address(owner)).await.unwrap();
+    assert_refused(elsewhere.tree_connect(&cluster.share(owner)).await, NtStatus::SHARE_UNAVAILABLE);
     // The node may have died after committing an open but before answering its CREATE. The client never
     // reclaims such an open, but the survivor claims it in advance along with the client's other opens. The
     // open therefore counts as connected until the survivor gives up the unused claim.
@@ -169,8 +169,8 @@ async fn a_client_that_reconnects_before_its_old_process_ends_reclaims_its_opens
 #[test(Samba, Long)]
 async fn an_open_survives_the_loss_of_its_connection_while_a_new_leader_is_elected() {
     let mut cluster = start_cluster().await;
-    let leader = cluster.leader().await.unwrap();
-    let node = (leader + 1) % cluster.len();
+    let leader = cluster.leading_file_server().await.unwrap();
+    let node = cluster.next_file_server(leader);
     let (owner, session, share) = new_client(&cluster, node).await;
     let mut opens = Vec::new();
     for number in 0..4 {

@@ -125,7 +125,7 @@ async fn two_nodes_do_not_both_grant_a_durable_open_of_a_file_with_two_names() {
 /// Starts a cluster with two shares. Its timeouts are long enough for a sidecar to be restarted, even on a
 /// busy machine.
 async fn cluster_with_two_shares(have_one_directory: bool) -> Cluster {
-    let mut options = separate().with_time_for_sidecars();
+    let mut options = pair().with_time_for_sidecars();
     let smbd = &mut options.smbd;
     let shares = if have_one_directory { &mut smbd.more_shares } else { &mut smbd.shares_apart };
     shares.push(SECOND_SHARE.to_owned());

@@ -10,7 +10,7 @@ const SYNC: Duration = Duration::from_millis(200);
 #[test(Samba, Long)]
 async fn a_write_that_breaks_a_lease_waits_for_the_disks_and_a_create_or_a_close_does_not() {
     let disks = Disks { sync_delay: SYNC, ..Disks::USUAL };
-    let options = ClusterOptions { disks, ..separate() };
+    let options = ClusterOptions { disks, ..pair() };
     let cluster = Cluster::start(options).await.unwrap();
     let (_reader, readers) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
     let (_writer, writers) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();

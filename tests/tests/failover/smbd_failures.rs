@@ -62,7 +62,11 @@ async fn the_client_of_a_process_that_dies_alone_has_its_opens_back_at_once() {
     others.write(0, b"mine too").await.unwrap();
     other_session.echo().await.unwrap();
     let status = cluster.status(0).await.unwrap();
-    assert!(status.nodes.iter().all(|node| node.up && node.incarnation == 1), "{:?}", status.nodes);
+    assert!(
+        status.nodes[cluster.file_servers()].iter().all(|node| node.up && node.incarnation == 1),
+        "{:?}",
+        status.nodes
+    );
 }
 
 /// A client loses its connection, and its `smbd` process marks the client's opens as disconnected, one after
@@ -72,7 +76,7 @@ async fn the_client_of_a_process_that_dies_alone_has_its_opens_back_at_once() {
 async fn a_process_that_dies_while_it_disconnects_opens_loses_none() {
     // Slow disks make each change take long enough for the process to be killed in the middle of one.
     let disks = Disks::awaited(Duration::from_millis(30));
-    let options = ClusterOptions { disks, ..separate() };
+    let options = ClusterOptions { disks, ..pair() };
     let cluster = Cluster::start(options).await.unwrap();
     let (client, mut session, share) = new_client(&cluster, 0).await;
     let mut opens = Vec::new();
@@ -162,7 +166,7 @@ async fn the_clients_of_an_smbd_that_is_restarted_have_their_opens_back() {
 /// cannot connect to this node any more, so it must not keep the share from the others.
 #[test(Samba, Long)]
 async fn a_child_that_hangs_does_not_keep_up_a_service_whose_main_process_has_died() {
-    let mut options = separate();
+    let mut options = pair();
     let script = tempfile::NamedTempFile::new().unwrap();
     let preexec = format!("/bin/sh {}", script.path().display());
     options.smbd.share_options = vec![("root preexec".to_owned(), preexec)];
@@ -253,7 +257,7 @@ async fn an_unprotected_share_is_left_alone_beside_a_protected_one() {
     const SCRATCH: &str = "scratch";
     /// A CREATE that takes this long is assumed to be waiting for the paused sidecar.
     const NOT_ANSWERED_WITHIN: Duration = Duration::from_millis(500);
-    let mut options = separate();
+    let mut options = pair();
     options.unprotected_shares = vec![SCRATCH.to_owned()];
     // The sidecar is paused for some seconds below, which must not make any node self-fence.
     options.timing = TimingConfig::following(22_000);
@@ -375,7 +379,7 @@ async fn hundreds_of_processes_of_several_users_leave_nothing_behind_but_their_o
     const CLIENTS: usize = 240;
     const RETURNING: usize = 36;
     const AT_A_TIME: usize = 6;
-    let options = ClusterOptions { users: 3, ..separate() };
+    let options = ClusterOptions { users: 3, ..pair() };
     let mut cluster = Cluster::start(options).await.unwrap();
     let users: Vec<Credentials> = cluster.site().users().collect();
     let alone = Footprint::of(&cluster, 0);
@@ -436,7 +440,7 @@ async fn locks_without_write_caching_fare_after_a_death_as_after_a_clean_loss() 
     let tools = samba();
     let version = tools.version().expect("smbd says its version");
     let is_kept = tools.release() < (20, 6);
-    let mut cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, tools)).await.unwrap();
+    let mut cluster = Cluster::start(ClusterOptions::pair(PROGRAM, tools)).await.unwrap();
     let client = Client::new(cluster.credentials());
     for loss in [Loss::Clean, Loss::OfProcess, Loss::OfNode] {
         let (session, share) = cluster.connect(&client, 0).await.unwrap();

@@ -95,7 +95,7 @@ async fn a_cpu_limit_is_a_warning_beforehand_and_each_client_that_it_costs_is_re
     assert_eq!(lost(&control).await, 0, "plain smbd keeps its clients");
     drop(plain);
 
-    let mut cluster = Cluster::start(separate().with_preload(&unprivileged)).await.unwrap();
+    let mut cluster = Cluster::start(pair().with_preload(&unprivileged)).await.unwrap();
     cluster.wait_for_protection(0).await.unwrap();
     of_listener.add(cluster.smbd(0).pid().unwrap());
     of_listener.limit(Some(900));

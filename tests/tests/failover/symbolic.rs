@@ -24,13 +24,13 @@ async fn opens_are_protected_although_calls_within_a_library_cannot_be_interpose
     let smbd = SmbdOptions { env: vec![exit.variable()], ..SmbdOptions::default() };
     tree_connect(symbolic.clone(), smbd.clone()).await.expect("the preloaded function is not reached");
 
-    let options = ClusterOptions { smbd, ..ClusterOptions::with_samba(PROGRAM, symbolic) };
+    let options = ClusterOptions { smbd, ..ClusterOptions::pair(PROGRAM, symbolic) };
     let mut cluster = Cluster::start(options).await.unwrap();
     let (_, _session, share) = new_client(&cluster, 0).await;
     open_durable(&share, "file").await;
     cluster.wait_for_protection(0).await.unwrap();
     let rival = Client::new(cluster.credentials());
-    let entered = timeout(Duration::from_secs(2), cluster.connect(&rival, 2)).await;
+    let entered = timeout(Duration::from_secs(2), cluster.connect(&rival, 1)).await;
     assert!(!matches!(entered, Ok(Ok(_))), "two nodes serve the share");
 }
 

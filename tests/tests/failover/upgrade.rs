@@ -39,7 +39,7 @@ async fn assert_limit_becomes(cluster: &mut Cluster, set: usize, expected: usize
 /// upgrade, and from then on the old release is refused.
 #[test(Samba, Ci)]
 async fn clients_notice_nothing_while_the_nodes_are_upgraded() {
-    let mut cluster = Cluster::start(separate().with_time_for_sidecars()).await.unwrap();
+    let mut cluster = Cluster::start(pair().with_time_for_sidecars()).await.unwrap();
     let [old, new] = [Release::Current, Release::Next].map(|release| release.newest_version().unwrap());
     cluster.wait_for_version(old).await.unwrap();
     let (client, session, share) = new_client(&cluster, 0).await;
@@ -75,7 +75,8 @@ async fn clients_notice_nothing_while_the_nodes_are_upgraded() {
     assert!(working.await.unwrap().unwrap() > 0);
     session.echo().await.unwrap();
     let status = cluster.status(0).await.unwrap();
-    assert!(status.nodes.iter().all(|node| node.incarnation == 1), "an smbd has ended: {:?}", status.nodes);
+    let servers = &status.nodes[cluster.file_servers()];
+    assert!(servers.iter().all(|node| node.incarnation == 1), "an smbd has ended: {servers:?}");
 
     cluster.install(2, Release::Current).await.unwrap();
     wait::until!(!cluster.sidecar_is_running(2), "the end of the old release");

@@ -34,7 +34,7 @@ impl Site {
         let has_ctdb = options.clustering == Clustering::Ctdb && !options.clusterd;
         let addresses =
             if has_ctdb { [10, 11] } else { [100; 2] }.map(|host| IpAddr::from([198, 51, 100, host]));
-        if !has_ctdb {
+        if !has_ctdb && options.fs.is_none() {
             options.public_addresses = format!("{{ address = \"{}\", preferred_node = 1 }}", addresses[0]);
         }
         options.smbd = at_all_addresses();
@@ -52,6 +52,11 @@ impl Site {
         if machines.is_empty() {
             machines.clone_from(&cluster.0.fs().machines);
             connect_to_client_switch(&machines);
+            // `holdfast init` would have refused the address, whose network did not exist yet.
+            if !has_ctdb && cluster.0.has_holdfast() {
+                let address = addresses[0].to_string();
+                cluster.0.run(0, &["addresses", "add", &address, "--prefer", "1"]).await.unwrap();
+            }
         }
         let site = Self { cluster, machines, addresses };
         site.sh(0, "install -d -m 070 -g daemon $SHARE/team");
@@ -100,8 +105,9 @@ impl Site {
     /// A client with a handle at the first node.
     pub(crate) async fn client(&mut self) -> FaithfulClient {
         let cluster = &mut self.cluster.0;
+        let servers = cluster.file_servers().len();
         let is_green = |status: &StatusResponse| {
-            status.is_protected && status.nodes.iter().all(|node| node.can_take_over)
+            status.is_protected && status.nodes.iter().take(servers).all(|node| node.can_take_over)
         };
         cluster.wait_until("a green status", 0, is_green).await.unwrap();
         wait::until!(self.machines[0].has_address(self.addresses[0]), "the address at the first node");
@@ -136,7 +142,9 @@ fn connect_to_client_switch(machines: &[Arc<Machine>]) {
 async fn try_one(options: ClusterOptions, [name, named, flags, script]: [&str; 4]) -> bool {
     let mut site = Site::start(options).await;
     let client = site.client().await;
-    site.cluster.0.drain(2).await.unwrap();
+    if site.cluster.0.file_servers().contains(&2) {
+        site.cluster.0.drain(2).await.unwrap();
+    }
     // When Holdfast runs alongside CTDB, it manages no public addresses. It therefore learns only from the
     // first client's connection which network it has to check. Give it time to learn this.
     if site.cluster.0.ctdbd(0).is_some() && script.contains("ip ") {
@@ -210,30 +218,39 @@ fn try_all(options: &ClusterOptions, wanted: &str) {
     let ways = ways.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
     let ways =
         ways.map(|line| <[_; 4]>::try_from(Vec::from_iter(line.splitn(4, '|').map(str::trim))).unwrap());
-    let ways = Vec::from_iter(ways.filter(|[name, _, flags, _]| {
-        (wanted.is_empty() || wanted.split(' ').any(|selected| selected == *name))
-            && (options.clustering == Clustering::Separate || !flags.contains("separate"))
-            // Skip the cases with Samba 4.22 on a cluster file system. That Samba runs in its own root
-            // directory, where it cannot see the mounts from which the `fileid` module derives its ids.
-            && (options.fs.is_none() || !flags.contains("4.22"))
-    }));
+    let mut ways = Vec::from_iter(ways);
+    ways.retain(|[name, ..]| wanted.is_empty() || wanted.split(' ').any(|selected| selected == *name));
+    assert!(!ways.is_empty(), "there is no damage {wanted}");
+    let has_own_users = options.clustering == Clustering::Separate && !options.clusterd;
+    ways.retain(|[_, _, flags, _]| match options.fs {
+        // Skip the cases with Samba 4.22 on a cluster file system. That Samba runs in its own root
+        // directory, where it cannot see the mounts from which the `fileid` module derives its ids.
+        Some(_) => !flags.contains("4.22"),
+        // Separate servers get only the damages that the pair cannot have.
+        None => has_own_users == flags.contains("separate"),
+    });
     // Each damage runs on its own thread, and therefore in its own network namespace.
     let is_wrong = |way: &&[&str; 4]| {
         let run = || in_network(async { assert!(try_one(options.clone(), **way).await) });
         std::thread::scope(|scope| scope.spawn(run).join().is_err())
     };
     let wrong = Vec::from_iter(ways.iter().filter(is_wrong).map(|[name, ..]| name));
-    assert!(wrong.is_empty() && !ways.is_empty(), "of {} ways: {wrong:?}", ways.len());
+    assert!(wrong.is_empty(), "of {} ways: {wrong:?}", ways.len());
 }
 
 #[test(Samba, Networks, Ci)]
 fn the_status_is_right_about_an_account_and_a_mount() {
-    try_all(&separate(), "other-uid unmounted");
+    try_all(&pair(), "other-uid unmounted");
 }
 
 #[test(Samba, Networks, Ci)]
 fn the_status_is_right_about_a_vetoed_file() {
-    try_all(&separate(), "vetoed-file");
+    try_all(&pair(), "vetoed-file");
+}
+
+#[test(Samba, Networks, Manual)]
+fn the_status_predicts_the_failover_after_each_damage_on_the_pair() {
+    try_all(&pair(), "");
 }
 
 #[test(Samba, Networks, Manual)]

@@ -112,7 +112,7 @@ fn a_port_that_smbd_opens_first_is_not_taken_for_the_port_of_its_clients() {
 #[test(Samba, Long)]
 async fn options_with_which_nothing_is_durable_are_named() {
     let cases = [("a", "oplocks = No"), ("b", "fake oplocks = Yes"), ("c", "veto oplock files = /*/")];
-    let mut options = separate();
+    let mut options = pair();
     options.smbd.shares_apart = cases.map(|(share, _)| share.to_owned()).into();
     // The control: without these options, the cluster is protected.
     Cluster::start(options.clone()).await.unwrap().wait_for_protection(0).await.unwrap();
@@ -135,13 +135,13 @@ async fn options_with_which_nothing_is_durable_are_named() {
 /// shows only when the user opens a file.
 #[test(Samba, Long)]
 async fn a_client_that_asks_for_a_durable_handle_and_gets_none_is_reported() {
-    let mut options = separate();
+    let mut options = pair();
     options.users = 2;
     let mut cluster = Cluster::start(options).await.unwrap();
     let site = cluster.site();
     let users = Vec::from_iter(site.users());
     fs::write(site.dir().join(format!("{}.conf", users[1].user)), "[share]\noplocks = no\n").unwrap();
-    for node in 0..cluster.len() {
+    for node in cluster.file_servers() {
         cluster.smbd(node).configure(&format!("include = {}/%U.conf\n", site.dir().display())).unwrap();
     }
     for (user, is_durable) in users.into_iter().zip([true, false]) {
@@ -191,7 +191,9 @@ async fn a_newer_samba_with_another_capability_is_named() {
 /// had mounted it. Before the first node restarts, the test unmounts the storage.
 #[test(Samba, Mounts, Ext4)]
 async fn another_device_number_is_found_although_the_storage_is_mounted_on_one_node_at_a_time() {
-    let mut cluster = Cluster::start(with_share_apart("data")).await.unwrap();
+    let mut options = separate();
+    options.smbd.shares_apart.push("data".to_owned());
+    let mut cluster = Cluster::start(options).await.unwrap();
     let directory = cluster.site().dir().join("storage");
     let point = cluster.site().dir_of_share_apart("data");
     fs::create_dir(&directory).unwrap();

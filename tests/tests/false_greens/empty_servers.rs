@@ -28,8 +28,8 @@ async fn a_cluster_without_users_is_not_protected_and_names_the_import() {
 
 #[test(Samba, Long)]
 async fn a_cluster_without_a_protected_share_is_not_protected() {
-    let mut cluster = Cluster::start(separate()).await.unwrap();
-    for node in 0..cluster.len() {
+    let mut cluster = Cluster::start(pair()).await.unwrap();
+    for node in cluster.file_servers() {
         cluster.smbd(node).configure(&format!("[{SHARE}]\navailable = no\n")).unwrap();
     }
 
@@ -44,7 +44,7 @@ fn include_project(cluster: &mut Cluster, pattern: &str, name: &str) -> Vec<Path
     let root = make_dir(&cluster.site().dir().join("project"));
     let section = format!("[project]\npath = {}\nread only = no\nposix locking = no\n", root.display());
     let mut files = Vec::new();
-    for node in 0..cluster.len() {
+    for node in cluster.file_servers() {
         let directory = make_dir(&cluster.site().dir().join(format!("included-{node}")));
         fs::write(directory.join(name), &section).unwrap();
         cluster
@@ -67,7 +67,7 @@ async fn until_no_node_offers_project(cluster: &mut Cluster) {
 #[test(Samba, Long)]
 async fn a_share_that_all_nodes_withdraw_is_reported_until_its_handles_are_closed() {
     for replacement in ["", "[project]\npath = /srv\navailable = no\n"] {
-        let mut cluster = Cluster::start(separate()).await.unwrap();
+        let mut cluster = Cluster::start(pair()).await.unwrap();
         let included = include_project(&mut cluster, "project.conf", "project.conf");
         let (_, session, _share) = new_client(&cluster, 0).await;
         let project = session.tree_connect("project").await.unwrap();
@@ -95,7 +95,7 @@ async fn a_share_that_all_nodes_withdraw_is_reported_until_its_handles_are_close
 /// The sidecars do not see this share, because `testparm` does not read the files of individual users.
 #[test(Samba, Ci)]
 async fn a_share_from_a_users_include_is_protected_only_if_the_other_nodes_have_it() {
-    let mut cluster = Cluster::start(separate()).await.unwrap();
+    let mut cluster = Cluster::start(pair()).await.unwrap();
     let name = format!("{}.conf", cluster.credentials().user);
     let included = include_project(&mut cluster, "%U.conf", &name);
     included[1..].iter().for_each(|file| fs::remove_file(file).unwrap());

@@ -26,7 +26,7 @@ fn bypass(function: &str) -> Preload {
 /// durable cookie, and is needed only for a reclaim.
 #[test(Samba, Long)]
 async fn an_unbound_hook_is_shown_before_the_first_client_and_costs_durability_but_no_service() {
-    let mut cluster = Cluster::start(separate()).await.unwrap();
+    let mut cluster = Cluster::start(pair()).await.unwrap();
     let usual = cluster.smbd_mut(0).replace_env(Vec::new());
     let is_durable = async |cluster: &Cluster, name: &str| {
         let (session, share) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();

@@ -48,7 +48,7 @@ async fn hand_over(options: ClusterOptions, fault: &str, after: Duration) -> Dur
 
 #[test(Samba, Networks, Ci)]
 fn a_node_whose_cable_is_pulled_hands_its_client_over_with_the_handle() {
-    in_network(async { _ = hand_over(separate(), FAULTS[1], Duration::ZERO).await });
+    in_network(async { _ = hand_over(pair(), FAULTS[1], Duration::ZERO).await });
 }
 
 /// The test mounts a FUSE file system of an unknown type. No daemon serves the mount, so the share fails, and
@@ -57,7 +57,7 @@ fn a_node_whose_cable_is_pulled_hands_its_client_over_with_the_handle() {
 #[test(Samba, Networks, Fuse)]
 fn a_share_on_an_unknown_file_system_is_reported_as_unfenced() {
     in_network(async {
-        let mut site = Site::start(separate()).await;
+        let mut site = Site::start(pair()).await;
         site.sh(1, &FAULTS[0].replace("-t fuse", "-t fuse.other"));
         site.cluster.0.wait_for_log(1, "(fuse.other), because it does not know").await.unwrap();
         assert!(!site.cluster.0.sidecar_log(0).contains("cannot fence the volume"));

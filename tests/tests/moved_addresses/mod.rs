@@ -15,11 +15,12 @@ use crate::prelude::*;
 /// The log filter that the sidecars must use for [`until_known`] to work.
 pub(crate) const LOG_CLIENTS: &str = "info,steering::idle_clients=trace";
 
-/// Waits until all other nodes have learned of this session's connection.
+/// Waits until all other file servers have learned of this session's connection.
 pub(crate) async fn until_known(cluster: &Cluster, session: &Session) {
     let client = format!("client: {} ", session.client_address());
-    let knowing = || (0..cluster.len()).filter(|node| cluster.sidecar_log(*node).contains(&client)).count();
-    wait::until!(knowing() >= cluster.len() - 1, "{client}in the logs");
+    let knowing =
+        || cluster.file_servers().filter(|node| cluster.sidecar_log(*node).contains(&client)).count();
+    wait::until!(knowing() >= cluster.file_servers().len() - 1, "{client}in the logs");
 }
 
 /// Connects to the floating address of the service, rather than to a machine's fixed address.

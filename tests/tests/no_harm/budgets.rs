@@ -23,7 +23,7 @@ pub(super) fn deep_directory(site: &SambaSite) -> String {
 }
 
 fn options(limits: &[(&'static str, u64)]) -> ClusterOptions {
-    ClusterOptions { users: 2, limits: limits.to_vec(), ..separate() }
+    ClusterOptions { users: 2, limits: limits.to_vec(), ..pair() }
 }
 
 /// Returns clients for two different users. This needs an `smbd` that runs as root.

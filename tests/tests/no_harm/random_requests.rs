@@ -347,7 +347,7 @@ fn seeds() -> Range<u64> {
 #[test(EverySamba, Long)]
 async fn random_requests_get_the_answers_of_plain_samba() {
     let options = || {
-        let options = separate().with_share_option("vfs objects", "streams_xattr");
+        let options = pair().with_share_option("vfs objects", "streams_xattr");
         ClusterOptions { users: 3, limits: LIMITS.into(), ..options }
     };
     let (mut plain, mut protected) =

@@ -126,7 +126,7 @@ async fn a_sync_that_cannot_be_started_costs_the_protection_and_fails_no_request
         }"#;
     let library = Preload::compile(NO_DESCRIPTORS).unwrap();
     for mode in [Mode::Plain, Mode::Strict] {
-        let mut scene = Scene::start_with(mode, separate().with_preload(&library)).await;
+        let mut scene = Scene::start_with(mode, pair().with_preload(&library)).await;
         make_file(&scene.path("file"), OLD);
         let client = scene.client().await;
         let open = client.open("file").await;

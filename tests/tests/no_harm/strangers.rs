@@ -77,7 +77,7 @@ async fn run_other_programs(mut cluster: Cluster) {
 /// reports that `smbd` only if it serves files that belong to a protected share.
 #[test(EverySamba, Ci)]
 async fn another_smbd_of_a_protected_share_is_found_and_ends_nothing() {
-    let mut cluster = start_cluster().await;
+    let mut cluster = Cluster::start(separate()).await.unwrap();
     let site = cluster.site();
     let client = Client::new(cluster.credentials());
     let (_session, share) = cluster.connect(&client, 0).await.unwrap();
@@ -193,7 +193,7 @@ async fn flood(connections: usize, calls_each: usize) {
 
 #[test(Samba, Root, Long)]
 async fn an_smbd_in_a_container_whose_loader_has_dropped_the_library_is_ended() {
-    let mut cluster = start_cluster().await;
+    let mut cluster = Cluster::start(separate()).await.unwrap();
     cluster.kill_smbd(0).unwrap();
     let mut command = Command::new("unshare");
     command.args(["--pid", "--fork"]).arg(samba().program("smbd").unwrap()).args([

@@ -42,7 +42,7 @@ async fn a_client_that_samba_refuses_moves_no_share_and_runs_no_hook() {
         ("encrypted", "server smb encrypt = required"),
         ("invalid", "invalid users = %U"),
     ];
-    let mut options = separate();
+    let mut options = pair();
     options.smbd.shares_apart = closed.map(|(name, _)| name.to_owned()).into();
     options.smbd.more_lines = closed.map(|(name, option)| format!("[{name}]\n{option}\n")).concat();
     for options in options.plain_and_protected() {
@@ -177,7 +177,7 @@ async fn tens_of_thousands_of_tree_connects_take_no_more_space_than_in_plain_sam
 async fn compare_the_space_of_tree_connects(connections: usize, of_connection: usize) {
     let mut used = Vec::new();
     // A relaxed share is the worst case, because the sidecar records more about its tree connects.
-    let relaxed = separate().with_share_option("holdfast:durability", "relaxed");
+    let relaxed = pair().with_share_option("holdfast:durability", "relaxed");
     for options in (ClusterOptions { users: 2, ..relaxed }).plain_and_protected() {
         let cluster = Cluster::start(options).await.unwrap();
         let [greedy, other] = two_users(&cluster);
@@ -260,7 +260,7 @@ fn slow_testparm(cluster: &Cluster) -> PathBuf {
 
 #[test(Samba, Long)]
 async fn a_node_serves_at_once_however_long_testparm_needs_for_the_registry() {
-    for options in [separate(), all_active()] {
+    for options in [pair(), all_active()] {
         serve_beside_a_slow_testparm(options).await;
     }
 }
@@ -284,7 +284,7 @@ async fn serve_beside_a_slow_testparm(options: ClusterOptions) {
 
 #[test(Samba, Long)]
 async fn a_restarted_sidecar_serves_its_smbd_while_all_programs_of_samba_hang() {
-    for options in [separate(), all_active()] {
+    for options in [pair(), all_active()] {
         let mut cluster = Cluster::start(options.with_time_for_sidecars()).await.unwrap();
         let (client, _session, share) = new_client(&cluster, 0).await;
         let mut opens = vec![open_durable(&share, "before").await];
@@ -325,7 +325,7 @@ async fn a_restarted_sidecar_serves_its_smbd_while_all_programs_of_samba_hang() 
 #[test(Samba, Ci)]
 async fn a_new_share_is_protected_at_once_however_long_testparm_takes() {
     let smbd = SmbdOptions { more_lines: "[homes]\n".to_owned(), ..SmbdOptions::default() };
-    let options = ClusterOptions { smbd, ..separate().with_time_for_sidecars() };
+    let options = ClusterOptions { smbd, ..pair().with_time_for_sidecars() };
     let mut cluster = Cluster::start(options).await.unwrap();
     let hangs = slow_testparm(&cluster);
     replace_in(cluster.config_file(0), "unprotected_shares = []", r#"unprotected_shares = ["homes"]"#);
@@ -376,7 +376,7 @@ async fn a_restarted_sidecar_knows_the_tree_connects_in_a_ctdb_cluster() {
 /// SMB1 requests bypass the shim, so a protected share has to refuse SMB1 clients.
 #[test(Samba, Smbclient, Long)]
 async fn smb1_is_served_only_in_unprotected_shares() {
-    let mut options = ClusterOptions { unprotected_shares: vec!["old".to_owned()], ..separate() };
+    let mut options = ClusterOptions { unprotected_shares: vec!["old".to_owned()], ..pair() };
     options.smbd.global_options.push(("server min protocol".to_owned(), "NT1".to_owned()));
     let cluster = Cluster::start(options).await.unwrap();
     let lists = |share: &str, protocol: &str| {

@@ -98,7 +98,7 @@ impl Day {
             day.site.cluster.0.kill_all().unwrap();
             day.prepare_machines();
         }
-        for role in ROLES {
+        for role in day.roles() {
             if fence == Fence::Agent {
                 day.install_fence_agent(role);
             }
@@ -128,7 +128,7 @@ impl Day {
     fn prepare_machines(&self) {
         let library = Preload::compile(include_str!("storage_faults.c")).unwrap();
         self.sh(Role::Serving, "cd $SITE; mkdir -m 755 export; mv share export; mkdir -m 777 export/relaxed");
-        for role in ROLES {
+        for role in self.roles() {
             self.sh(role, &format!("prepare_machine {}", library.variable().1));
         }
     }
@@ -190,17 +190,18 @@ impl Day {
     /// Runs an event and undoes it. The cluster can be reused for another event only if the outcome is
     /// harmless.
     pub(super) async fn run(&mut self, event: &Event) -> Outcome {
-        let lines_before = ROLES.map(|role| self.logs(role).map(|log| log.lines().count()));
+        let lines_before =
+            Vec::from_iter(self.roles().map(|role| self.logs(role).map(|log| log.lines().count())));
         self.run_script(event, &event.script).await;
         self.watch(event.duration).await;
-        for role in event.roles() {
-            self.sh(*role, "restore");
+        for role in self.roles().filter(|role| event.roles().contains(role)) {
+            self.sh(role, "restore");
         }
         if let Some(undo) = &event.undo {
             self.run_script(event, undo).await;
         }
         let mut outcome = self.conclude(event).await;
-        for (role, lines_before) in ROLES.into_iter().zip(lines_before) {
+        for (role, lines_before) in self.roles().zip(lines_before) {
             outcome.logs += &format!("node {} ({role}):\n", node_id(self.node(role)));
             for (log, old) in self.logs(role).iter().zip(lines_before) {
                 outcome.logs.extend(log.split_inclusive('\n').skip(old));
@@ -210,7 +211,7 @@ impl Day {
     }
 
     async fn run_script(&mut self, event: &Event, script: &str) {
-        for &role in event.roles() {
+        for role in self.roles().filter(|role| event.roles().contains(role)) {
             if event.place == Place::Staggered && role != Role::Serving {
                 self.watch(STAGGER).await;
             }
@@ -255,7 +256,7 @@ impl Day {
             if !self.site.machines[self.serving_node].has_address(PUBLIC_ADDRESS) {
                 self.outcome.note(Role::Serving, HarmKind::AddressLeft);
             }
-            for role in ROLES {
+            for role in self.roles() {
                 self.supervise(role).await;
             }
         }
@@ -307,7 +308,7 @@ impl Day {
                     &format!("last error of the {} client ({}): {error}\n", client.mode, client.role);
             }
         }
-        for role in ROLES {
+        for role in self.roles() {
             let has_mount_ended = match &self.mounts {
                 Some(mounts) => mounts[role as usize] != self.cluster().fs().clients(self.node(role)),
                 None => self.sh(role, "count_first_mounts") == "0",
@@ -338,7 +339,8 @@ impl Day {
         for asked in (0..ROLES.len()).filter(|_| self.cluster().has_holdfast()) {
             let mut status = self.cluster().status(asked).await.map_err(|error| format!("{error:#}"))?;
             status.warnings.retain(|text| !text.contains("give Samba a mount of its own"));
-            let out = status.nodes.iter().filter(|node| node.drain.is_some() || !node.can_take_over);
+            let servers = &status.nodes[self.cluster().file_servers()];
+            let out = servers.iter().filter(|node| node.drain.is_some() || !node.can_take_over);
             let out = Vec::from_iter(out.map(|node| node.node_id));
             // Check the condition instead of `is_protected`, which is always false here because of the
             // relaxed share.
@@ -383,8 +385,13 @@ impl Day {
         &self.site.cluster.0
     }
 
+    /// The roles of the file servers. The pair has no third one.
+    fn roles(&self) -> impl Iterator<Item = Role> + use<> {
+        ROLES.into_iter().take(self.cluster().file_servers().len())
+    }
+
     fn node(&self, role: Role) -> usize {
-        (self.serving_node + role as usize) % ROLES.len()
+        (self.serving_node + role as usize) % self.cluster().file_servers().len()
     }
 
     fn own_address(&self, role: Role) -> IpAddr {

@@ -117,7 +117,7 @@ fn try_events(options: ClusterOptions, fence: Fence, names: &str) {
 
 #[test(Samba, Networks, Ci)]
 fn a_full_server_a_missing_directory_and_a_restarted_sidecar_harm_nobody() {
-    try_events(separate(), Fence::Agent, "full-server share-before-its-directory sidecar-restart");
+    try_events(pair(), Fence::Agent, "full-server share-before-its-directory sidecar-restart");
 }
 
 #[test(Samba, Networks, Manual)]
@@ -126,8 +126,8 @@ fn no_event_does_harm_with_separate_servers() {
 }
 
 #[test(Samba, Networks, Manual)]
-fn no_event_does_harm_with_separate_servers_and_a_fence() {
-    try_events(separate(), Fence::Agent, "");
+fn no_event_does_harm_on_the_pair_with_a_fence() {
+    try_events(pair(), Fence::Agent, "");
 }
 
 #[test(Samba, Ctdb, Networks, Manual)]

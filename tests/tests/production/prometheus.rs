@@ -88,7 +88,7 @@ fn query(prometheus: SocketAddr, expression: &str) -> Option<usize> {
 
 #[test(Samba, Manual, Packages(&["prometheus"]))]
 async fn prometheus_only_asks_for_a_drill_of_a_standby_and_reports_an_outage_and_its_fence() {
-    let mut cluster = start_cluster().await;
+    let mut cluster = Cluster::start(separate()).await.unwrap();
     for standby in [1, 2] {
         cluster.kill_smbd(standby).unwrap();
     }
