@@ -39,7 +39,6 @@ const LIMITS: Limits = Limits {
     outstanding_max: 8,
     locks_max: 3,
     opens_per_entry_max: 1,
-    ..Limits::DEFAULT
 };
 
 /// Limits under which random logs reach the budget of a user. Each user has room for two new opens.

@@ -135,7 +135,7 @@ impl ManyOpens {
         let roles = Roles { dying, restarting, taking };
         let mut servers = Vec::new();
         for node in 0..cluster.len() {
-            let sidecar = cluster.sidecar_socket(node);
+            let sidecar = cluster.sidecar(node);
             let attach = SmbServer::attach(&sidecar, Instance(rand::random()));
             servers.push(within("attaching a server", attach).await?.context("a server cannot attach")?);
         }

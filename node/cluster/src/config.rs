@@ -420,7 +420,8 @@ mod tests {
 
     #[test]
     fn the_profiles_have_the_values_of_the_guide() {
-        let guide = std::fs::read_to_string("../../docs/operating/operating.md").expect("it is in the manual");
+        let guide =
+            std::fs::read_to_string("../../docs/operating/operating.md").expect("it is in the manual");
         let [default, fast, vm] = [Profile::Default, Profile::Fast, Profile::Vm]
             .map(|profile| toml::Table::try_from(profile.timing()).unwrap());
         for (name, value) in &default {

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::Context as _;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use samba::databases::{LocalDatabases, NonDurableOpen, PlaceError};
 use shim_protocol::{PageWriter, Reply, Request, TdbError};
@@ -19,7 +20,6 @@ use support::error_chain::chain;
 use support::health_warning::HealthWarning;
 use support::mounts::MountTable;
 use support::{os, tasks};
-use futures::future::BoxFuture;
 use tokio::net::{UnixListener, UnixSocket, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;

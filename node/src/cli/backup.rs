@@ -210,7 +210,7 @@ impl Collected {
                 entry => entry?,
             };
             let path = entry.path();
-            let metadata = entry.metadata()?;
+            let metadata = path.metadata().with_context(|| format!("cannot read {}", path.display()))?;
             if !metadata.is_file() && !metadata.is_dir() {
                 continue;
             }

@@ -196,7 +196,6 @@ impl Runner {
             shares_max: args.take("shares", number)?.unwrap_or(limits.shares_max),
             outstanding_max: args.take("outstanding", number)?.unwrap_or(limits.outstanding_max),
             opens_per_entry_max: args.take("per_entry", number)?.unwrap_or(limits.opens_per_entry_max),
-            ..limits
         });
         self.restored = self.state.clone();
         Ok(String::new())

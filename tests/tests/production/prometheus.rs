@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fs, net::SocketAddr, process::Command};
 use harness::{net, process::ProcessGroup};
 use serde_json::{Value, json};
 
-use crate::common::start_cluster;
+use crate::{common::separate, prelude::Cluster};
 
 const RULES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/monitoring/prometheus-alerts.yml");
 const DASHBOARD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/monitoring/grafana-dashboard.json");

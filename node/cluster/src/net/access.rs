@@ -356,7 +356,6 @@ mod tests {
 
     use super::*;
 
-
     fn caller(name: &str, remote: &str) -> Caller {
         let address = |text: &str| SocketAddr::new(text.parse().expect("an address"), 7400);
         Caller::with_certificate(name.parse().expect("a name"), address(remote), address("10.1.0.1"))
@@ -401,7 +400,9 @@ mod tests {
             expected += &(row.replace("|  |", "| |").replace("|  |", "| |") + "\n");
         }
         assert!(
-            std::fs::read_to_string("../../docs/operating/security.md").expect("it is in the manual").contains(&expected),
+            std::fs::read_to_string("../../docs/operating/security.md")
+                .expect("it is in the manual")
+                .contains(&expected),
             "docs/operating/security.md must contain this table:\n{expected}"
         );
     }
