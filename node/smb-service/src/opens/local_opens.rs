@@ -176,7 +176,7 @@ impl LocalOpens {
             let mut local = LocalOpen { process: Some(process), ..local.clone() };
             let refreshed = OpenImage::of(&local.description, layout).and_then(|mut image| {
                 if image.open_global().allows_reconnect() && !record.allows_reconnect() {
-                    learnt.reclaimed.insert(record.open_persistent_id, record.encode(layout));
+                    learnt.reclaimed.insert(record.open_persistent_id, record.clone());
                 } else {
                     image.update_open_global(&record.encode(layout))?;
                 }
@@ -532,7 +532,7 @@ pub(crate) struct Learnt {
     /// The processes that serve opens.
     pub(crate) processes: BTreeSet<u32>,
     /// The records of the opens whose replicated image predates their last reclaim.
-    pub(crate) reclaimed: BTreeMap<DurableFileId, Vec<u8>>,
+    pub(crate) reclaimed: BTreeMap<DurableFileId, OpenGlobal>,
 }
 
 /// Cuts changed opens into batches of at most [`UPDATE_BYTES_MAX`] bytes. A larger open is a batch by itself.

@@ -164,10 +164,15 @@ impl Capture {
     }
 
     /// Commits the record of an open that was reclaimed just before this sidecar restarted. The replicated
-    /// image still has the lock sequences of the disconnect, and must not outlast the client's next LOCK.
-    pub(crate) async fn report_missed_record(&self, open: DurableFileId, record: Vec<u8>) {
-        if let Some((local, in_order)) = self.opens.lock_open(open).await {
-            self.report_later(local, record, None, async {}, in_order);
+    /// image still has the lock sequences of the disconnect. Even a refused LOCK makes them outdated.
+    pub(crate) async fn report_missed_record(&self, open: DurableFileId, record: OpenGlobal) {
+        // Meanwhile `smbd` may have stored a newer record, for example at another disconnect.
+        if let Some((local, in_order)) = self.opens.lock_open(open).await
+            && let Ok(layout) = self.opens.smbd.layout()
+            && let Ok(image) = OpenImage::decode(&local.description.image)
+            && image.open_global().seqnum <= record.seqnum
+        {
+            self.report_later(local, record.encode(layout), None, async {}, in_order);
         }
     }
 
