@@ -253,6 +253,16 @@ impl Config {
         self.samba.as_ref().and_then(of).ok_or_else(missing)
     }
 
+    /// Checks the format of the data directories of the sidecar and of `clusterd`, and changes nothing.
+    ///
+    /// # Errors
+    ///
+    /// Fails if one of them has data that this release cannot read.
+    pub fn check_data_formats(&self) -> anyhow::Result<()> {
+        statedb::store::directory::check(&self.node.data_dir, "log")?;
+        self.clusterd().map_or(Ok(()), |(paths, _)| paths.check_format())
+    }
+
     /// The path of the key that all file servers share. Voters do not have this key.
     #[must_use]
     pub fn key_file(&self) -> PathBuf {

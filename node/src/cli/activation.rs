@@ -109,6 +109,8 @@ impl<'a> Activation<'a> {
         position: Position,
         consent: &Consent,
     ) -> anyhow::Result<Self> {
+        // The daemons check this too, but by then Samba has been stopped.
+        config.check_data_formats()?;
         let has_units =
             config.path == Path::new(PACKAGED_CONFIG) && Path::new("/run/systemd/system").exists();
         let mut this = Self {

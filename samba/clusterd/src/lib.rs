@@ -96,7 +96,11 @@ impl Paths {
     }
 
     /// Fails if the persistent databases were written by a release with another format.
-    fn check_format(&self) -> anyhow::Result<()> {
+    ///
+    /// # Errors
+    ///
+    /// Fails if this release cannot read the data.
+    pub fn check_format(&self) -> anyhow::Result<()> {
         Ok(statedb::store::directory::check(&self.data_dir, "current")?)
     }
 

@@ -94,6 +94,7 @@ impl Volume {
     ///
     /// Fails if the directory is in use, cannot be written, or belongs to a cluster with another secret.
     pub fn open(dir: &Path, secret: &Secret) -> anyhow::Result<Self> {
+        statedb::store::directory::check(&dir.join("data"), "log")?;
         let name = dir.display();
         let lock = fs::create_dir_all(dir).and_then(|()| File::create(dir.join("lock")));
         let lock =
