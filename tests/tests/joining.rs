@@ -409,3 +409,24 @@ fn expected_nodes_get_their_ids_in_any_order() {
     }
     lowest.until_all_vote(4);
 }
+
+/// Otherwise the `clusterd` of the new server could start first, and the cluster would have no users.
+#[test(Samba, Long)]
+fn no_file_server_joins_before_the_cluster_has_the_users_of_the_first() {
+    let site = SambaSite::new(samba()).unwrap();
+    let smb_conf = site.smbd("first", SmbdOptions::default()).unwrap().config_file();
+    let mut first = Host::new("first");
+    let [run, databases, key] = ["run", "databases", "clusterd.key"].map(|name| first.path(name));
+    let samba = format!("[samba]\nrun_dir = {run:?}\nsmb_conf = {smb_conf:?}\n");
+    let clusterd = format!("[samba.clusterd]\ndata_dir = {databases:?}\nkey = {key:?}\n");
+    fs::create_dir(run).unwrap();
+    fs::write(first.path("holdfast.toml"), configuration(first.dir.path()) + &samba + &clusterd).unwrap();
+    first.run(&format!("init --name first --address {} --write-smb-conf", first.address)).unwrap();
+    first.start();
+    let token = first.token("file-server");
+    let new = Host::new("new");
+    new.assert_refused(&token, "has not given the cluster its users");
+
+    let _clusterd = ProcessGroup::spawn(first.command("clusterd")).unwrap();
+    new.join(&token).unwrap();
+}

@@ -26,10 +26,12 @@ impl Cluster {
     pub(super) async fn form(&mut self, nodes: usize, topology: &str) -> Result<()> {
         self.set_up(0, &["init", "--topology", topology]).await?;
         self.start_sidecar(0)?;
+        self.start_clusterd(0)?;
         self.wait_until("the first node", 0, |status| status.has_quorum).await?;
         for node in 1..nodes {
             self.add_node(node).await?;
             self.start_sidecar(node)?;
+            self.start_clusterd(node)?;
         }
         let all_vote = |status: &StatusResponse| {
             status.nodes.iter().filter(|member| member.votes && !member.is_joining).count() == nodes

@@ -164,6 +164,11 @@ impl Admission {
         let node_id = match (earlier_id, token.terms.replaces) {
             (Some(id), _) => self.repeat(id, &applicant).await?,
             (None, Some(id)) => self.replace(id, &applicant).await?,
+            (None, None) if is_file_server && self.awaits_first_databases(&common) => {
+                let why =
+                    "its clusterd has not given the cluster its users yet: start holdfast-clusterd there";
+                bail!(Refusal::Temporary(why.to_owned()));
+            }
             (None, None) => self.add(&applicant, is_file_server).await?,
         };
         let Applicant { name, address, public_key } = applicant;
@@ -188,6 +193,14 @@ impl Admission {
         };
         audit::changing(&who, "a join", &result);
         Ok(Grant { welcome: Some(welcome), ..grant })
+    }
+
+    /// Whether the cluster still lacks the databases that `holdfast init` has imported on this node. The
+    /// first `clusterd` that starts provides them, and that of a new file server has no users and no SID.
+    fn awaits_first_databases(&self, welcome: &Welcome) -> bool {
+        self.config.clusterd().is_ok()
+            && welcome.site.as_ref().is_some_and(|site| !site.ctdb_serves)
+            && self.raft.read(|state| state.databases().cluster().origin.is_none())
     }
 
     /// Handles a repeated request: checks that the id which was granted earlier still belongs to this
