@@ -5,19 +5,19 @@ use futures::{
     future::{join_all, try_join_all},
     stream::FuturesUnordered,
 };
+use node::cli::connect::Target;
 use proto::pb::events::v1::{
     WatchRequest, event::Kind, event_service_client::EventServiceClient, watch_response::Response,
 };
 use statedb::{CloseReason, FileChanging, OpenDescription, Oplock, Reclaim, Rejection, Request};
-use tonic::transport::Endpoint;
 
 use super::{KINDS, open_files, reclaim_all, start};
 use crate::prelude::*;
 
 /// Returns the first `count` events that follow the sequence number `after`, as reported by `node`.
 async fn events(cluster: &Cluster, node: usize, after: u64, count: usize) -> Vec<(u64, Option<Kind>)> {
-    let channel = Endpoint::from_shared(cluster.sidecar(node)).unwrap().connect().await.unwrap();
-    let mut client = EventServiceClient::new(channel);
+    let operator = Target { address: None, tls: None, config: cluster.config_file(node).to_owned() };
+    let mut client = EventServiceClient::new(operator.connect().await.unwrap().channel);
     let request = WatchRequest { after_sequence: Some(after) };
     let events = client.watch(request).await.unwrap().into_inner().map_ok(|told| match told.response {
         Some(Response::Event(event)) => (event.sequence, event.kind),
