@@ -120,7 +120,7 @@ async fn the_first_machine_is_restored_and_rejoins_instead_of_forming_a_second_c
     cluster.wait_until("a second cluster", 0, is_another).await.unwrap();
 }
 
-#[test(Ci)]
+#[test(Long)]
 async fn after_the_loss_of_all_machines_the_cluster_has_its_id_and_its_settings() {
     let mut cluster = Cluster::start(without_samba()).await.unwrap();
     cluster.wait_for_version(ClusterVersion::NEWEST).await.unwrap();
@@ -158,7 +158,7 @@ async fn the_databases_of_a_backup_count_only_if_the_cluster_has_lost_its_own() 
     ConnectedClient::connect(&cluster, 2).await;
 }
 
-#[test(Ci)]
+#[test(Long)]
 async fn a_restore_overwrites_no_node_and_writes_nothing_unexpected() {
     let mut cluster = Cluster::start(without_samba()).await.unwrap();
     // Keep the hooks outside the configuration directory, so that restoring them needs `--allow`.

@@ -241,7 +241,7 @@ impl Drop for Container {
     }
 }
 
-#[test(Samba, Mounts, Networks, Ci)]
+#[test(Samba, Mounts, Networks, Long)]
 fn an_open_file_survives_killed_daemons_a_stopped_container_and_a_killed_one() {
     with_site(async |site| {
         let [one, two, three] = site.start_founders().await;
@@ -327,7 +327,7 @@ fn a_founder_with_an_empty_volume_finds_its_cluster_even_after_a_partition_and_i
     });
 }
 
-#[test(Samba, Mounts, Networks, Ci)]
+#[test(Samba, Mounts, Networks, Long)]
 fn the_lines_that_smb_conf_lacks_are_named() {
     with_site(async |site| {
         replace_in(&site.path("smb.conf"), GLOBAL, "[global]");

@@ -48,7 +48,7 @@ async fn assert_first_incarnations(cluster: &Cluster, nodes: &[usize]) {
     }
 }
 
-#[test(Samba, Ci)]
+#[test(Samba, Long)]
 async fn a_leader_whose_link_drops_large_packets_is_replaced_and_the_others_keep_their_leases() {
     let (mut cluster, [leader, serving, other]) = start().await;
     let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), serving).await.unwrap();
@@ -97,7 +97,7 @@ async fn if_all_links_drop_large_packets_the_leader_stays_and_no_node_loses_its_
 }
 
 /// There is no client activity, so only the periodic canary entries can reveal the hung disk.
-#[test(Samba, Ci)]
+#[test(Samba, Long)]
 async fn a_follower_whose_disk_hangs_is_no_spare() {
     let (cluster, [leader, hung, _]) = start().await;
 

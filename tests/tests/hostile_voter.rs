@@ -255,7 +255,7 @@ async fn even_with_a_stolen_key_a_forged_deletion_stays_within_its_share() {
     }
 }
 
-#[test(Samba, Ci)]
+#[test(Samba, Long)]
 async fn neither_a_forged_nor_an_altered_open_deletes_a_file() {
     for leader in LEADERS {
         let Logged(cluster) = &mut start(separate()).await;
@@ -345,7 +345,7 @@ async fn a_forged_client_address_reaches_no_include() {
     }
 }
 
-#[test(Samba, Ci)]
+#[test(Samba, Long)]
 async fn forged_rows_and_databases_end_no_clusterd() {
     let Logged(cluster) = &mut start(all_active()).await;
     let mut skipped = 0;
@@ -386,7 +386,7 @@ async fn forged_rows_and_databases_end_no_clusterd() {
     }
 }
 
-#[test(Samba, Ci)]
+#[test(Samba, Long)]
 async fn a_voter_learns_that_passwords_differ_but_nothing_about_an_account() {
     let Logged(cluster) = &mut start(separate()).await;
     let user = cluster.credentials().user;
@@ -496,7 +496,7 @@ fn a_hostile_voter_as_a_leader_gets_no_healthy_node_and_no_outsider_fenced() {
     in_network(only_an_unreachable_member_is_fenced(VOTER));
 }
 
-#[test(Samba, Networks, Ci)]
+#[test(Samba, Networks, Long)]
 fn a_node_that_objects_to_its_fence_releases_the_storage_and_loses_no_handle() {
     in_network(async {
         let dir = tempfile::tempdir().unwrap();

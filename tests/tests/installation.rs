@@ -19,7 +19,7 @@ use crate::{
     prelude::*,
 };
 
-#[test(Samba, Smbclient, Networks, Systemd, Ci, Alone)]
+#[test(Samba, Smbclient, Networks, Systemd, Long, Alone)]
 fn the_guides_lead_from_the_package_to_a_protected_file_and_back() {
     with_addresses(install_and_use(samba()));
 }
@@ -68,7 +68,7 @@ fn three_commands_lead_from_plain_samba_to_a_green_status_with_a_public_address(
 }
 
 /// The password changes while the cluster runs, so only the databases of `clusterd` have the new one.
-#[test(Samba, Networks, Systemd, Ci, Alone)]
+#[test(Samba, Networks, Systemd, Long, Alone)]
 fn a_pair_keeps_its_accounts_when_holdfast_is_switched_off() {
     in_own_network(async {
         let site = SambaSite::new(samba()).unwrap();

@@ -315,7 +315,7 @@ fn init_refuses_the_databases_of_an_earlier_cluster() {
     assert!(refusal.contains("has the databases of a cluster"), "{refusal}");
 }
 
-#[test(Ci)]
+#[test(Long)]
 fn the_first_machine_is_restored_from_its_backup_and_admits_another() {
     let mut first = Host::founder("");
     let archives = tempfile::tempdir().unwrap();
@@ -358,7 +358,7 @@ fn a_member_that_has_lost_the_key_fetches_only_the_key() {
     assert_eq!(fs::read(second.path("tls/cert.pem")).unwrap(), certificate);
 }
 
-#[test(Ci)]
+#[test(Long)]
 fn a_lost_machine_is_replaced_and_the_first_node_forms_no_second_cluster() {
     let mut first = Host::founder("--profile vm");
     let mut others = ["second", "third"].map(Host::new);
@@ -389,7 +389,7 @@ fn a_lost_machine_is_replaced_and_the_first_node_forms_no_second_cluster() {
 
 /// Imitates `holdfast init --from-ctdb` on CTDB's node 2, in a cluster whose nodes 1 and 3 have been deleted
 /// from CTDB's node list. CTDB's nodes 0, 2 and 4 must get the Holdfast ids 1, 3 and 5.
-#[test(Ci)]
+#[test(Long)]
 fn expected_nodes_get_their_ids_in_any_order() {
     let [mut lowest, mut first, mut highest, mut voter] =
         ["lowest", "first", "highest", "vote"].map(Host::new);

@@ -44,7 +44,7 @@ async fn assert_serves_nothing(cluster: &Cluster, node: usize) {
     assert!(time::timeout(LEASE_IS_OVER, open).await.is_err(), "node {node} has granted the open again");
 }
 
-#[test(Samba, Ci)]
+#[test(Samba, Long)]
 async fn the_last_file_server_keeps_its_clients_when_the_others_shut_down() {
     let mut cluster = start_cluster().await;
     let (client, session, share) = new_client(&cluster, 0).await;

@@ -28,7 +28,7 @@ fn assert_has(archive: &str, present: &[&str], absent: &[&str]) {
     absent.iter().for_each(|text| assert!(!archive.contains(text), "{text:?} is in:\n{archive}"));
 }
 
-#[test(Samba, Ci)]
+#[test(Samba, Long)]
 async fn a_report_has_no_secrets_and_has_names_only_on_request() {
     let options = with_share_apart("mergers").with_share_option("cloud:password", PASSWORD);
     let mut cluster = Cluster::start(options).await.unwrap();

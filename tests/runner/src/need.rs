@@ -29,7 +29,7 @@ const REQUIRE_SAMBA_ROOTS: &str = "HOLDFAST_REQUIRE_SAMBA_ROOTS";
 /// `Ci`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Need {
-    /// CI runs the test. Use this if no other CI test covers the same guarantee in the same topology.
+    /// CI runs the test. Use this if no other CI test covers the same central promise.
     Ci,
     /// The test runs in `make release-check`. Use this if the test takes more than about ten seconds, or
     /// starts a cluster just to cover a special case. A test that needs privileges or is marked `Alone` is

@@ -33,7 +33,7 @@ async fn keeps_its_lease(options: ClusterOptions, dies: bool) -> bool {
         && reader.session.echo().await.is_ok()
 }
 
-#[test(EverySamba, Ci)]
+#[test(EverySamba, Long)]
 async fn no_file_is_changed_by_a_write_whose_break_dies_with_its_node() {
     assert!(!keeps_its_lease(all_active(), true).await);
 }

@@ -221,7 +221,7 @@ async fn large_transactions(options: ClusterOptions, shares: usize, mappings: us
     assert_eq!(net(1, &["idmap", "dump"], String::new()).await, mappings);
 }
 
-#[test(Samba, Ci)]
+#[test(Samba, Long)]
 async fn a_transaction_may_exceed_a_log_entry() {
     large_transactions(all_active(), 400, 6000).await;
 }

@@ -13,7 +13,7 @@ async fn until_warning(cluster: &mut Cluster, text: &str) {
     assert!(!cluster.wait_for_warning(0, text).await.unwrap().is_protected);
 }
 
-#[test(Samba, Ci)]
+#[test(Samba, Long)]
 async fn a_drained_or_removed_node_is_no_member() {
     let mut cluster = Cluster::start(all_active()).await.unwrap();
     let mut owner = ConnectedClient::connect(&cluster, 2).await;
@@ -163,7 +163,7 @@ async fn reclaim_slowly(node_dies: bool) {
     open.lock(&[LockElement::unlock(0, 1)]).await.unwrap();
 }
 
-#[test(Samba, Ci)]
+#[test(Samba, Long)]
 async fn a_drained_node_keeps_its_records_until_the_reclaim_is_granted() {
     reclaim_slowly(false).await;
 }
@@ -298,7 +298,7 @@ async fn a_restart_of_the_sidecar_ends_no_client() {
 
 /// Follows the upgrade steps in `docs/operating/all-active.md`. The client is always connected to the node
 /// that is upgraded.
-#[test(Samba, Ci)]
+#[test(Samba, Long)]
 async fn a_rolling_upgrade_of_sidecars_and_clusterds_loses_no_handle() {
     let mut cluster = Cluster::start(all_active().with_time_for_sidecars()).await.unwrap();
     let mut owner = ConnectedClient::connect(&cluster, 0).await;
@@ -325,7 +325,7 @@ async fn a_rolling_upgrade_of_sidecars_and_clusterds_loses_no_handle() {
     assert_eq!(open.read(0, 9).await.unwrap(), b"xxx");
 }
 
-#[test(Samba, Ci)]
+#[test(Samba, Long)]
 async fn a_clusterd_that_hangs_dies_or_has_the_wrong_key_costs_only_its_node() {
     let mut cluster = Cluster::start(all_active()).await.unwrap();
     let mut owner = ConnectedClient::connect(&cluster, 2).await;
@@ -442,7 +442,7 @@ async fn a_missing_smb_conf_is_reported_until_it_is_back() {
     cluster.wait_for_protection(0).await.unwrap();
 }
 
-#[test(Samba, Ci)]
+#[test(Samba, Long)]
 async fn an_smbd_with_share_modes_of_its_own_is_refused_and_a_stopped_one_is_no_spare() {
     let mut cluster = Cluster::start(all_active()).await.unwrap();
     cluster.wait_for_protection(0).await.unwrap();

@@ -124,7 +124,7 @@ fn the_guide_leads_from_a_running_ctdb_and_back() {
     });
 }
 
-#[test(Samba, Ci)]
+#[test(Samba, Long)]
 async fn samba_does_not_start_until_the_databases_of_ctdb_are_imported() {
     let mut cluster = Cluster::start(all_active()).await.unwrap();
     cluster.kill_all().unwrap();
@@ -195,7 +195,7 @@ async fn the_ctdb_command_reads_as_with_ctdbd() {
 }
 
 /// The test reads the list of commands from the usage text of `ctdb`, so that it misses none.
-#[test(Samba, Ctdb, Ci)]
+#[test(Samba, Ctdb, Long)]
 async fn each_ctdb_command_works_or_says_that_it_has_failed() {
     // The test skips these commands. The first five need no daemon or work only on a file. `ipinfo` needs a
     // public address, and is a part of the `ip` command.
@@ -232,7 +232,7 @@ async fn each_ctdb_command_works_or_says_that_it_has_failed() {
     assert!(ctdb(&cluster, 0, "disable").1.contains("holdfast nodes drain"));
 }
 
-#[test(Samba, Ctdb, Networks, Ci)]
+#[test(Samba, Ctdb, Networks, Long)]
 fn an_address_moves_with_its_handle_to_a_chosen_node_and_another_interface() {
     in_network(async {
         let mut site = Site::start(all_active()).await;

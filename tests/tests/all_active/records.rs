@@ -68,7 +68,7 @@ async fn share_modes_leases_locks_and_tools_work_across_nodes() {
     until_vacuumed(&cluster).await;
 }
 
-#[test(Samba, Ci)]
+#[test(Samba, Long)]
 async fn clients_find_their_files_as_they_should_after_the_death_of_a_node() {
     failover::clients_find_their_files(Cluster::start(all_active()).await.unwrap()).await;
 }
@@ -96,7 +96,7 @@ async fn changes_of_a_dead_node(options: ClusterOptions) -> [bool; 2] {
     [!cluster.site().share_dir().join("marked").exists(), is_renamed]
 }
 
-#[test(EverySamba, Ci)]
+#[test(EverySamba, Long)]
 async fn a_delete_mark_and_a_rename_outlive_their_node() {
     assert_eq!(changes_of_a_dead_node(all_active()).await, [true; 2]);
 }

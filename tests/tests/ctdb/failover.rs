@@ -10,7 +10,7 @@ async fn cluster() -> Cluster {
     Cluster::start(with_ctdb()).await.unwrap()
 }
 
-#[test(Samba, Ctdb, Ci)]
+#[test(Samba, Ctdb, Long)]
 async fn clients_find_their_files_as_they_should_after_the_death_of_a_node() {
     let cluster = cluster().await;
     assert_ctdb_settings_are_judged(&cluster, "ok");
@@ -371,7 +371,7 @@ async fn a_node_that_has_hung_brings_no_record_back() {
 
 /// A node that hangs or loses power does not close its connections, so CTDB alone would wait minutes for it.
 /// Holdfast detects the failure sooner, and must make CTDB recover without that wait.
-#[test(Samba, Ctdb, Root, Ci)]
+#[test(Samba, Ctdb, Root, Long)]
 async fn ctdb_does_not_wait_for_a_node_that_has_died_without_closing_its_connections() {
     let tunables = vec![("KeepaliveInterval", 60), ("KeepaliveLimit", 5)];
     let (mut cluster, [living, hung]) = cluster_with_a_node_that_may_hang(tunables).await;
@@ -455,7 +455,7 @@ async fn an_older_copy_of_a_record_does_not_replace_the_write_time_that_a_client
 
 /// A surviving node has an outdated copy of the share-mode record, in which the file is still marked for
 /// deletion. That copy also lists a non-durable open that ends with the dead node.
-#[test(Samba, Ctdb, Ci)]
+#[test(Samba, Ctdb, Long)]
 async fn an_older_copy_of_a_record_does_not_bring_back_a_cancelled_deletion() {
     let mut cluster = cluster().await;
     let mut owner = ConnectedClient::connect(&cluster, 0).await;

@@ -132,7 +132,7 @@ async fn a_strict_open_is_not_granted_before_its_commit() {
     assert!(timeout(BLOCKED_AFTER, client.open("file")).await.is_err());
 }
 
-#[test(Samba, Ci)]
+#[test(Samba, Long)]
 async fn a_death_before_the_commit_or_after_an_early_write_loses_the_handle_with_an_error() {
     let mut scene = Scene::start(Mode::Relaxed).await;
     let reader = client_with(&scene, "read").await;
@@ -163,7 +163,7 @@ async fn a_death_before_the_commit_or_after_an_early_write_loses_the_handle_with
 
 /// Covers two opens: "known" is replicated at its CREATE, while the replication of "deferred" is put off.
 /// Plain Samba is the control.
-#[test(EverySamba, Ci)]
+#[test(EverySamba, Long)]
 async fn the_locks_and_the_name_of_a_dirty_open_are_replicated_when_it_is_clean() {
     for mode in [Mode::Plain, Mode::Relaxed] {
         let mut scene = Scene::start(mode).await;

@@ -47,7 +47,7 @@ async fn a_dirty_open_is_shown_as_such_and_refused_after_a_death() {
 /// Simulates a power failure in which all nodes lose their newest log entries and the share loses a write.
 /// Neither the log nor the file then shows that the `relaxed` open was dirty, but its reclaim must still be
 /// refused. As a control, an open in a `strict` share must survive.
-#[test(Samba, Ext4, Ci)]
+#[test(Samba, Ext4, Long)]
 async fn a_power_failure_that_takes_a_dirty_mark_costs_only_the_relaxed_opens() {
     let mut options = pair().with_volume(SHARE, FileSystem::Ext4);
     options.smbd.shares_apart.push("strict".to_owned());

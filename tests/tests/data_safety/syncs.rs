@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use crate::data_safety::scene::{LONG_AGO, Mode, NEW, OLD, Scene, Visitor, reading};
 use crate::prelude::*;
 
-#[test(Samba, Ext4, Ci)]
+#[test(Samba, Ext4, Long)]
 async fn a_sync_that_fails_is_an_error_for_the_client() {
     // A file system becomes unusable after its first I/O error, so each request gets its own file system.
     let requests = ["write", "extend", "rename"];
@@ -207,7 +207,7 @@ async fn changes_are_synced_in_a_share_with_aio_pthread() {
 
 /// The background sync handles a few closed files one by one, but syncs the whole file system if there are
 /// many. The test covers both cases, with 2 and 80 files.
-#[test(Samba, Ext4, Ci)]
+#[test(Samba, Ext4, Long)]
 async fn a_relaxed_share_syncs_closed_files_in_the_background() {
     for (mode, count) in [(Mode::Plain, 2), (Mode::Relaxed, 2), (Mode::Relaxed, 80)] {
         let mut scene = Scene::on_volume(mode, FileSystem::Ext4).await;

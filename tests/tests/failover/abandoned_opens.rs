@@ -62,7 +62,7 @@ async fn the_file_of_an_abandoned_open_can_be_opened_after_its_rename() {
     }
 }
 
-#[test(EverySamba, Ci)]
+#[test(EverySamba, Long)]
 async fn the_file_of_an_abandoned_open_can_be_opened_after_the_rename_of_its_directory() {
     for options in topologies_and_control() {
         let directory =
@@ -91,7 +91,7 @@ async fn the_lease_of_a_purged_open_gives_no_write_caching_beside_another_client
     }
 }
 
-#[test(Samba, Ci)]
+#[test(Samba, Long)]
 async fn a_closed_handle_counts_as_lost_only_when_its_client_asks_for_it() {
     let (mut cluster, client, open, _) = after_failover(pair()).await;
     client.share.create(CreateRequest::new(open.path())).await.unwrap();

@@ -74,7 +74,7 @@ impl Site {
     }
 }
 
-#[test(Samba, Smbclient, Networks, Ci)]
+#[test(Samba, Smbclient, Networks, Long)]
 fn smbclient_follows_the_links_to_the_serving_node_through_a_failover_and_back() {
     let samba = samba();
     // Move this thread and its children into a new network namespace, where the SMB port is free.

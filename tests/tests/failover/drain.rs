@@ -106,7 +106,7 @@ async fn hooks_have_run(cluster: &Cluster, node: usize, events: &[&str]) {
 /// another node. This must also work if the leader dies during the drain, or if the drained node dies.
 ///
 /// The control is in [`crate::failover::reclaim`]: without Holdfast, another node knows none of these opens.
-#[test(Samba, Ci)]
+#[test(Samba, Long)]
 async fn no_handle_is_lost_when_a_node_is_drained() {
     let mut cluster = cluster().await;
     let one = 0;

@@ -66,7 +66,7 @@ async fn an_open_survives_the_death_of_its_node_while_that_node_is_a_follower() 
 
 /// A node keeps granting opens while the leader dies. Later, the granting node becomes the leader and dies
 /// too, and its opens must survive.
-#[test(Samba, Ci)]
+#[test(Samba, Long)]
 async fn a_node_keeps_granting_opens_when_the_leader_dies() {
     let mut cluster = Cluster::start(pair()).await.unwrap();
     let leader = cluster.leading_file_server().await.unwrap();

@@ -150,7 +150,7 @@ async fn an_orphan_expires_at_its_deadline() {
 
 /// For a while, the client cannot reclaim its open at any node: first because the cluster has lost its
 /// quorum, and then because no `smbd` is running.
-#[test(Samba, Ci)]
+#[test(Samba, Long)]
 async fn time_without_service_does_not_count_against_an_open_and_is_reported_in_full() {
     const TIMEOUT: Duration = Duration::from_secs(7);
     const OUTAGE: Duration = TIMEOUT.saturating_add(TOLERANCE);

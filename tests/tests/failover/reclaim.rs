@@ -137,7 +137,7 @@ async fn every_acknowledged_open_survives_the_kill_of_its_node() {
 
 /// `smbd` refuses a reclaim until the client's old process has marked the open as disconnected, so Holdfast
 /// has to delay the reclaim. The test provokes this by briefly stopping the old process.
-#[test(Samba, Ci)]
+#[test(Samba, Long)]
 async fn a_client_that_reconnects_before_its_old_process_ends_reclaims_its_opens() {
     let cluster = start_cluster().await;
     let (owner, session, share) = new_client(&cluster, 0).await;

@@ -88,7 +88,7 @@ async fn enter_when_free(session: &Session, share: &str) -> Tree {
 /// write caching on that file. The cluster reports the conflict, and the second open is granted without
 /// protection. Holdfast cannot refuse the second open, because its CREATE may already have truncated the
 /// file.
-#[test(Samba, Ci)]
+#[test(Samba, Long)]
 async fn two_nodes_do_not_both_grant_a_durable_open_of_a_file_with_two_names() {
     use harness::smb_client::CreateDisposition::{Open, Overwrite, OverwriteIf, Supersede};
     let cluster = Cluster::start(with_share_apart(SECOND_SHARE)).await.unwrap();

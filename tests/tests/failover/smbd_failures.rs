@@ -29,7 +29,7 @@ fn runs(process: i32, program: &str) -> bool {
 /// The `smbd` process that serves one client dies. The client reconnects to the same node before the death is
 /// noticed, and reclaims all its durable opens. At the time of the death, the client also holds a non-durable
 /// handle for one of these files.
-#[test(Samba, Ci)]
+#[test(Samba, Long)]
 async fn the_client_of_a_process_that_dies_alone_has_its_opens_back_at_once() {
     let cluster = start_cluster().await;
     let owner = Client::new(cluster.credentials());

@@ -112,7 +112,7 @@ async fn a_cpu_limit_is_a_warning_beforehand_and_each_client_that_it_costs_is_re
     cluster.wait_until("the end of the warning", 1, |status| !warns_of(status, "CPU limit")).await.unwrap();
 }
 
-#[test(EverySamba, Ci)]
+#[test(EverySamba, Long)]
 async fn a_kill_by_the_timer_is_reported_and_another_kill_is_not() {
     let mut cluster = start_cluster().await;
     let (_, killed, _) = new_client(&cluster, 0).await;

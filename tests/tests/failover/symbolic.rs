@@ -37,7 +37,7 @@ async fn opens_are_protected_although_calls_within_a_library_cannot_be_interpose
 /// The control: in an ordinary build of Samba, the preloaded function ends the process. With any other build,
 /// the test skips itself with [`runner::ignore`]. It is marked `Ci` so that such a skip is noticed: only
 /// cargo-nextest, which CI uses, reports it as a failure.
-#[test(Samba, Ci)]
+#[test(Samba, Long)]
 async fn without_symbolic_linking_the_preloaded_function_is_reached() {
     let exit = Preload::compile(EXIT_AT_TREE_CONNECT).unwrap();
     let smbd = SmbdOptions { env: vec![exit.variable()], ..SmbdOptions::default() };

@@ -238,7 +238,7 @@ fn try_all(options: &ClusterOptions, wanted: &str) {
     assert!(wrong.is_empty(), "of {} ways: {wrong:?}", ways.len());
 }
 
-#[test(Samba, Networks, Ci)]
+#[test(Samba, Networks, Long)]
 fn the_status_is_right_about_an_account_and_a_mount() {
     try_all(&pair(), "other-uid unmounted");
 }

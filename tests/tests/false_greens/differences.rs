@@ -16,7 +16,7 @@ fn doctor(cluster: &Cluster, node: usize) -> (String, bool) {
 
 /// A difference between the file servers must be found before any client connects. Nodes other than the
 /// misconfigured one must report it too.
-#[test(Samba, Ci)]
+#[test(Samba, Long)]
 async fn another_sid_or_share_is_found_while_the_cluster_runs() {
     let mut cluster = Cluster::start(separate()).await.unwrap();
     cluster.wait_for_protection(0).await.unwrap();
@@ -42,7 +42,7 @@ async fn another_sid_or_share_is_found_while_the_cluster_runs() {
 }
 
 /// Both paths begin with the same directory, which is all that the rehearsal of a share can enter.
-#[test(Samba, Ci)]
+#[test(Samba, Long)]
 async fn paths_that_differ_only_in_their_variables_or_in_the_host_name_are_found() {
     let mut cluster = Cluster::start(separate()).await.unwrap();
     let parent = cluster.site().share_dir();
@@ -79,7 +79,7 @@ async fn paths_that_differ_only_in_their_variables_or_in_the_host_name_are_found
 /// A starting `smbd` may briefly listen only on port 139, where its NEGOTIATE response has different
 /// capabilities than on the clients' port. This must not be reported as a difference between the nodes. To
 /// provoke it, one `smbd` opens port 139 first, and then pauses.
-#[test(Samba, Networks, Ci)]
+#[test(Samba, Networks, Long)]
 fn a_port_that_smbd_opens_first_is_not_taken_for_the_port_of_its_clients() {
     let pause_at_139 = Preload::compile(
         r#"#define _GNU_SOURCE

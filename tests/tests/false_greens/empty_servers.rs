@@ -93,7 +93,7 @@ async fn a_share_that_all_nodes_withdraw_is_reported_until_its_handles_are_close
 }
 
 /// The sidecars do not see this share, because `testparm` does not read the files of individual users.
-#[test(Samba, Ci)]
+#[test(Samba, Long)]
 async fn a_share_from_a_users_include_is_protected_only_if_the_other_nodes_have_it() {
     let mut cluster = Cluster::start(pair()).await.unwrap();
     let name = format!("{}.conf", cluster.credentials().user);

@@ -16,7 +16,7 @@ async fn grpc_health(cluster: &Cluster, node: usize) -> ServingStatus {
     checked.into_inner().status()
 }
 
-#[test(Ci)]
+#[test(Long)]
 async fn monitoring_shows_a_failover_and_the_loss_of_the_majority() {
     let mut cluster = Cluster::start(without_samba()).await.unwrap();
     let servers = time::timeout(wait::LIMIT, cluster.attach_servers()).await.unwrap().unwrap();

@@ -16,7 +16,7 @@ async fn start(options: ClusterOptions) -> Cluster {
     cluster
 }
 
-#[test(Samba, Networks, Ci)]
+#[test(Samba, Networks, Long)]
 fn an_added_address_serves_a_subnet_without_fixed_addresses_until_it_is_removed() {
     on_machines(3, async |machines| {
         // Only the client has an address in this subnet.

@@ -198,7 +198,7 @@ fn an_address_that_a_machine_cannot_add_goes_to_another_one_and_one_that_was_use
     });
 }
 
-#[test(Samba, Networks, Ci)]
+#[test(Samba, Networks, Long)]
 fn addresses_spread_over_active_nodes_leave_in_a_drain_and_are_moved_back() {
     on_machines(3, async |machines| {
         let addresses = ["192.0.2.101", "192.0.2.102", "192.0.2.103"];

@@ -40,7 +40,7 @@ async fn assert_ended(channels: &[Session], cluster: &Cluster) {
 
 /// An address leaves a running node, as in keepalived's failback. The behaviour must match plain Samba: a new
 /// client is admitted at once, and a brief absence of the address disconnects nobody.
-#[test(Samba, Networks, Ci)]
+#[test(Samba, Networks, Long)]
 fn a_share_follows_an_address_that_leaves_a_living_node() {
     on_machines(3, async |machines| {
         for options in options(machines).plain_and_protected() {

@@ -92,7 +92,7 @@ async fn an_open_beyond_the_budget_works_and_is_not_durable() {
     until_durable(&share, "within the budget again").await.unwrap();
 }
 
-#[test(Samba, Root, Ci)]
+#[test(Samba, Root, Long)]
 async fn a_budget_can_be_lowered_only_as_far_as_the_open_handles_stay_protected() {
     let mut cluster = Cluster::start(options(&[])).await.unwrap();
     let [client, other] = two_users(&cluster);

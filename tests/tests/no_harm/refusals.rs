@@ -18,7 +18,7 @@ fn deleting(path: &str) -> CreateRequest {
 /// Alice has a file open with delete-on-close, and Bob has it open for reading. Their node dies. The deletion
 /// is deferred, because Bob's handle remains as an orphan and is the file's last open. Carol then overwrites
 /// the file, which purges Bob's orphan.
-#[test(EverySamba, Ci)]
+#[test(EverySamba, Long)]
 async fn an_overwrite_of_a_file_whose_deletion_waits_for_an_orphan_succeeds() {
     for mode in [Mode::Plain, Mode::Strict] {
         let mut scene = Scene::start(mode).await;

@@ -92,7 +92,7 @@ async fn run_scripts(options: ClusterOptions, dir: &Path, logons: usize) -> BTre
     seen.lines().map(str::to_owned).collect()
 }
 
-#[test(EverySamba, Ci)]
+#[test(EverySamba, Long)]
 async fn a_script_of_smbd_has_the_same_process_as_without_holdfast() {
     compare_scripts(8).await;
 }
@@ -132,7 +132,7 @@ async fn compare_scripts(logons: usize) {
 }
 
 /// Both the child and the sidecar are stopped, so only the child's own kernel timer can kill it.
-#[test(EverySamba, VfsModules, Ci)]
+#[test(EverySamba, VfsModules, Long)]
 async fn a_child_that_writes_for_its_parent_ends_with_the_lease() {
     let options = separate().with_share_option("vfs objects", "aio_fork");
     let mut cluster = Cluster::start(options).await.unwrap();

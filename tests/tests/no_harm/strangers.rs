@@ -33,7 +33,7 @@ async fn assert_undisturbed(cluster: &Cluster, share: &Tree) {
     }
 }
 
-#[test(EverySamba, Ci)]
+#[test(EverySamba, Long)]
 async fn other_programs_with_the_library_change_nothing() {
     for options in separate().plain_and_protected() {
         run_other_programs(Cluster::start(options).await.unwrap()).await;
@@ -75,7 +75,7 @@ async fn run_other_programs(mut cluster: Cluster) {
 
 /// A second `smbd` with its own `smb.conf` runs as plain Samba, even if it preloads the shim. Holdfast
 /// reports that `smbd` only if it serves files that belong to a protected share.
-#[test(EverySamba, Ci)]
+#[test(EverySamba, Long)]
 async fn another_smbd_of_a_protected_share_is_found_and_ends_nothing() {
     let mut cluster = Cluster::start(separate()).await.unwrap();
     let site = cluster.site();
@@ -110,7 +110,7 @@ async fn another_smbd_of_a_protected_share_is_found_and_ends_nothing() {
     assert_undisturbed(&cluster, &share).await;
 }
 
-#[test(Samba, Ci)]
+#[test(Samba, Long)]
 async fn handles_fail_over_while_no_log_is_read() {
     fail_over_with_blocked_logs(20).await;
 }

@@ -34,7 +34,7 @@ fn reconfigure(cluster: &Cluster, node: usize, name: &str, path: &Path) {
     replace_in(cluster.config_file(node), &line(&configured(cluster, node, name)), &line(path));
 }
 
-#[test(EverySamba, Ci)]
+#[test(EverySamba, Long)]
 async fn a_client_that_samba_refuses_moves_no_share_and_runs_no_hook() {
     let closed = [
         ("users", "valid users = nobody"),
@@ -322,7 +322,7 @@ async fn a_restarted_sidecar_serves_its_smbd_while_all_programs_of_samba_hang() 
 /// The test adds shares while `testparm` hangs, so the sidecar never reads their configuration. The sidecar
 /// must protect these shares anyway. In particular, it must not assume that a share with an unknown name is a
 /// home share. Home shares are unprotected in this test.
-#[test(Samba, Ci)]
+#[test(Samba, Long)]
 async fn a_new_share_is_protected_at_once_however_long_testparm_takes() {
     let smbd = SmbdOptions { more_lines: "[homes]\n".to_owned(), ..SmbdOptions::default() };
     let options = ClusterOptions { smbd, ..pair().with_time_for_sidecars() };
