@@ -368,7 +368,7 @@ async fn every_command_answers_its_question() {
         ("quorum force", &["--others-are-off"][..], "a quorum is reachable"),
         ("quorum restore", &[][..], "does not serve alone by force"),
     ] {
-        let refused = operator.ask(&cluster, 0, verb, arguments);
+        let refused = operator.run(verb, &[arguments, &["--config", &config]].concat());
         assert_says(&text(&refused.stderr), &[refusal]);
         assert_eq!(refused.status.code(), Some(1));
     }
