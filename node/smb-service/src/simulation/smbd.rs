@@ -114,7 +114,8 @@ impl Smbd {
         }
         self.process(|process| process.has_client = false);
         self.settle().await;
-        if let Some(open) = self.open.take() {
+        if let Some(mut open) = self.open.take() {
+            open.lock_sequence_array[0] = self.file(|file| file.lock_sequence);
             self.lock(Locking).await;
             self.file(|file| file.holder = None);
             self.give_entry_to(ServerId::DISCONNECTED).await;
@@ -142,7 +143,10 @@ impl Smbd {
                 let is_locked = self.stored(Brlock).is_none();
                 self.file(|file| file.is_locked = None);
                 self.set_lock(is_locked.then(|| self.server_id())).await;
-                self.file(|file| file.is_locked = Some(is_locked));
+                self.file(|file| {
+                    file.is_locked = Some(is_locked);
+                    file.lock_sequence = (file.lock_sequence + 1) % 16;
+                });
             }
             "close" => {
                 self.open = None;
@@ -243,6 +247,7 @@ impl Smbd {
         }
         self.has_opened();
         self.give_entry_to(self.server_id()).await;
+        let sequence = open.lock_sequence_array[0];
         self.store_open(open, Intent::Grant).await;
         let is_locked = self.stored(Brlock).is_some();
         self.file(|file| {
@@ -255,6 +260,7 @@ impl Smbd {
             );
             assert!(file.stored >= file.acknowledged, "a write is lost silently: {file:?}");
             assert!(file.is_locked.replace(is_locked) != Some(!is_locked), "a LOCK is undone: {file:?}");
+            assert!([0xFF, file.lock_sequence].contains(&sequence), "an old lock sequence is back: {file:?}");
             file.may_be_lost = false;
         });
         Ok(())
