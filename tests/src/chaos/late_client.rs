@@ -314,8 +314,8 @@ impl LateClient {
     }
 }
 
-/// Waits until the opens have expired. On a cluster file system, the wait starts over whenever another client
-/// is still reconnecting or reclaiming its opens. That client may be waiting for the file system, and cluster
+/// Waits until the opens have expired. With a storage fence, the wait starts over whenever another client
+/// is still reconnecting or reclaiming its opens. That client may be waiting for the storage, and cluster
 /// time stands still during such a wait.
 async fn until_timeout_has_passed(shared: &SharedState) {
     let is_anybody_away =
@@ -323,7 +323,7 @@ async fn until_timeout_has_passed(shared: &SharedState) {
     let mut since = Instant::now();
     while since.elapsed() < TIMEOUT + MARGIN {
         time::sleep(PAUSE).await;
-        if shared.has_cluster_fs && is_anybody_away() {
+        if shared.has_fence && is_anybody_away() {
             since = Instant::now();
         }
     }

@@ -68,8 +68,8 @@ pub(super) struct SharedState {
     pub(super) shared_files_opened: Mutex<HashMap<String, Instant>>,
     /// Whether the nodes form one Samba cluster, with either `ctdbd` or `clusterd`.
     pub(super) clustered: bool,
-    /// Whether the shares are on a cluster file system.
-    pub(super) has_cluster_fs: bool,
+    /// Whether a failover waits for a storage fence, during which the timeouts of opens stand still.
+    pub(super) has_fence: bool,
     /// The storage of each share.
     pub(super) storage: Vec<Arc<Storage>>,
     /// Prevents clients from connecting while a power cut has unmounted the shares. Clients take the read
@@ -144,7 +144,7 @@ impl SharedState {
             shared_opens_come_back: cluster.site().tools().layout().reclaims_beside_other_opens,
             shared_files_opened: Mutex::default(),
             clustered: options.cluster.clustering == Clustering::Ctdb,
-            has_cluster_fs: options.cluster.fs.is_some(),
+            has_fence: options.cluster.fs.is_some() || options.cluster.fence_agent,
             storage,
             mounted: RwLock::default(),
             phase: watch::Sender::new(Phase::Work),
