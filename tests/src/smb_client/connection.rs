@@ -117,7 +117,12 @@ impl Connection {
         let (reply, answer) = oneshot::channel();
         let exchange = async {
             self.requests.send(Submitted { request, reply }).await.ok()?;
-            answer.await.ok()
+            // A request that is sent just as the task ends stays in the channel, and is never answered.
+            tokio::select! {
+                biased;
+                response = answer => response.ok(),
+                () = self.requests.closed() => None,
+            }
         };
         match time::timeout(self.request_timeout, exchange).await {
             Ok(Some(response)) => Ok(response),
