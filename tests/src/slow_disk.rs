@@ -2,11 +2,12 @@
 
 use std::{io, path::Path, process::Command, time::Duration};
 
-use crate::preload::Preload;
+use crate::preload::{Preload, UNPRIVILEGED};
 
-/// Compiles the library for [`delay_syncs`].
+/// Compiles the library for [`delay_syncs`]. It includes [`Preload::unprivileged`], for the tools of Samba
+/// that a sidecar runs.
 pub(crate) fn for_sidecars() -> io::Result<Preload> {
-    Preload::compile(include_str!("preload/sidecar_syncs.c"))
+    Preload::compile(&[UNPRIVILEGED, include_str!("preload/sidecar_syncs.c")].concat())
 }
 
 /// Configures `command` so that each of its syncs takes `delay` longer. Its syncs also block for as long as

@@ -1,8 +1,9 @@
 //! The demo, which is the first thing that new users run.
 
-use std::{fs::File, process::Command};
+use std::{fs::File, os::unix::process::CommandExt, process::Command};
 
 use harness::{net, process::ProcessGroup};
+use nix::unistd::{Uid, User};
 
 use crate::prelude::*;
 
@@ -12,7 +13,7 @@ fn demo(arguments: &[&str]) -> (String, serde_json::Value) {
     let dir = tempfile::tempdir().unwrap();
     let json = dir.path().join("demo.json");
     let svg = dir.path().join("demo.svg");
-    let mut demo = Command::new(crate::PROGRAM);
+    let mut demo = without_root(dir.path());
     let output = demo.args(arguments).arg("--json").arg(&json).arg("--svg").arg(&svg).output().unwrap();
     let printed = String::from_utf8(output.stdout).unwrap();
     assert!(output.status.success(), "{printed}\n{}", String::from_utf8_lossy(&output.stderr));
@@ -21,6 +22,24 @@ fn demo(arguments: &[&str]) -> (String, serde_json::Value) {
         assert!(svg.contains(&format!(">{line}</text>")), "{line} is not in {svg}");
     }
     (printed, serde_json::from_slice(&fs::read(json).unwrap()).unwrap())
+}
+
+/// A command that runs the demo as an ordinary user, who may be unable to enter root's build directory.
+fn without_root(dir: &Path) -> Command {
+    if !Uid::effective().is_root() {
+        return Command::new(PROGRAM);
+    }
+    set_mode(dir, 0o777);
+    let mut demo = Command::new(dir.join("demo"));
+    fs::copy(PROGRAM, dir.join("demo")).unwrap();
+    fs::copy(harness::shim().unwrap(), dir.join("libholdfast_tdb.so")).unwrap();
+    if let Some(program) = harness::shipped("holdfast") {
+        fs::copy(program, dir.join("holdfast")).unwrap();
+        demo.env("HOLDFAST_TEST_BINARIES", dir);
+    }
+    let user = User::from_name("bin").unwrap().unwrap();
+    demo.current_dir(dir).uid(user.uid.as_raw()).gid(user.gid.as_raw());
+    demo
 }
 
 fn assert_all_kept(document: &serde_json::Value) {

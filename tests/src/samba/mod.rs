@@ -35,7 +35,7 @@ use crate::{
     files::{append_to, prepare, set_mode},
     machines::Machine,
     net,
-    preload::LD_PRELOAD,
+    preload::{LD_PRELOAD, Preload},
     process::{ProcessGroup, last_lines},
     smb_client::{Client, Credentials, Session, SmbError, Tree},
 };
@@ -141,7 +141,8 @@ impl SambaSite {
             copy_files(&self.user_database(), &dir.join("private"))?;
         }
         let SmbdOptions { env, machine, .. } = options;
-        Ok(Smbd { tools: self.tools.clone(), dir, address, env, machine, process: None })
+        let unprivileged = (!Uid::effective().is_root()).then(Preload::unprivileged).transpose()?;
+        Ok(Smbd { tools: self.tools.clone(), dir, address, env, unprivileged, machine, process: None })
     }
 
     /// The directory with `passdb.tdb` and `secrets.tdb`: the users and the machine's SID.
@@ -323,6 +324,8 @@ pub struct Smbd {
     dir: PathBuf,
     address: SocketAddr,
     env: Vec<(String, String)>,
+    /// The library that `smbd` needs if the harness is not root.
+    unprivileged: Option<Preload>,
     machine: Option<Arc<Machine>>,
     pub(crate) process: Option<ProcessGroup>,
 }
@@ -409,9 +412,10 @@ impl Smbd {
             .envs(self.tools.smbd_environment())
             .stdout(output)
             .stderr(errors);
-        let preloads = self.env.iter().filter(|(name, _)| name == LD_PRELOAD);
+        let unprivileged = self.unprivileged.as_ref().map(Preload::variable);
+        let preloads = self.env.iter().chain(&unprivileged).filter(|(name, _)| name == LD_PRELOAD);
         let preloads: Vec<_> = preloads.map(|(_, library)| library.as_str()).collect();
-        if preloads.len() > 1 {
+        if !preloads.is_empty() {
             command.env(LD_PRELOAD, preloads.join(":"));
         }
         self.process = Some(ProcessGroup::spawn(command)?);
