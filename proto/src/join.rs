@@ -12,6 +12,9 @@ use crate::pb::join::v1::{self as pb, join_response};
 /// The longest name or address, in bytes.
 const WORD_LEN_MAX: usize = 260;
 
+/// The tokens of release 0.3.0 lack this part, so neither release joins a cluster of the other.
+const FORMAT: &str = "v2.";
+
 /// Secret bytes. `Debug` hides them, so that they cannot end up in a log.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Secret<const N: usize>(pub [u8; N]);
@@ -23,7 +26,7 @@ impl<const N: usize> fmt::Debug for Secret<N> {
 }
 
 /// A join token, which holds everything that a machine needs to join the cluster. It is written as
-/// `ROLE.SECRET.FINGERPRINT@HOST:PORT`.
+/// `ROLE.FORMAT.SECRET.FINGERPRINT@HOST:PORT`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Token {
     /// Whether the machine that presents this token asks to join as a file server. The node that receives the
@@ -40,14 +43,17 @@ pub struct Token {
 
 /// The error for text that is not a valid token. It does not include the text, which may contain a secret.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("this is not a whole token: copy it exactly as `holdfast token create` has printed it")]
+#[error(
+    "this is not a whole token: copy it exactly as `holdfast token create` has printed it. A cluster that \
+     runs Holdfast 0.3.0 has other tokens, and must be upgraded first"
+)]
 pub struct NotAToken;
 
 impl fmt::Display for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let role = if self.is_file_server { "file-server" } else { "voter" };
         let secret = HEXLOWER.encode(&self.secret.0);
-        write!(f, "{role}.{secret}.{}@{}", HEXLOWER.encode(&self.fingerprint), self.address)
+        write!(f, "{role}.{FORMAT}{secret}.{}@{}", HEXLOWER.encode(&self.fingerprint), self.address)
     }
 }
 
@@ -56,6 +62,7 @@ impl FromStr for Token {
 
     fn from_str(text: &str) -> Result<Self, NotAToken> {
         let (role, rest) = text.trim().split_once('.').ok_or(NotAToken)?;
+        let rest = rest.strip_prefix(FORMAT).ok_or(NotAToken)?;
         let (secret, rest) = rest.split_once('.').ok_or(NotAToken)?;
         let (fingerprint, address) = rest.split_once('@').ok_or(NotAToken)?;
         let has_port = address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());

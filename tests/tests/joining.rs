@@ -152,6 +152,11 @@ fn an_expired_revoked_or_misused_token_and_a_false_cluster_are_refused() {
     );
     new.assert_refused(&Token { secret: Secret([0; 16]), ..token.clone() }, "does not know this token");
     assert!(new.run("join voter.12").unwrap_err().contains("not a whole token"));
+    let of_old_release = token.to_string().replace(".v2.", ".");
+    assert!(new.run(&format!("join {of_old_release}")).unwrap_err().contains("runs Holdfast 0.3.0"));
+    let with_old_data = Host::new("old");
+    make_dir(&with_old_data.path("data_dir/log"));
+    with_old_data.assert_refused(&token, "From 0.3.0 or earlier");
     let impostor = Host { address: first.address.clone(), ..Host::new("first") };
     impostor.assert_refused(&token, "belongs to node 1");
     let other = Host::founder("");

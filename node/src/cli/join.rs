@@ -40,6 +40,7 @@ pub(super) fn run(Join { token, machine, consent, preflight }: &Join) -> anyhow:
         };
         return print(&format!("This machine is node {} already. {done}", config.node.id)).map(drop);
     }
+    joining::check_data_formats(path)?;
     let name = machine.name()?;
     let address = machine.address(|| own_address(&token))?;
     // An unfinished join has been through the checks, and may have used its token up.
