@@ -75,7 +75,7 @@ async fn fill_all_disks(options: ClusterOptions) {
     wait::until!(client.open(&servers[0], "file").await, "a new open");
 }
 
-#[test(Mounts, Long)]
+#[test(Mounts, Ci)]
 async fn a_cluster_with_full_disks_loses_nothing_and_recovers_when_there_is_space() {
     // Test both with and without a `memory_dir`. With one, the newest entries may exist only in memory.
     for disks in [Disks::awaited(Duration::ZERO), Disks::USUAL] {

@@ -97,7 +97,7 @@ async fn if_all_links_drop_large_packets_the_leader_stays_and_no_node_loses_its_
 }
 
 /// There is no client activity, so only the periodic canary entries can reveal the hung disk.
-#[test(Samba, Long)]
+#[test(Samba, Ci)]
 async fn a_follower_whose_disk_hangs_is_no_spare() {
     let (cluster, [leader, hung, _]) = start().await;
 

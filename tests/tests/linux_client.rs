@@ -23,7 +23,7 @@ async fn sqlite_through(
     programs::run(options).await.unwrap()
 }
 
-#[test(Samba, Ext4, Linux("current"), Long, Alone)]
+#[test(Samba, Ext4, Linux("current"), Ci, Alone)]
 fn with_the_documented_options_sqlite_and_an_idle_client_go_on_after_a_power_cut() {
     assert!(fs::read_to_string("../docs/operating/clients.md").unwrap().contains(MOUNT_OPTIONS));
     in_network(async {

@@ -21,7 +21,7 @@ async fn join(cluster: &mut Cluster, node: usize) {
 }
 
 /// The new node first only votes, and then becomes a file server.
-#[test(Samba, Long)]
+#[test(Samba, Ci)]
 async fn a_handle_moves_to_a_node_that_was_added_after_it_was_opened() {
     let mut cluster = start(separate(), 4, 1).await;
     let (client, _session, share) = new_client(&cluster, 0).await;

@@ -132,7 +132,7 @@ async fn a_strict_open_is_not_granted_before_its_commit() {
     assert!(timeout(BLOCKED_AFTER, client.open("file")).await.is_err());
 }
 
-#[test(Samba, Long)]
+#[test(Samba, Ci)]
 async fn a_death_before_the_commit_or_after_an_early_write_loses_the_handle_with_an_error() {
     let mut scene = Scene::start(Mode::Relaxed).await;
     let reader = client_with(&scene, "read").await;

@@ -91,7 +91,7 @@ async fn the_lease_of_a_purged_open_gives_no_write_caching_beside_another_client
     }
 }
 
-#[test(Samba, Long)]
+#[test(Samba, Ci)]
 async fn a_closed_handle_counts_as_lost_only_when_its_client_asks_for_it() {
     let (mut cluster, client, open, _) = after_failover(pair()).await;
     client.share.create(CreateRequest::new(open.path())).await.unwrap();

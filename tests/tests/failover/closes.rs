@@ -71,7 +71,7 @@ async fn opens_of(cluster: &Cluster, path: &str) -> usize {
 }
 
 /// Each round trip to the sidecar costs the client time, so no SMB request may need more than one.
-#[test(Samba, Long, Alone)]
+#[test(Samba, Ci, Alone)]
 async fn smbd_asks_once_for_each_request_of_a_client() {
     const ROUNDS: u32 = 10;
     const REQUESTS: u32 = 4;

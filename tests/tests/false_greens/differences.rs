@@ -79,7 +79,7 @@ async fn paths_that_differ_only_in_their_variables_or_in_the_host_name_are_found
 /// A starting `smbd` may briefly listen only on port 139, where its NEGOTIATE response has different
 /// capabilities than on the clients' port. This must not be reported as a difference between the nodes. To
 /// provoke it, one `smbd` opens port 139 first, and then pauses.
-#[test(Samba, Networks, Long)]
+#[test(Samba, Networks, Ci)]
 fn a_port_that_smbd_opens_first_is_not_taken_for_the_port_of_its_clients() {
     let pause_at_139 = Preload::compile(
         r#"#define _GNU_SOURCE

@@ -29,7 +29,7 @@ use crate::prelude::*;
 /// within this time.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(8);
 
-#[test(Samba, Networks, Long)]
+#[test(Samba, Networks, Ci)]
 fn an_idle_client_has_its_handle_back_when_its_address_has_moved() {
     on_machines(4, lose_the_server_of_an_idle_client);
 }

@@ -280,7 +280,7 @@ async fn an_open_that_outgrows_the_budget_goes_on_and_is_never_reclaimed() {
     assert_no_reclaim(&share, &locked).await;
 }
 
-#[test(Samba, Mounts, Long)]
+#[test(Samba, Mounts, Ci)]
 async fn a_cluster_with_full_disks_serves_and_fails_over() {
     let (mut cluster, disks) = start_on_small_disks(options(&[]), 192).await;
     let [client, _] = two_users(&cluster);

@@ -132,7 +132,7 @@ async fn compare_scripts(logons: usize) {
 }
 
 /// Both the child and the sidecar are stopped, so only the child's own kernel timer can kill it.
-#[test(EverySamba, VfsModules, Long)]
+#[test(EverySamba, VfsModules, Ci)]
 async fn a_child_that_writes_for_its_parent_ends_with_the_lease() {
     let options = separate().with_share_option("vfs objects", "aio_fork");
     let mut cluster = Cluster::start(options).await.unwrap();

@@ -75,7 +75,7 @@ async fn run_other_programs(mut cluster: Cluster) {
 
 /// A second `smbd` with its own `smb.conf` runs as plain Samba, even if it preloads the shim. Holdfast
 /// reports that `smbd` only if it serves files that belong to a protected share.
-#[test(EverySamba, Long)]
+#[test(EverySamba, Ci)]
 async fn another_smbd_of_a_protected_share_is_found_and_ends_nothing() {
     let mut cluster = Cluster::start(separate()).await.unwrap();
     let site = cluster.site();
