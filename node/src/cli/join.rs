@@ -1,9 +1,12 @@
 //! `holdfast join`: makes this machine a node of an existing cluster.
 
+use std::fs;
+use std::path::Path;
+
 use anyhow::Context;
 use clap::Args;
 use daemon::config::Config;
-use daemon::setup::joining;
+use daemon::setup::{founding, joining};
 use proto::join::Token;
 
 use super::activation::{Activation, Consent, Position};
@@ -40,7 +43,7 @@ pub(super) fn run(Join { token, machine, consent, preflight }: &Join) -> anyhow:
         };
         return print(&format!("This machine is node {} already. {done}", config.node.id)).map(drop);
     }
-    joining::check_data_formats(path)?;
+    check_data_formats(path)?;
     let name = machine.name()?;
     let address = machine.address(|| own_address(&token))?;
     // An unfinished join has been through the checks, and may have used its token up.
@@ -65,6 +68,13 @@ pub(super) fn run(Join { token, machine, consent, preflight }: &Join) -> anyhow:
     activation.require_consent().context("Holdfast was not started")?;
     activation.run()?;
     joining::finish(path)
+}
+
+/// Checks the data directories before this machine becomes a member. Without a configuration at `path`,
+/// checks the default directories.
+fn check_data_formats(path: &Path) -> anyhow::Result<()> {
+    let text = if path.exists() { fs::read_to_string(path)? } else { founding::SAMPLE.to_owned() };
+    toml::from_str::<Config>(&text)?.check_data_formats()
 }
 
 /// Chooses the address at which other nodes reach this node. If the address in `token` belongs to a node of

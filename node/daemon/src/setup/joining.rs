@@ -53,17 +53,6 @@ pub fn is_member(path: &Path) -> anyhow::Result<bool> {
     Ok(NodeFile::beside(path).exists())
 }
 
-/// Checks the data directories of a machine before it becomes a member. Without a configuration at `path`,
-/// checks the default directories.
-///
-/// # Errors
-///
-/// Fails if the configuration cannot be parsed, or as [`Config::check_data_formats`] does.
-pub fn check_data_formats(path: &Path) -> anyhow::Result<()> {
-    let text = read_if_there(path)?;
-    toml::from_str::<Config>(text.as_deref().unwrap_or(super::founding::SAMPLE))?.check_data_formats()
-}
-
 /// Whether a [`join`](fn@join) has begun here, and was not [finished](finish).
 #[must_use]
 pub fn is_unfinished(path: &Path) -> bool {
