@@ -101,8 +101,8 @@ pub struct Applicant {
     pub name: String,
     /// The machine's address, as `host:port`.
     pub address: String,
-    /// The machine's public key, as an uncompressed point on the curve P-384.
-    pub public_key: [u8; 97],
+    /// The machine's public key, as an uncompressed point on the curve P-256.
+    pub public_key: [u8; 65],
 }
 
 impl From<&Request> for pb::JoinRequest {

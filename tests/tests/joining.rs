@@ -220,7 +220,7 @@ async fn no_damaged_request_gets_a_voter_the_key_or_stops_the_sidecar() {
     let token = first.token("voter --uses 1000");
     Host::new("control").join(&token).unwrap();
     let applicant =
-        Applicant { name: "new".to_owned(), address: net::free_endpoint().to_string(), public_key: [4; 97] };
+        Applicant { name: "new".to_owned(), address: net::free_endpoint().to_string(), public_key: [4; 65] };
     let mut request = Request {
         secret: token.secret,
         is_file_server: false,

@@ -23,7 +23,7 @@ pub fn seeds() -> Vec<Seed> {
     let address = || "192.0.2.2:7400".to_owned();
     let secret = Secret([1; 16]);
     let token = Token { is_file_server: true, secret, fingerprint: [2; 32], address: address() };
-    let applicant = Applicant { name: "files2".to_owned(), address: address(), public_key: [4; 97] };
+    let applicant = Applicant { name: "files2".to_owned(), address: address(), public_key: [4; 65] };
     let request = Request {
         secret,
         is_file_server: true,

@@ -21,8 +21,8 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context, ensure};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName, DnType,
-    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P384_SHA384,
-    PublicKeyData, RevokedCertParams, SerialNumber, SignatureAlgorithm,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, PublicKeyData,
+    RevokedCertParams, SerialNumber, SignatureAlgorithm,
 };
 use time::OffsetDateTime;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -165,7 +165,7 @@ impl Authority {
     ///
     /// Fails if the authority cannot be read, or the directory cannot be written.
     pub fn issue(&self, name: &CertificateName, valid_until: SystemTime) -> anyhow::Result<PathBuf> {
-        let key = KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384)?;
+        let key = KeyPair::generate_for(KEY_ALGORITHM)?;
         let certificate = self.sign(name, &key, valid_until.min(SystemTime::now())..valid_until)?;
         let dir = self.dir.join(name.to_string());
         make_private_dir(&dir)?;
@@ -184,12 +184,12 @@ impl Authority {
     /// # Errors
     ///
     /// Fails if the authority cannot be read or written.
-    pub fn certify(&self, name: &CertificateName, key: [u8; 97]) -> anyhow::Result<String> {
+    pub fn certify(&self, name: &CertificateName, key: [u8; 65]) -> anyhow::Result<String> {
         // Record `key` before signing. If this call then fails and the owner of the key retries, `holder`
         // recognises it as the same owner.
         write(&self.newest_key(name), &hex(&key), PUBLIC)?;
         let now = SystemTime::now();
-        self.sign(name, &PublicKey(key), now..now + VALID_FOR)
+        self.sign(name, &PublicKey(key.into(), KEY_ALGORITHM), now..now + VALID_FOR)
     }
 
     /// Determines whether the certificate name is unused, belongs to the given [`public_key`], or is
@@ -198,7 +198,7 @@ impl Authority {
     /// # Errors
     ///
     /// Fails if the authority cannot be read.
-    pub fn holder(&self, name: &CertificateName, key: [u8; 97]) -> anyhow::Result<Holder> {
+    pub fn holder(&self, name: &CertificateName, key: [u8; 65]) -> anyhow::Result<Holder> {
         if self.has_issued(name)? {
             let newest = self.newest_key(name);
             let is_newest = newest.exists() && read(&newest)? == hex(&key);
@@ -234,7 +234,7 @@ impl Authority {
         let chain = tls::read::<CertificateDer<'_>>(&record)?;
         let verifier = tls::verifier(tls::read_roots(&self.dir.join(CA_FILE))?, Vec::new())?;
         let key =
-            PublicKey::of(&chain[0]).with_context(|| format!("{} has no P-384 key", record.display()))?;
+            PublicKey::of(&chain[0]).with_context(|| format!("{} has no ECDSA key", record.display()))?;
         let newest = self.newest_key(name);
         let is_replaced = newest.exists() && read(&newest)? != hex(key.der_bytes());
         ensure!(!is_replaced, "{name} has got a new key; copy its new files to the node");
@@ -383,33 +383,40 @@ pub fn node_certificate(id: u64) -> CertificateName {
     CertificateName { role: Role::Node, which: id.to_string() }
 }
 
+/// As strong as the Ed25519 key of the CA. `ring` has no assembly code for P-384, whose handshakes are slow.
+const KEY_ALGORITHM: &SignatureAlgorithm = &rcgen::PKCS_ECDSA_P256_SHA256;
+
 /// Makes the private key of a node, in PEM.
 ///
 /// # Errors
 ///
 /// Fails if the system has no random numbers.
 pub fn new_private_key() -> anyhow::Result<String> {
-    Ok(KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384)?.serialize_pem())
+    Ok(KeyPair::generate_for(KEY_ALGORITHM)?.serialize_pem())
 }
 
 /// Returns the public key that belongs to a private key from [`new_private_key`].
 ///
 /// # Errors
 ///
-/// Fails if the text is not a P-384 private key in PEM.
-pub fn public_key(private_key: &str) -> anyhow::Result<[u8; 97]> {
+/// Fails if the text is not a P-256 private key in PEM.
+pub fn public_key(private_key: &str) -> anyhow::Result<[u8; 65]> {
     Ok(KeyPair::from_pem(private_key)?.der_bytes().try_into()?)
 }
 
-/// An uncompressed P-384 point. This is the form of the public key in every certificate that
-/// [`Authority::issue`] makes.
-struct PublicKey([u8; 97]);
+/// An uncompressed point, and the algorithm for its curve.
+struct PublicKey(Vec<u8>, &'static SignatureAlgorithm);
 
 impl PublicKey {
+    /// Returns the key of a certificate. A restored backup may have keys on the curve P-384.
     fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
         let info = webpki::EndEntityCert::try_from(certificate).ok()?.subject_public_key_info();
-        let key = Self(*info.last_chunk()?);
-        (key.subject_public_key_info() == *info).then_some(key)
+        [(65, KEY_ALGORITHM), (97, &rcgen::PKCS_ECDSA_P384_SHA384)].into_iter().find_map(
+            |(bytes, algorithm)| {
+                let key = Self(info[info.len().checked_sub(bytes)?..].to_vec(), algorithm);
+                (key.subject_public_key_info() == *info).then_some(key)
+            },
+        )
     }
 }
 
@@ -419,7 +426,7 @@ impl PublicKeyData for PublicKey {
     }
 
     fn algorithm(&self) -> &'static SignatureAlgorithm {
-        &PKCS_ECDSA_P384_SHA384
+        self.1
     }
 }
 
@@ -538,6 +545,16 @@ mod tests {
             assert_eq!(found.as_ref().map(Finding::cost), expected, "{left}");
             let end = format!("expires in {} days; why; renew it with `holdfast pki renew`", left - 1);
             assert!(found.iter().all(|found| found.text.ends_with(&end)), "{found:?}");
+        }
+    }
+
+    #[test]
+    fn the_key_of_a_certificate_is_found_on_both_curves() {
+        for algorithm in [KEY_ALGORITHM, &rcgen::PKCS_ECDSA_P384_SHA384] {
+            let key = KeyPair::generate_for(algorithm).expect("a key");
+            let certificate = CertificateParams::default().self_signed(&key).expect("a certificate");
+            let found = PublicKey::of(certificate.der()).expect("a known curve");
+            assert_eq!(found.subject_public_key_info(), key.subject_public_key_info());
         }
     }
 
