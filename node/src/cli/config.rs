@@ -40,6 +40,7 @@ pub(super) fn run(config: &Config) -> anyhow::Result<()> {
 
 fn check(file: &Path) -> anyhow::Result<()> {
     let config = NodeConfig::load(file)?;
+    config.check_data_formats()?;
     let role = match &config.samba {
         Some(samba) => format!("protects the smbd of {}", samba.smb_conf.display()),
         None => "only votes, or serves an SMB server over gRPC".to_owned(),

@@ -46,12 +46,16 @@ pub(super) fn run(Join { token, machine, consent, preflight }: &Join) -> anyhow:
     check_data_formats(path)?;
     let name = machine.name()?;
     let address = machine.address(|| own_address(&token))?;
-    // An unfinished join has been through the checks, and may have used its token up.
-    if token.is_file_server
-        && !joining::is_unfinished(path)
-        && let (preview, Some(samba)) = ask(joining::preview(path, &token))?
-    {
-        preflight.run(&samba, Some(&preview)).context("nothing was changed, and the token is still valid")?;
+    if token.is_file_server {
+        match ask(joining::preview(path, &token)) {
+            Ok((preview, Some(samba))) => preflight
+                .run(&samba, Some(&preview))
+                .context("nothing was changed, and the token is still valid")?,
+            Ok((_, None)) => {}
+            // An unfinished join may have used its token up. It has then been through the checks.
+            Err(_) if joining::is_unfinished(path) => {}
+            Err(error) => return Err(error),
+        }
     }
     let joined = ask(joining::join(path, &token, name.clone(), address.clone()))?;
     let config = &joined.config;
