@@ -194,9 +194,9 @@ fn disconnected(image: &OpenImage, disconnected_at: NtTime) -> OpenGlobal {
     } else {
         CookieStat { mode: shim_protocol::MODE_TO_BE_READ, ..cookie.stat.clone() }
     };
-    // The same holds for the lock sequences. smbd takes a LOCK that matches an outdated sequence for a
-    // replay, and reports success without locking (MS-SMB2 3.3.5.14).
-    let lock_sequence_array = if cookie.allow_reconnect {
+    // The lock sequences are current only until a process claims the open. smbd takes a LOCK that matches an
+    // outdated sequence for a replay, and reports success without locking (MS-SMB2 3.3.5.14).
+    let lock_sequence_array = if image.open_global().holder() == Holder::Disconnected {
         image.open_global().lock_sequence_array
     } else {
         OpenGlobal::NO_LOCK_SEQUENCES

@@ -53,7 +53,9 @@ pub(super) fn run(Join { token, machine, consent, preflight }: &Join) -> anyhow:
                 .context("nothing was changed, and the token is still valid")?,
             Ok((_, None)) => {}
             // An unfinished join may have used its token up. It has then been through the checks.
-            Err(_) if joining::is_unfinished(path) => {}
+            Err(error) if joining::is_unfinished(path) => {
+                print(&format!("Continuing the earlier join, without repeating its checks: {error:#}"))?;
+            }
             Err(error) => return Err(error),
         }
     }

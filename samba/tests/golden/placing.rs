@@ -206,9 +206,11 @@ fn lock_sequences_come_back_only_if_they_were_stored_at_the_last_disconnect() {
             image.update_open_global(&OpenGlobal { lock_sequence_array, ..record }.encode(layout)).unwrap();
             stored(place_open_global(None, &image, NtTime(1), dead).unwrap()).lock_sequence_array
         };
+        let claimed = OpenGlobal { server_id: connected.open_global().server_id, ..lost.clone() };
         assert_eq!(placed_from(lost), lock_sequence_array);
-        let placed = placed_from(connected.open_global());
-        assert_eq!(placed, OpenGlobal::NO_LOCK_SEQUENCES, "outdated lock sequences have come back");
+        for placed in [claimed, connected.open_global()].map(placed_from) {
+            assert_eq!(placed, OpenGlobal::NO_LOCK_SEQUENCES, "outdated lock sequences have come back");
+        }
     }
 }
 

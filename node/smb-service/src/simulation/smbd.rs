@@ -115,7 +115,7 @@ impl Smbd {
         self.process(|process| process.has_client = false);
         self.settle().await;
         if let Some(mut open) = self.open.take() {
-            open.lock_sequence_array[0] = self.file(|file| file.lock_sequence);
+            open.lock_sequence_array[0] = self.file(|file| file.lock_sequence).unwrap_or(0xFF);
             self.lock(Locking).await;
             self.file(|file| file.holder = None);
             self.give_entry_to(ServerId::DISCONNECTED).await;
@@ -145,7 +145,7 @@ impl Smbd {
                 self.set_lock(is_locked.then(|| self.server_id())).await;
                 self.file(|file| {
                     file.is_locked = Some(is_locked);
-                    file.lock_sequence = (file.lock_sequence + 1) % 16;
+                    file.lock_sequence = Some(file.lock_sequence.map_or(0, |last| (last + 1) % 16));
                 });
             }
             "close" => {
@@ -260,7 +260,10 @@ impl Smbd {
             );
             assert!(file.stored >= file.acknowledged, "a write is lost silently: {file:?}");
             assert!(file.is_locked.replace(is_locked) != Some(!is_locked), "a LOCK is undone: {file:?}");
-            assert!([0xFF, file.lock_sequence].contains(&sequence), "an old lock sequence is back: {file:?}");
+            assert!(
+                sequence == 0xFF || Some(sequence) == file.lock_sequence,
+                "an old lock sequence is back: {file:?}"
+            );
             file.may_be_lost = false;
         });
         Ok(())

@@ -3,8 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use samba::OpenImage;
-use samba::records::{BrlockEntry, OpenGlobal, SharedRecord};
+use samba::records::{BrlockEntry, SharedRecord};
 use statedb::{DurableFileId, FileKey, LocksChange, Outcome, Rejection, Request};
 use support::error_chain::chain;
 use tracing::debug;
@@ -69,11 +68,7 @@ async fn report_locks(opens: &LocalOpens, change: LocksChange) -> Result<(), Ref
     if change.is_empty() || opens.index().get(open).is_none() {
         return Ok(());
     }
-    let commit = async {
-        forget_sequences_of_disconnect(opens, open).await?;
-        Ok::<_, Refused>(opens.propose(Request::Update(change.clone().into())).await?)
-    };
-    let refused = match commit.await {
+    let refused = match opens.propose(Request::Update(change.clone().into())).await {
         Ok((_, Outcome::Updated)) => {
             debug!(durable_file_id = %open, ?change, "reported changed byte-range locks");
             opens.index().change_locks(&change);
@@ -84,30 +79,9 @@ async fn report_locks(opens: &LocalOpens, change: LocksChange) -> Result<(), Ref
             return Ok(());
         }
         Ok((_, outcome)) => Refused::Rejected(outcome),
-        Err(Refused::Unprotected(_)) => return Ok(()),
-        Err(refused) => refused,
+        Err(error) => error.into(),
     };
     let Some(reason) = refused.cannot_protect() else { return Err(refused) };
     let cause = chain(&refused).to_string();
     Ok(opens.unprotect(vec![(open, reason, cause)]).await?)
-}
-
-/// Resets the replicated lock sequences of an open if a failover would bring them back. Normally the record
-/// of the reclaim has replaced them, but after a restart of the sidecar a LOCK can precede that record.
-async fn forget_sequences_of_disconnect(opens: &LocalOpens, id: DurableFileId) -> Result<(), Refused> {
-    let would_come_back = opens.replica.read(|state| {
-        state.open(id).is_some_and(|open| {
-            open.description.lock_sequence_array != OpenGlobal::NO_LOCK_SEQUENCES
-                && OpenImage::decode(&open.description.image)
-                    .is_ok_and(|image| image.cookie().allow_reconnect)
-        })
-    });
-    if !would_come_back {
-        return Ok(());
-    }
-    let Some(local) = opens.index().get(id).cloned() else { return Ok(()) };
-    let image = OpenImage::of(&local.description, opens.smbd.layout()?)?;
-    let record =
-        OpenGlobal { lock_sequence_array: OpenGlobal::NO_LOCK_SEQUENCES, ..image.open_global().clone() };
-    opens.report_record(local, &record.encode(image.layout())).await
 }
