@@ -14,7 +14,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The functions of Samba that the shim interposes. Samba calls each of them across libraries, so the dynamic
 /// loader resolves the call.
-const REPLACED: [&str; 8] = [
+const REPLACED: [&str; 9] = [
     "_tevent_req_done",
     "_tevent_req_nterror",
     "lp_durable_handles",
@@ -22,6 +22,7 @@ const REPLACED: [&str; 8] = [
     "map_nt_error_from_tdb",
     "messaging_send",
     "ndr_pull_vfs_default_durable_cookie",
+    "ndr_push_smbXsrv_open_globalB",
     "smb2_create_blob_parse",
 ];
 

@@ -82,7 +82,7 @@ async fn an_open_with_too_many_locks_goes_on_and_is_not_durable_any_more() {
 
 /// A sequence number has four bits. Each handle makes another number of requests between a reconnect and the
 /// death of its node, so the next number of one of them is the one that `smbd` stored at the reconnect.
-async fn lock_after_a_reconnect_and_a_death(options: ClusterOptions) {
+async fn lock_after_a_reconnect_and_a_death(options: ClusterOptions, create: fn(String) -> CreateRequest) {
     let sequence = |request: u8| LockSequence { index: 1, number: request % 16 };
     let lock = async |open: &Opened, request: u8| {
         let range = [LockElement::exclusive(request.into(), 1)];
@@ -92,7 +92,7 @@ async fn lock_after_a_reconnect_and_a_death(options: ClusterOptions) {
     let mut client = ConnectedClient::connect(&cluster, 0).await;
     let mut opens = Vec::new();
     for requests in 0..16 {
-        let open = client.open(&format!("file{requests}")).await;
+        let open = client.share.create(create(format!("file{requests}"))).await.unwrap();
         lock(&open, 0).await;
         opens.push((requests, open));
     }
@@ -121,10 +121,19 @@ async fn lock_after_a_reconnect_and_a_death(options: ClusterOptions) {
 
 #[test(EverySamba, Ci)]
 async fn a_new_lock_after_a_failover_is_not_taken_for_a_replay() {
-    lock_after_a_reconnect_and_a_death(pair()).await;
+    lock_after_a_reconnect_and_a_death(pair(), CreateRequest::durable_v2_with_lease).await;
 }
 
 #[test(Samba, Long)]
 async fn a_new_lock_after_a_failover_between_active_nodes_is_not_taken_for_a_replay() {
-    lock_after_a_reconnect_and_a_death(all_active()).await;
+    lock_after_a_reconnect_and_a_death(all_active(), CreateRequest::durable_v2_with_lease).await;
+}
+
+#[test(SambaVersion("4.25"))]
+async fn a_new_lock_of_a_persistent_handle_is_not_taken_for_a_replay() {
+    let options = ClusterOptions { smbd: SmbdOptions::default().continuously_available(), ..all_active() };
+    lock_after_a_reconnect_and_a_death(options, |path| {
+        CreateRequest::durable_v2_with_lease(path).persistent()
+    })
+    .await;
 }

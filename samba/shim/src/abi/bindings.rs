@@ -24,6 +24,7 @@ const HOOKS: [(&CStr, &[&CStr]); 2] = [
             c"lp_vfs_objects",
             c"messaging_send",
             c"ndr_pull_vfs_default_durable_cookie",
+            c"ndr_push_smbXsrv_open_globalB",
             c"serverid_exists",
             c"share_access_check",
             c"smb2_create_blob_parse",

@@ -192,6 +192,16 @@ struct TconStart {
     global: *const TconGlobalStart,
 }
 
+/// The first members of `struct ndr_push` in Samba 4.25.
+#[repr(C)]
+pub(crate) struct NdrPush {
+    flags: u64,
+    pub(crate) data: *mut u8,
+    allocated: u32,
+    /// The number of bytes that have been encoded.
+    pub(crate) offset: u32,
+}
+
 /// The first members of `struct smbXsrv_tcon_global0`.
 #[repr(C)]
 struct TconGlobalStart {
@@ -659,6 +669,7 @@ real! {
         share: c_int, module: *const c_char, name: *const c_char, default: *const c_char
     ) -> *const c_char;
     fn map_nt_error_from_unix(errno: c_int) -> Status;
+    fn ndr_push_smbXsrv_open_globalB(ndr: *mut NdrPush, flags: c_int, open: Opaque) -> c_int;
     fn serverid_exists(process: &ServerId) -> bool;
     fn messaging_send(messaging: Opaque, server: ServerId, kind: u32, data: *const Data) -> Status;
     fn smb2_create_blob_parse(parent: Opaque, buffer: Data, blobs: Opaque) -> Status;

@@ -6,19 +6,25 @@
 //! lock is alive. Samba still removes the lock when the handle expires.
 
 use std::cell::Cell;
+use std::ffi::c_int;
+use std::slice;
 
 use shim_protocol::{CtdbFlags, Database};
 
-use crate::abi::smbd::{self, ServerId};
+use crate::abi::smbd::{self, NdrPush, ServerId};
 use crate::abi::status::Status;
 use crate::abi::vfs::{self, Handle, Table, Word};
-use crate::abi::{databases, libtdb, version};
+use crate::abi::{Opaque, databases, libtdb, version};
 
 /// Since 4.25, a record of `brlock.tdb` consists of a version number and an array of `struct lock_struct`.
 const VERSION_LEN: usize = 4;
 const LOCK_LEN: usize = 80;
 const HOLDER_AT: usize = 16;
 const IS_PERSISTENT_AT: usize = 72;
+
+/// Since 4.25, the encoded record of an open has its process id at this offset. It ends with the sequences.
+const OPEN_HOLDER_AT: usize = 16;
+const SEQUENCES_LEN: usize = 64;
 
 thread_local! {
     static IS_CHECKING: Cell<bool> = const { Cell::new(false) };
@@ -82,4 +88,29 @@ fn has_persistent_lock(process: &ServerId) -> Option<bool> {
             .iter()
             .any(|lock| lock[IS_PERSISTENT_AT] != 0 && lock[HOLDER_AT..].starts_with(&process.bytes())),
     )
+}
+
+/// Encodes the record of an open, but without its lock sequences if this process holds the open.
+///
+/// Samba stores the sequences at a reclaim, but not at a LOCK. After a death, a persistent handle would get
+/// outdated ones, and Samba would take a new LOCK for a replay and skip it (MS-SMB2 3.3.5.14).
+///
+/// # Safety
+///
+/// The caller must meet the requirements of Samba's function of the same name.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn ndr_push_smbXsrv_open_globalB(ndr: *mut NdrPush, flags: c_int, open: Opaque) -> c_int {
+    // SAFETY: the caller's arguments are passed through.
+    let result = unsafe { smbd::ndr_push_smbXsrv_open_globalB(ndr, flags, open) };
+    if result == 0 && version::known().is_some_and(|known| known.layout.has_version_1) {
+        // SAFETY: Samba has just written `offset` bytes to `data`, and does not use them during this call.
+        let record = unsafe { slice::from_raw_parts_mut((*ndr).data, (*ndr).offset as usize) };
+        let this_process = u64::from(std::process::id()).to_le_bytes();
+        if let Some((fields, sequences)) = record.split_last_chunk_mut::<SEQUENCES_LEN>()
+            && fields.get(OPEN_HOLDER_AT..).is_some_and(|holder| holder.starts_with(&this_process))
+        {
+            sequences.fill(0xFF);
+        }
+    }
+    result
 }
