@@ -59,7 +59,7 @@ use crate::{
     net,
     preload::Preload,
     process::{ProcessGroup, last_lines},
-    relay::{Callers, RelayNetwork},
+    relay::{Caller, Callers, RelayNetwork},
     samba::{SHARE, SambaSite, SambaTools, Smbd, SmbdOptions},
     slow_disk,
     smb_client::{Client, Credentials, Session, SmbError, Tree},
@@ -311,7 +311,8 @@ impl ClusterOptions {
     /// The same file servers without Holdfast.
     #[must_use]
     pub fn unprotected(self) -> Self {
-        Self { protected: false, clusterd: false, nodes: self.nodes - self.voters, voters: 0, ..self }
+        let nodes = self.nodes - self.voters;
+        Self { protected: false, clusterd: false, fence_agent: false, nodes, voters: 0, ..self }
     }
 
     /// Only one of the file servers.
@@ -361,6 +362,14 @@ impl ClusterOptions {
     #[must_use]
     pub fn on(self, machines: &[Arc<Machine>]) -> Self {
         Self { machines: machines.to_vec(), ..self }
+    }
+
+    /// Lets Holdfast move [`Machine::free_address`] between the nodes, which need machines for that.
+    #[must_use]
+    pub fn with_public_address(mut self) -> Self {
+        self.public_addresses = format!("{{ address = \"{}\" }}", Machine::free_address());
+        self.smbd.global_options.push(("bind interfaces only".to_owned(), "no".to_owned()));
+        self
     }
 
     /// Selects the profile that declares a node down after 0.6 s. Use this only to test short timeouts,
@@ -465,9 +474,16 @@ impl Addresses {
             });
             return Ok(Self { seen: own.clone(), own, ctdbds });
         };
-        let seen = endpoints();
+        let mut seen = endpoints();
+        let mut callers = Callers::Processes;
+        if !options.machines.is_empty() {
+            let shown_as = Machine::harness_address();
+            seen.iter_mut().for_each(|relay| relay.set_ip(shown_as));
+            let of_node = |(node, own): (_, &SocketAddr)| (own.ip(), Caller { node, shown_as });
+            callers = Callers::Addresses(own.iter().enumerate().map(of_node).collect());
+        }
         for (node, (&own, &seen)) in own.iter().zip(&seen).enumerate() {
-            let made = wires.lead_to(node, seen, own, Callers::Processes);
+            let made = wires.lead_to(node, seen, own, callers.clone());
             made.with_context(|| format!("cannot listen at {seen} for a sidecar"))?;
         }
         let ctdbds = is_clustered.then(|| CtdbAddresses::over(wires, options.nodes)).transpose()?;
@@ -655,6 +671,11 @@ impl Cluster {
             fs.cut_off(node, signal != Signal::SIGCONT);
             fs.signal_client(node, signal);
         }
+    }
+
+    /// A node's machine, unless it runs on the local one.
+    pub(crate) fn machine(&self, node: usize) -> Option<&Arc<Machine>> {
+        self.nodes[node].machine.as_ref()
     }
 
     /// A node's `smbd`.
@@ -1138,9 +1159,10 @@ impl Cluster {
     /// Starts or stops dropping the packets from node `from` to node `to`. Like [`Cluster::cut_link`], it
     /// panics if the cluster's links cannot be cut.
     pub fn drop_packets(&self, from: usize, to: usize, drops: bool) {
-        match &self.fs {
-            Some(fs) => fs.machines[from].drop_packets_to(&fs.machines[to], drops),
-            None => self.wires.as_ref().expect(WITHOUT_WIRES).drop_packets(from, to, drops),
+        let machine = |node| self.machine(node).expect(WITHOUT_WIRES);
+        match &self.wires {
+            Some(wires) => wires.drop_packets(from, to, drops),
+            None => machine(from).drop_packets_to(machine(to), drops),
         }
     }
 

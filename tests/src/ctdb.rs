@@ -81,7 +81,9 @@ impl CtdbAddresses {
         // each peer under its address in `seen`. A relay must therefore use the calling node's `seen` address
         // as the source address when it forwards a connection.
         let callers = own.iter().zip(&seen).enumerate();
-        let callers = callers.map(|(node, (&own, &shown_as))| (own, Caller { node, shown_as })).collect();
+        let callers = callers
+            .map(|(node, (&own, &shown_as))| (own.into(), Caller { node, shown_as: shown_as.into() }))
+            .collect();
         let callers = Callers::Addresses(callers);
         for (node, (&own, &seen)) in own.iter().zip(&seen).enumerate() {
             let address = SocketAddr::from((seen, PORT));

@@ -6,6 +6,7 @@
 //! therefore started and killed in the usual way. Creating machines requires root.
 
 use std::{
+    cell::Cell,
     fs::{self, File},
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
@@ -65,7 +66,15 @@ const GUARD: &str = r#"read -r _
 pub fn enter_network() -> io::Result<()> {
     crate::storage::private_mounts()?;
     Machine::connected(0);
+    HAS_ENTERED.set(true);
     Ok(())
+}
+
+thread_local!(static HAS_ENTERED: Cell<bool> = const { Cell::new(false) });
+
+/// Whether [`enter_network`] has succeeded in this thread, which then has the privileges to make machines.
+pub fn has_entered_network() -> bool {
+    HAS_ENTERED.get()
 }
 
 impl Drop for Machine {
@@ -86,7 +95,9 @@ impl Machine {
     /// If the machines cannot be connected.
     pub fn connected(count: u8) -> Vec<Arc<Self>> {
         unshare(CloneFlags::CLONE_NEWNET).expect("root makes networks; a container needs CAP_SYS_ADMIN");
-        let address = Self::address_of(HARNESS);
+        // The sidecars read the kernel's whole TCP table. From Linux 6.1 on, a machine can have its own.
+        let _ = fs::write("/proc/sys/net/ipv4/tcp_child_ehash_entries", "4096");
+        let address = Self::harness_address();
         run(Command::new("sh").arg("-ec").arg(format!(
             "ip link set lo up; ip link add bridge type bridge; ip address add {address}/24 dev bridge
              ip address add {}/64 dev bridge nodad; ip link set bridge address 02:00:00:00:00:01 up",
@@ -244,6 +255,17 @@ impl Machine {
         self.ip(&format!(
             "address change {address}/{whole} dev eth0 valid_lft forever preferred_lft forever"
         ));
+    }
+
+    /// The address at which the machines reach the harness.
+    pub(crate) fn harness_address() -> IpAddr {
+        Self::address_of(HARNESS)
+    }
+
+    /// Whether this machine has an established TCP connection with `peer`.
+    pub(crate) fn is_connected_to(&self, peer: SocketAddr) -> bool {
+        let filter = ["state", "established", "dst", &peer.to_string()];
+        !run(self.enter(Path::new("ss")).arg("-Htn").args(filter)).is_empty()
     }
 
     /// Whether `address` is currently assigned to this machine.

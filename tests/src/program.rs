@@ -17,18 +17,28 @@ use tokio::{runtime::Runtime, select, signal};
 use crate::{
     cluster::{ClusterOptions, Site},
     cluster_fs::FsKind,
+    machines,
     samba::SambaTools,
 };
 
 /// The conventional exit code after SIGINT.
 const INTERRUPTED: u8 = 130;
 
+/// When a program enters a private network namespace, in which it can make machines.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Network {
+    /// Only if an option needs it.
+    IfNeeded,
+    /// Whenever it has the privileges.
+    IfPossible,
+}
+
 /// If the harness started this process to act as `holdfast`, runs `holdfast`. Otherwise parses the arguments
 /// and runs `work`.
 ///
 /// On SIGINT, the future that `work` returned is dropped. Dropping it stops all servers that it has started,
 /// and removes their files.
-fn main<A, W>(work: impl FnOnce(A) -> W) -> ExitCode
+fn main<A, W>(network: Network, work: impl FnOnce(A) -> W) -> ExitCode
 where
     A: Parser,
     W: Future<Output = Result<ExitCode, Box<dyn Error>>>,
@@ -37,12 +47,13 @@ where
         return code;
     }
     let arguments = A::parse();
-    // `--storage` and `--programs` need a private network namespace. Enter it before the runtime starts its
-    // threads, so that they all inherit it.
+    // Enter the namespace before the runtime starts its threads, so that they all inherit it.
     let matches = A::command().get_matches();
     let is_given = |option: &&str| matches.try_contains_id(option).is_ok_and(|is_given| is_given);
-    if let Some(option) = ["storage", "programs"].into_iter().find(is_given)
-        && let Err(error) = crate::machines::enter_network()
+    let needed_by = ["storage", "programs"].into_iter().find(is_given);
+    if (network == Network::IfPossible || needed_by.is_some())
+        && let Err(error) = machines::enter_network()
+        && let Some(option) = needed_by
     {
         eprintln!("--{option} needs root: {error}");
         return ExitCode::FAILURE;
@@ -89,11 +100,19 @@ impl ClusterArguments {
         self.samba.as_deref().map_or_else(SambaTools::find, SambaTools::in_root)
     }
 
+    /// Describes the site in a line, and says what it lacks for want of privileges.
+    pub fn heading(&self) -> String {
+        let lacks =
+            if machines::has_entered_network() { "" } else { " A fence and a public address need root." };
+        format!("Site: {}. Timeout: {}.{lacks}", self.site, self.profile)
+    }
+
     /// Returns the cluster options that these arguments describe. The cluster starts its sidecars from the
     /// executable of the current process.
     pub fn options(&self, tools: SambaTools) -> anyhow::Result<ClusterOptions> {
         let mut options = self.site.options(std::env::current_exe()?, tools);
         options.fs = self.storage.map(Into::into);
+        options.fence_agent = options.clusterd && options.fs.is_none() && machines::has_entered_network();
         options.smbd.log_level = self.log_level;
         Ok(options.with_profile(self.profile))
     }

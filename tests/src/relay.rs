@@ -11,7 +11,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    net::{Ipv4Addr, SocketAddr},
+    net::{IpAddr, SocketAddr},
     os::fd::AsFd,
     sync::{Arc, Mutex},
     time::{Duration, Instant},
@@ -104,7 +104,7 @@ pub enum Callers {
     Processes,
     /// The calling node is recognised by its source address. The relay then connects to its target from the
     /// caller's `shown_as` address.
-    Addresses(BTreeMap<Ipv4Addr, Caller>),
+    Addresses(BTreeMap<IpAddr, Caller>),
 }
 
 /// A node that a relay recognises by the source address of its connections.
@@ -113,7 +113,7 @@ pub struct Caller {
     /// The index of the node.
     pub node: usize,
     /// The source address from which the relay forwards this node's connections.
-    pub shown_as: Ipv4Addr,
+    pub shown_as: IpAddr,
 }
 
 impl RelayNetwork {
@@ -233,9 +233,8 @@ impl Relay {
                 (from.boxed(), None)
             }
             Callers::Addresses(callers) => {
-                let SocketAddr::V4(address) = address else { return };
                 // Reject unknown source addresses, as the node itself would.
-                let Some(caller) = callers.get(address.ip()) else { return };
+                let Some(caller) = callers.get(&address.ip()) else { return };
                 (future::ready(Origin::Node(caller.node)).boxed(), Some(caller.shown_as))
             }
         };
@@ -278,7 +277,7 @@ impl Relay {
         }
     }
 
-    async fn call(&self, shown_as: Option<Ipv4Addr>) -> io::Result<TcpStream> {
+    async fn call(&self, shown_as: Option<IpAddr>) -> io::Result<TcpStream> {
         let socket = TcpSocket::new_v4()?;
         if let Some(address) = shown_as {
             socket.bind((address, 0).into())?;
@@ -416,7 +415,7 @@ mod tests {
     async fn connection(
         wires: &mut RelayNetwork,
         callers: Callers,
-        from: Option<Ipv4Addr>,
+        from: Option<IpAddr>,
     ) -> (TcpStream, TcpStream) {
         let address = net::free_endpoint();
         let target = net::free_endpoint();
@@ -473,9 +472,10 @@ mod tests {
         let port = net::free_endpoint().port();
         let own = net::free_address(port);
         let shown_as = net::free_address(port);
-        let callers = Callers::Addresses([(own, Caller { node: 0, shown_as })].into());
+        let callers =
+            Callers::Addresses([(own.into(), Caller { node: 0, shown_as: shown_as.into() })].into());
         let mut wires = RelayNetwork::default();
-        let (mut near, mut far) = connection(&mut wires, callers, Some(own)).await;
+        let (mut near, mut far) = connection(&mut wires, callers, Some(own.into())).await;
         assert_eq!(far.peer_addr().unwrap().ip(), shown_as);
         assert_silent_until_mended(|is_cut| wires.cut_off(0, is_cut), &mut near, &mut far).await;
     }

@@ -20,7 +20,7 @@ use clap::ValueEnum;
 use node::cluster::config::Profile;
 
 use crate::{
-    cluster::{Cluster, ClusterOptions, Clustering, Disks},
+    cluster::{Cluster, ClusterOptions, Clustering, Disks, Site},
     process::processor_time,
     samba::{SHARE, SambaTools, SmbdOptions},
     smb_client::{Client, CreateRequest, Tree},
@@ -68,10 +68,10 @@ impl Comparison {
     /// Returns the options for the cluster under test, as opposed to the baseline with which it is compared.
     pub fn cluster(self, program: PathBuf, tools: SambaTools) -> ClusterOptions {
         match self {
-            Self::Pair => ClusterOptions::pair(program, tools),
-            Self::Separate => ClusterOptions::with_samba(program, tools),
-            Self::Ctdb => ClusterOptions::with_ctdb(program, tools),
-            Self::Cluster => ClusterOptions::all_active(program, tools),
+            Self::Pair => Site::Pair.options(program, tools),
+            Self::Separate => Site::Separate.options(program, tools),
+            Self::Ctdb => Site::Ctdb.options(program, tools),
+            Self::Cluster => Site::Cluster.options(program, tools),
             Self::Persistent => ClusterOptions {
                 smbd: SmbdOptions::default().continuously_available(),
                 ..Self::Cluster.cluster(program, tools)

@@ -8,6 +8,9 @@
 //! second time, both at the open's own node and at another node, and these attempts must fail. It also checks
 //! every file in the share. Then the failed nodes are started again, and the next round begins.
 //!
+//! If the cluster has a public address, the clients use it, and so depend on Holdfast to move it. If all
+//! nodes are active, only every second client does, so that files are still shared across nodes.
+//!
 //! All nodes run on one machine, and share its page cache. To make power cuts possible, each share has its
 //! own file system. A power cut affects the file systems that only the dying node uses: the test discards
 //! their cached data, unmounts them, and mounts them again. No client connects to a share in the meantime.
@@ -212,7 +215,8 @@ impl Chaos {
             storage.push(Arc::new(Storage::new(mode, file_system.is_some())));
         }
         options.cluster.wires |= options.only.contains(&Fault::LargePackets);
-        options.cluster.wires |= options.only.contains(&Fault::OneWay) && options.cluster.fs.is_none();
+        let has_machines = options.cluster.fs.is_some() || !options.cluster.machines.is_empty();
+        options.cluster.wires |= options.only.contains(&Fault::OneWay) && !has_machines;
         let are_all_active = options.cluster.clusterd && options.cluster.clustering == Clustering::Ctdb;
         options.cluster.smbd.shares_apart.extend(are_all_active.then(|| shared_database::SHARE.to_owned()));
         options.cluster.log_pipes |= options.only.contains(&Fault::BlockedLog);

@@ -8,6 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use node::support::os::run_blocking;
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::SliceRandom};
 use tokio::{
     sync::{RwLock, watch},
@@ -22,6 +23,7 @@ use super::{
 };
 use crate::{
     cluster::{Cluster, Clustering},
+    machines::Machine,
     smb_client::{Client, CreateRequest, Credentials, Session, SmbError, Tree},
 };
 
@@ -61,6 +63,8 @@ pub(super) struct SharedState {
     pub(super) credentials: Credentials,
     /// Where the `smbd` of each node listens.
     pub(super) nodes: Vec<SocketAddr>,
+    /// The machines between which the public address moves. Empty without such an address.
+    machines: Vec<Arc<Machine>>,
     /// Whether this version of Samba lets a client reclaim an open while other clients have the same file
     /// open.
     pub(super) shared_opens_come_back: bool,
@@ -136,7 +140,9 @@ impl SharedState {
         storage: Vec<Arc<Storage>>,
         states: Vec<ClientState>,
     ) -> Self {
+        let machines = cluster.file_servers().filter_map(|node| cluster.machine(node).cloned());
         Self {
+            machines: machines.filter(|_| !options.cluster.public_addresses.is_empty()).collect(),
             oracle: Oracle::new(),
             seed: options.seed,
             credentials: cluster.credentials(),
@@ -198,6 +204,19 @@ impl SharedState {
 
     fn home(&self, share: usize) -> Option<usize> {
         self.homes.lock().expect("no thread panics while holding it").get(share).copied().flatten()
+    }
+
+    /// Whether a client connects to the public address now. If all nodes are active, a share has a home only
+    /// while the run gathers all clients at that node.
+    fn uses_public_address(&self, client: usize) -> bool {
+        let has_home = self.home(self.client_state(client, |state| state.share)).is_some();
+        !self.machines.is_empty() && (!self.clustered || (client.is_multiple_of(2) && !has_home))
+    }
+
+    /// The node that a session has reached through the public address. `None` if its connection is lost.
+    async fn node_of(&self, session: &Session) -> Option<usize> {
+        let (machines, client) = (self.machines.clone(), session.client_address());
+        run_blocking(move || machines.iter().position(|machine| machine.is_connected_to(client))).await
     }
 
     pub(super) fn set_suspects(&self, nodes: &[usize]) {
@@ -306,8 +325,13 @@ impl ReconnectingClient {
                 return None;
             }
             attempts += 1;
-            match self.enter(shared, node).await {
+            let mut address = shared.nodes[node];
+            if shared.uses_public_address(self.number) {
+                address.set_ip(Machine::free_address());
+            }
+            match self.enter(shared, address).await {
                 Ok(connected) => {
+                    let node = connected.node;
                     shared.oracle.note(format!(
                         "client {} connects to {} at node {node} after {:?}, {attempts} attempts; {}",
                         self.number,
@@ -323,7 +347,7 @@ impl ReconnectingClient {
                     });
                     return Some(connected);
                 }
-                Err(problem) => last_problem = Some(format!("node {node}: {problem}")),
+                Err(problem) => last_problem = Some(format!("{address}: {problem}")),
             }
             if began.elapsed() >= COME_BACK_TIMEOUT {
                 break;
@@ -343,13 +367,16 @@ impl ReconnectingClient {
         None
     }
 
-    async fn enter(&self, shared: &SharedState, node: usize) -> Result<Connected, String> {
+    async fn enter(&self, shared: &SharedState, address: SocketAddr) -> Result<Connected, String> {
         let _mounted = shared.mounted.read().await;
-        let address = shared.nodes[node];
         let session = time::timeout(LOG_IN_TIMEOUT, self.client.reconnect(address, self.previous_session))
             .await
             .map_err(|_| format!("no session within {LOG_IN_TIMEOUT:?}"))?
             .map_err(|err| node::telemetry::chain(&err).to_string())?;
+        let node = match shared.nodes.iter().position(|fixed| *fixed == address) {
+            Some(node) => node,
+            None => shared.node_of(&session).await.ok_or("the connection is lost")?,
+        };
         let tree = time::timeout(TREE_CONNECT_TIMEOUT, session.tree_connect(&share_at(address, &self.share)))
             .await
             .map_err(|_| format!("no tree connect within {TREE_CONNECT_TIMEOUT:?}"))?

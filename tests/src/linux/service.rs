@@ -44,10 +44,10 @@ impl Service {
         let address = Machine::free_address();
         let has_ctdbd = options.clustering == Clustering::Ctdb && !options.clusterd;
         anyhow::ensure!(has_ctdbd || options.protected, "the control needs CTDB, which moves its address");
-        if !has_ctdbd {
-            options.public_addresses = format!("{{ address = \"{address}\" }}");
+        options = options.with_public_address();
+        if has_ctdbd {
+            options.public_addresses.clear();
         }
-        options.smbd.global_options.push(("bind interfaces only".to_owned(), "no".to_owned()));
         let machines = Machine::with_common_mounts(3);
         let mut cluster = Cluster::start(options.on(&machines).with_volume(SHARE, FileSystem::Ext4)).await?;
         if has_ctdbd {

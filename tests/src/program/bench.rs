@@ -192,7 +192,7 @@ const WARM_UP: usize = 50;
 
 /// Runs the program with the arguments of this process.
 pub fn main() -> ExitCode {
-    super::main(measure)
+    super::main(super::Network::IfNeeded, measure)
 }
 
 async fn measure(arguments: Arguments) -> Result<ExitCode, Box<dyn Error>> {

@@ -6,7 +6,6 @@
 use std::{error::Error, fs, path::PathBuf, process::ExitCode, time::Duration};
 
 use clap::Parser;
-use nix::unistd::Uid;
 use serde_json::{Value, json};
 
 use crate::{
@@ -16,6 +15,7 @@ use crate::{
         self, Kernel,
         programs::{self, Program},
     },
+    machines::{self, Machine},
     many_clients,
     many_opens::{ManyOpens, Step},
     program::ClusterArguments,
@@ -187,11 +187,11 @@ impl Arguments {
 
 /// Runs the program with the arguments of this process.
 pub fn main() -> ExitCode {
-    super::main(run_chaos)
+    super::main(super::Network::IfPossible, run_chaos)
 }
 
 async fn run_chaos(arguments: Arguments) -> Result<ExitCode, Box<dyn Error>> {
-    println!("Site: {}. Timeout: {}.", arguments.cluster.site, arguments.cluster.profile);
+    println!("{}", arguments.cluster.heading());
     let (all_kept, mut document) = match (arguments.clients, arguments.opens_by_grpc) {
         (Some(clients), _) => reconnecting_clients(&arguments, clients).await?,
         (None, Some(opens)) => many_opens(&arguments, opens).await?,
@@ -284,10 +284,11 @@ async fn real_programs(arguments: &Arguments) -> Result<(bool, Value), Box<dyn E
 async fn random_faults(arguments: &Arguments) -> Result<(bool, Value), Box<dyn Error>> {
     let seed = arguments.seed.unwrap_or_else(|| rand::random_range(0..1_000_000));
     let mut cluster = arguments.cluster()?;
-    let needs_agent = cluster.clusterd && cluster.fs.is_none();
-    cluster.fence_agent = needs_agent && Uid::effective().is_root();
-    if needs_agent && !cluster.fence_agent {
-        println!("This run has no storage fence, because the fence agent needs root.");
+    if cluster.clusterd && machines::has_entered_network() {
+        if cluster.fs.is_none() {
+            cluster.machines = Machine::with_common_mounts(cluster.nodes.try_into()?);
+        }
+        cluster = cluster.with_public_address();
     }
     println!("Seed {seed}.");
     let report = chaos::run(Options {
@@ -315,7 +316,7 @@ async fn random_faults(arguments: &Arguments) -> Result<(bool, Value), Box<dyn E
         shares: arguments.shares,
         durability: arguments.durability.clone(),
         cluster,
-        evidence: arguments.evidence(&format!("seed-{seed}")),
+        evidence: arguments.evidence(&format!("seed-{seed}-{}", std::process::id())),
     })
     .await?;
     println!("{report}");

@@ -53,7 +53,7 @@ struct Arguments {
 
 /// Runs the program with the arguments of this process.
 pub fn main() -> ExitCode {
-    super::main(run)
+    super::main(super::Network::IfPossible, run)
 }
 
 async fn run(arguments: Arguments) -> Result<ExitCode, Box<dyn Error>> {
@@ -90,9 +90,9 @@ async fn run(arguments: Arguments) -> Result<ExitCode, Box<dyn Error>> {
 
     let linked = if arguments.symbolic { ", as if linked with -Bsymbolic-functions" } else { "" };
     println!(
-        "Samba {}{linked}. Timeout: {}.\n\n{}\n",
+        "Samba {}{linked}. {}\n\n{}\n",
         matrix.smbd,
-        arguments.cluster.profile,
+        arguments.cluster.heading(),
         conformance::table(&matrix)
     );
     for promise in &matrix.promises {

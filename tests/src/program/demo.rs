@@ -41,7 +41,7 @@ struct Arguments {
 
 /// Runs the program with the arguments of this process.
 pub fn main() -> ExitCode {
-    super::main(show)
+    super::main(super::Network::IfNeeded, show)
 }
 
 async fn show(arguments: Arguments) -> Result<ExitCode, Box<dyn Error>> {

@@ -469,9 +469,10 @@ impl Smbd {
     /// Returns the process id of the `smbd` child that serves a client. `client` is the source address of
     /// that client's connection.
     pub fn child_of(&self, client: SocketAddr) -> Result<i32> {
-        let socket = self
-            .pid()
-            .and_then(|pid| net::socket_of_connection(pid.cast_unsigned(), self.address, client).ok()?);
+        let public = SocketAddr::new(Machine::free_address(), self.address.port());
+        let socket = [self.address, public]
+            .into_iter()
+            .find_map(|local| net::socket_of_connection(self.pid()?.cast_unsigned(), local, client).ok()?);
         let child =
             self.process.as_ref().zip(socket).and_then(|(smbd, socket)| smbd.holder_of_socket(socket));
         child.with_context(|| format!("no process of the smbd on {} serves {client}", self.address))
