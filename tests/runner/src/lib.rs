@@ -31,6 +31,7 @@ pub use inventory::submit;
 use libtest_mimic::{Arguments, Completion, Failed, Trial};
 use need::{Decision, Selection};
 pub use need::{Need, root_versions};
+use nix::sched::{CloneFlags, unshare};
 use report::LeftOut;
 pub use runner_macros::test;
 
@@ -95,6 +96,9 @@ pub fn main() -> ExitCode {
     let mut cases: Vec<_> = inventory::iter::<Test>().flat_map(Test::cases).collect();
     if let Ok(name) = env::var(TEST_VARIABLE) {
         let case = cases.into_iter().find(|case| case.name == name).expect("the test exists");
+        if !need::label(&case.needs).is_empty() {
+            enter_own_network();
+        }
         DECLARED.get_or_init(|| case.needs);
         (case.run)();
         return ExitCode::SUCCESS;
@@ -126,6 +130,20 @@ pub fn main() -> ExitCode {
         report::print(&LEFT_OUT.lock().expect("no holder panics"));
     }
     conclusion.exit_code()
+}
+
+/// Moves this process into a network with only a loopback interface, if it has the privilege.
+///
+/// A sidecar reads the kernel's TCP table whenever a connection begins or ends in its network. In a common
+/// network, each test would keep the sidecars of all other tests busy.
+fn enter_own_network() {
+    let set_up_loopback = || Command::new("ip").args(["link", "set", "lo", "up"]).status();
+    if Command::new("ip").arg("-V").output().is_ok() && unshare(CloneFlags::CLONE_NEWNET).is_ok() {
+        // From Linux 6.1 on, this gives the next network a small table of its own.
+        let _ = fs::write("/proc/sys/net/ipv4/tcp_child_ehash_entries", "4096");
+        unshare(CloneFlags::CLONE_NEWNET).expect("it has just worked");
+        assert!(set_up_loopback().is_ok_and(|status| status.success()), "the loopback interface stays down");
+    }
 }
 
 fn is_under_nextest() -> bool {
