@@ -7,6 +7,7 @@ import json
 import os
 import re
 import signal
+import string
 import subprocess
 import time
 from pathlib import Path
@@ -54,34 +55,40 @@ def end_descendants():
         print(f"These processes cannot be killed: {sorted(left)}")
 
 
-def execute(line, output, deadline):
-    """Returns the exit code of a shell command, and leaves none of its processes behind."""
+def execute(lines, logs, deadline):
+    """Runs shell commands at the same time. Returns their exit codes, and leaves no process behind."""
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
-    shell = ["bash", "-o", "pipefail", "-c", line]
-    process = subprocess.Popen(shell, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
+    processes = []
+    codes = {}
     try:
-        while time.monotonic() < deadline:
+        for line, log in zip(lines, logs):
+            with log.open("wb", buffering=0) as file:
+                file.write(f"$ {line}\n".encode())
+                shell = ["bash", "-o", "pipefail", "-c", line]
+                processes.append(subprocess.Popen(shell, stdin=subprocess.DEVNULL, stdout=file, stderr=file))
+        while len(codes) < len(processes):
+            if time.monotonic() >= deadline:
+                raise OutOfTime
             # Reap orphans too. Samba and the tests would take a zombie for a running process.
             pid, status = os.waitpid(-1, os.WNOHANG)
-            if pid == process.pid:
-                return os.waitstatus_to_exitcode(status)
             if pid == 0:
                 time.sleep(0.01)
-        raise OutOfTime
+            elif any(pid == process.pid for process in processes):
+                codes.setdefault(pid, os.waitstatus_to_exitcode(status))
+        return [codes[process.pid] for process in processes]
     finally:
         end_descendants()
-        process.poll()
+        for process in processes:
+            process.poll()
 
 
-def passes(commands, log, deadline):
-    """Runs commands until one fails. After a failure, prints the reason and the command."""
-    log.write_text("")
-    for command in commands:
-        with log.open("ab", buffering=0) as file:
-            file.write(f"$ {command.line}\n".encode())
-            start = file.tell()
-            code = execute(command.line, file, deadline)
-        output = log.read_bytes()[start:].decode(errors="replace")
+def passes(commands, prefix, deadline):
+    """Runs commands at the same time, each with its own log. Prints the reason for each failure."""
+    logs = [Path(f"{prefix}{letter}.log") for letter in string.ascii_lowercase[: len(commands)]]
+    codes = execute([command.line for command in commands], logs, deadline)
+    passed = True
+    for command, log, code in zip(commands, logs, codes):
+        output = log.read_text(errors="replace").partition("\n")[2]
         patterns = (*command.required, *command.forbidden)
         found = {pattern for pattern in patterns if re.search(pattern, output, re.M)}
         faults = [f"the exit code is {code}"] if code else []
@@ -90,8 +97,8 @@ def passes(commands, log, deadline):
         if faults:
             print(*(f"  | {line[:300]}" for line in output.splitlines()[-30:]), sep="\n")
             print(f"FAILED: {faults[0]}. See {log}. To repeat it:\n\n    {command.line}\n")
-            return False
-    return True
+            passed = False
+    return passed
 
 
 def load(path):
@@ -118,8 +125,8 @@ def minutes(seconds):
 def release_check(parts, selected, directory, fingerprint):
     """Runs the selected parts that have not passed yet. Returns whether all have now passed, and a report.
 
-    `parts` has the commands of each part. The first part builds what the others test, so it is always
-    selected. `fingerprint()` identifies the code. Results for other code do not count.
+    `parts` has the commands of each part, which run at the same time. The first part builds what the others
+    test, so it is always selected. `fingerprint()` identifies the code. Results for other code do not count.
     """
     path = directory / "results.json"
     code = fingerprint()
@@ -136,11 +143,11 @@ def release_check(parts, selected, directory, fingerprint):
         for name in selected:
             if has_passed(name):
                 continue
-            log = directory / f"{name}.{len(results.get(name, [])) + 1}.log"
-            print(f"{time.strftime('%H:%M')} {name}: {log}")
+            logs = directory / f"{name}.{len(results.get(name, [])) + 1}"
+            print(f"{time.strftime('%H:%M')} {name}: {logs}*.log")
             started = time.monotonic()
             try:
-                passed = passes(parts[name], log, started + PART_SECONDS_MAX)
+                passed = passes(parts[name], logs, started + PART_SECONDS_MAX)
             except OutOfTime:
                 print(f"FAILED: {name} hangs.")
                 passed = False
@@ -194,8 +201,8 @@ def search(parts, seconds, directory):
             title = f"{name} {index + 1}/{len(steps)}"
             print(f"{time.strftime('%H:%M')} {title}: {steps[index].line}")
             try:
-                log = directory / f"{name}.{made[name] + 1}.log"
-                result = "passed" if passes([steps[index]], log, deadline) else "FAILED"
+                logs = directory / f"{name}.{made[name] + 1}"
+                result = "passed" if passes([steps[index]], logs, deadline) else "FAILED"
             except OutOfTime:
                 result = "out of time"
             if result == "FAILED":

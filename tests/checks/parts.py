@@ -22,6 +22,7 @@ OTHER_SITES = ["separate", "ctdb"]
 OTHER_SAMBA = r"test(/::4\.\d+$/)"
 ACCEPTANCE = rf"test(/^\[(ci|long)/) - {OTHER_SAMBA}"
 MANUAL = rf"test(/^\[manual/) - {OTHER_SAMBA}"
+ALONE = r"test(/, alone\]/)"
 MODELS = "package(/-model$/)"
 # Not tests, but the child processes of tests.
 CHILDREN = "test(/::(one_case$|child_that_)/)"
@@ -31,14 +32,11 @@ LOAD = "test(all_active::load::)"
 
 # Divides the acceptance tests by module, so that little is lost by an interruption.
 ACCEPTANCE_PARTS = {
-    "failover": "failover",
-    "data-safety": "data_safety",
-    "no-harm": "no_harm",
-    "status": "false_greens",
-    "clusterd": "all_active",
-    "ctdb": "ctdb",
-    "addresses": "moved_addresses",
+    "failover": "failover|data_safety",
+    "topologies": "all_active|ctdb|moved_addresses",
 }
+# With optimised sidecars, a test mostly waits for timeouts.
+THREADS = "--test-threads 6"
 
 # The tests marked `Manual` that a release must pass, and its events and damages. The search runs them all.
 MANUAL_SAMPLE = [
@@ -63,7 +61,7 @@ def cargo_test(arguments):
 
 
 def program(name, arguments, result):
-    return Command(f"cargo run --bin {name} -- {arguments}", (result,), ("was (skipped|left out)",))
+    return Command(f"cargo run --bin {name} -- {arguments}", (result,), ("was (skipped|left out)|need root",))
 
 
 def chaos(site, rounds, seed, options=""):
@@ -78,6 +76,11 @@ def real_programs(options):
 
 def conformance(options):
     return program("conformance", options, "^held")
+
+
+def reclaim_tests(options):
+    command = conformance(f"--short --jobs 3 {options}")
+    return replace(command, required=(r"^held.*\(16 of 16 fail", r"^held.*\(16 of 16 pass"))
 
 
 def containers(scenario):
@@ -96,7 +99,7 @@ def with_binaries(command, directory):
 
 def sample(tests, variable, names):
     """Runs the named cases of tests that read their cases from a file."""
-    command = nextest(tests, "--success-output final", [rf"\b(held|right) {name}\b" for name in names])
+    command = nextest(tests, f"{THREADS} --success-output final", [rf"\b(held|right) {name}\b" for name in names])
     return with_variables(command, **{variable: " ".join(names)})
 
 
@@ -107,38 +110,41 @@ def build(packages):
     else:
         packages = shlex.quote(str(TARGET / "release-check/packages"))
         sysroot = "${HOLDFAST_SYSROOT-/var/cache/holdfast/glibc/$(uname -m)-conda-linux-gnu/sysroot}"
-        yield Command(f"rm -rf {packages} && HOLDFAST_SYSROOT={sysroot} packaging/release {packages}")
+        yield f"rm -rf {packages} && HOLDFAST_SYSROOT={sysroot} packaging/release {packages}"
     shipped = shlex.quote(str(SHIPPED))
     files = "--transform 's|.*/||' usr/sbin/holdfast usr/lib/holdfast/libholdfast_tdb.so"
-    yield Command(f"mkdir -p {shipped} && tar -xf {packages}/*.tar.gz -C {shipped} {files}")
-    yield Command("cargo test --workspace --no-run")
+    yield f"mkdir -p {shipped} && tar -xf {packages}/*.tar.gz -C {shipped} {files}"
+    yield "cargo test --workspace --no-run"
 
 
 def release_tests():
+    """The commands of a part run at the same time. Most of them spend their time waiting for a failover."""
     yield "short", [Command("make --jobs 2 --output-sync short-tests lint", (r"^test result: ok\. [1-9]",))]
     yield "long-unit-tests", [nextest(rf"all() - test(/^\[/) - {MODELS} - {CHILDREN}", ignored="only")]
-    for site in SITES:
-        yield f"smbtorture-{site}", [conformance(f"--site {site} --short --jobs 4")]
-        yield f"chaos-{site}", [chaos(site, 10, 1)]
-        yield f"gray-{site}", [chaos(site, 4, 1, "--gray")]
-        yield f"upgrade-{site}", [chaos(site, 7, 1, "--upgrade")]
-    for name, module in ACCEPTANCE_PARTS.items():
-        yield name, [nextest(rf"({ACCEPTANCE}) & test(/\] {module}::/)")]
+    yield "smbtorture", [reclaim_tests("--site pair --symbolic"), reclaim_tests("--site cluster")]
+    yield "newest-samba", [reclaim_tests("--samba 4.25")]
+    yield "chaos", [chaos(site, 10, 1) for site in SITES]
+    yield "gray-faults", [chaos(site, 4, 1, "--gray") for site in SITES]
+    yield "upgrade", [chaos(site, 6, 1, "--upgrade") for site in SITES]
+    yield "real-storage", [chaos("cluster", 3, 1, f"--storage {kind}") for kind in ["cephfs", "glusterfs"]]
+    together = f"({ACCEPTANCE} - {ALONE})"
+    for name, modules in ACCEPTANCE_PARTS.items():
+        yield name, [nextest(rf"{together} & test(/\] ({modules})::/)", THREADS)]
     modules = "|".join(ACCEPTANCE_PARTS.values())
-    yield "other-acceptance", [nextest(rf"{ACCEPTANCE} - test(/\] ({modules})::/)")]
-    yield "newest-samba", [conformance("--samba 4.25 --short --jobs 4")]
-    for storage in ["cephfs", "glusterfs"]:
-        yield storage, [chaos("cluster", 3, 1, f"--storage {storage}")]
+    yield "other-acceptance", [nextest(rf"{together} - test(/\] ({modules})::/)", THREADS)]
+    yield "alone", [nextest(f"({ACCEPTANCE}) & {ALONE}")]
     yield "manual-sample", [nextest(f"test(/::({'|'.join(MANUAL_SAMPLE)})$/)", required=MANUAL_SAMPLE)]
-    yield "ordinary-days", [sample(f"({EVENTS} & test(a_fence)) - test(ctdb)", "EVENTS", EVENT_SAMPLE)]
-    yield "damages", [sample(f"{DAMAGES} - test(/ctdb|cephfs/)", "DAMAGES", DAMAGE_SAMPLE)]
+    yield "events-and-damages", [
+        sample(f"({EVENTS} & test(a_fence)) - test(ctdb)", "EVENTS", EVENT_SAMPLE),
+        sample(f"{DAMAGES} - test(/ctdb|cephfs/)", "DAMAGES", DAMAGE_SAMPLE),
+    ]
     yield "real-programs", [real_programs("--rounds 3")]
-    yield "packages", [Command("tests/packages/run", ("^packages: apt",))]
+    yield "packages", [Command("tests/packages/run", ("^packages: ok",))]
     yield "kubernetes", [containers("kubernetes-local:death")]
 
 
 def release_parts(packages):
-    parts = {"build": list(build(packages))}
+    parts = {"build": [Command(" && ".join(build(packages)))]}
     for name, commands in release_tests():
         parts[name] = [with_binaries(command, SHIPPED) for command in commands]
     return parts

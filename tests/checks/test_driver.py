@@ -44,6 +44,12 @@ class Driver(unittest.TestCase):
         self.assertEqual(self.check(), (True, ["one"]))
         self.assertIn("passed at attempt 2", self.report)
 
+    def test_the_commands_of_a_part_run_at_the_same_time_and_each_can_fail_it(self):
+        for first, second in [(0, 0), (1, 0), (0, 1)]:
+            waits = f"timeout 60 sh -c 'until rm started; do sleep 0.01; done' && exit {first}"
+            commands = [Command(waits), Command(f"touch started; exit {second}")]
+            self.assertEqual(driver.passes(commands, "log", float("inf")), first == second)
+
     def test_nothing_runs_after_a_failed_build(self):
         self.parts["build"].append(Command("false"))
         self.assertEqual(self.check(), (False, ["build"]))
