@@ -1,13 +1,13 @@
 //! Makes the nodes of a test cluster as an administrator does: with `holdfast init`, a token and
 //! `holdfast join`. The harness itself writes only `holdfast.toml`, because each node needs its own paths.
 
-use std::process::Stdio;
+use std::{fs, process::Stdio};
 
 use anyhow::{Context, Result, ensure};
 use proto::pb::ops::v1::StatusResponse;
 
 use super::{Cluster, ClusterOptions, Clustering, RUN_AS, node_id, node_name};
-use crate::{files::prepare, machines::Machine};
+use crate::{files::prepare, machines::Machine, samba::Smbd};
 
 impl ClusterOptions {
     /// The value of `holdfast init --topology`.
@@ -67,8 +67,15 @@ impl Cluster {
         if let Some(ctdbd) = &node.ctdbd {
             command.envs(ctdbd.environment());
         }
+        // As in the guide, persistent handles are enabled only after the setup has enabled clustering.
+        let edit = |from: &str, to: &str| {
+            let file = node.smbd.as_ref().map(Smbd::config_file);
+            file.map_or(Ok(()), |file| fs::write(&file, fs::read_to_string(&file)?.replace(from, to)))
+        };
+        edit("\tpersistent handles", "#persistent handles")?;
         let output =
             command.stdin(Stdio::null()).kill_on_drop(true).output().await.map_err(prepare(program))?;
+        edit("#persistent handles", "\tpersistent handles")?;
         let printed = [output.stdout, output.stderr].concat();
         ensure!(output.status.success(), "holdfast {}: {}", verb[0], String::from_utf8_lossy(&printed));
         node.is_member = true;
