@@ -979,7 +979,8 @@ impl Cluster {
                 && (self.fs.is_none() || smbd.try_kill())
             {
                 // An error means that `smbd` self-fenced again during its start. The next call retries.
-                let _ = smbd.start().await;
+                // On a node that is cut off, the start lasts until the caller ends that fault.
+                let _ = tokio::time::timeout(Duration::from_secs(10), smbd.start()).await;
             }
         }
     }
