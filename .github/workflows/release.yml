@@ -97,7 +97,7 @@ jobs:
         with:
           name: linux-aarch64
           path: target/packages
-      - run: make release-check PACKAGES=target/packages PARTS=smbtorture
+      - run: make release-check PACKAGES=target/packages PARTS=smbtorture-pair
 
   repositories:
     needs: [release-check, failovers-on-arm64]

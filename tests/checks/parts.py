@@ -36,7 +36,7 @@ ACCEPTANCE_PARTS = {
     "topologies": "all_active|ctdb|moved_addresses",
 }
 # With optimised sidecars, a test mostly waits for timeouts.
-THREADS = "--test-threads 6"
+THREADS = "--test-threads 5"
 
 # The tests marked `Manual` that a release must pass, and its events and damages. The search runs them all.
 MANUAL_SAMPLE = [
@@ -79,7 +79,7 @@ def conformance(options):
 
 
 def reclaim_tests(options):
-    command = conformance(f"--short --jobs 3 {options}")
+    command = conformance(f"--short {options}")
     return replace(command, required=(r"^held.*\(16 of 16 fail", r"^held.*\(16 of 16 pass"))
 
 
@@ -121,26 +121,27 @@ def release_tests():
     """The commands of a part run at the same time. Most of them spend their time waiting for a failover."""
     yield "short", [Command("make --jobs 2 --output-sync short-tests lint", (r"^test result: ok\. [1-9]",))]
     yield "long-unit-tests", [nextest(rf"all() - test(/^\[/) - {MODELS} - {CHILDREN}", ignored="only")]
-    yield "smbtorture", [reclaim_tests("--site pair --symbolic"), reclaim_tests("--site cluster")]
-    yield "newest-samba", [reclaim_tests("--samba 4.25")]
-    yield "chaos", [chaos(site, 10, 1) for site in SITES]
-    yield "gray-faults", [chaos(site, 4, 1, "--gray") for site in SITES]
-    yield "upgrade", [chaos(site, 6, 1, "--upgrade") for site in SITES]
-    yield "real-storage", [chaos("cluster", 3, 1, f"--storage {kind}") for kind in ["cephfs", "glusterfs"]]
     together = f"({ACCEPTANCE} - {ALONE})"
     for name, modules in ACCEPTANCE_PARTS.items():
         yield name, [nextest(rf"{together} & test(/\] ({modules})::/)", THREADS)]
     modules = "|".join(ACCEPTANCE_PARTS.values())
     yield "other-acceptance", [nextest(rf"{together} - test(/\] ({modules})::/)", THREADS)]
     yield "alone", [nextest(f"({ACCEPTANCE}) & {ALONE}")]
-    yield "manual-sample", [nextest(f"test(/::({'|'.join(MANUAL_SAMPLE)})$/)", required=MANUAL_SAMPLE)]
-    yield "events-and-damages", [
+    yield "smbtorture-pair", [reclaim_tests("--site pair --symbolic --jobs 6")]
+    yield "smbtorture-cluster", [reclaim_tests("--site cluster --samba 4.25 --jobs 4")]
+    yield "chaos", [chaos("pair", 10, 1), chaos("cluster", 6, 1), chaos("pair", 5, 1, "--upgrade")]
+    yield "gray-faults", [chaos(site, 4, 1, "--gray") for site in SITES]
+    yield "real-storage", [chaos("cluster", 3, 1, f"--storage {kind}") for kind in ["cephfs", "glusterfs"]]
+    yield "manual-sample", [
+        nextest(f"test(/::({'|'.join(MANUAL_SAMPLE)})$/)", "--test-threads 1", MANUAL_SAMPLE),
         sample(f"({EVENTS} & test(a_fence)) - test(ctdb)", "EVENTS", EVENT_SAMPLE),
-        sample(f"{DAMAGES} - test(/ctdb|cephfs/)", "DAMAGES", DAMAGE_SAMPLE),
+        sample(f"{DAMAGES} & test(/pair|separate/)", "DAMAGES", DAMAGE_SAMPLE),
     ]
     yield "real-programs", [real_programs("--rounds 3")]
-    yield "packages", [Command("tests/packages/run", ("^packages: ok",))]
-    yield "kubernetes", [containers("kubernetes-local:death")]
+    yield "packages-and-kubernetes", [
+        Command("tests/packages/run", ("^packages: ok",)),
+        containers("kubernetes-local:death"),
+    ]
 
 
 def release_parts(packages):

@@ -35,7 +35,7 @@ async fn use_database(share: &Tree) -> Opened {
     durable
 }
 
-#[test(Samba, Long)]
+#[test(Samba, Manual)]
 async fn a_durable_open_survives_beside_hundreds_of_opens_and_thousands_of_locks() {
     for mode in [Mode::Plain, Mode::Strict] {
         let mut scene = Scene::start(mode).await;

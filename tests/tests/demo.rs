@@ -180,7 +180,7 @@ async fn the_client_of_a_kept_cluster_follows_a_drain_without_a_kill() {
 
 /// After each node's death, the client opens the same files again. This purges the opens from the previous
 /// round, which the client left behind on a surviving node.
-#[test(Samba, Long, Alone)]
+#[test(Samba, Manual, Alone)]
 fn no_handle_is_lost_when_one_node_after_another_dies() {
     let bench =
         Command::new(env!("CARGO_BIN_EXE_bench")).args(["--only", "failover", "--kills", "6"]).output();
@@ -188,7 +188,7 @@ fn no_handle_is_lost_when_one_node_after_another_dies() {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
 }
 
-#[test(Samba, Long)]
+#[test(Samba, Manual)]
 fn the_benchmark_of_everyday_work_runs_with_delayed_round_trips() {
     let json = tempfile::NamedTempFile::new().unwrap();
     let arguments =

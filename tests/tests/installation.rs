@@ -90,7 +90,7 @@ fn a_pair_keeps_its_accounts_when_holdfast_is_switched_off() {
     });
 }
 
-#[test(Samba, Networks, Systemd, Long, Alone)]
+#[test(Samba, Networks, Systemd, Manual, Alone)]
 fn holdfast_is_switched_off_and_on_again_on_separate_servers() {
     in_own_network(async {
         let site = SambaSite::new(samba()).unwrap();
@@ -168,7 +168,7 @@ fn a_restart_of_the_sidecar_keeps_smbd_and_a_stop_gets_no_machine_rebooted() {
     });
 }
 
-#[test(Samba, Networks, Systemd, Long, Alone)]
+#[test(Samba, Networks, Systemd, Manual, Alone)]
 fn the_guide_updates_samba_on_separate_servers_under_a_busy_client() {
     with_addresses(async {
         let site = SambaSite::new(samba()).unwrap();

@@ -32,7 +32,7 @@ fn with_the_documented_options_sqlite_and_an_idle_client_go_on_after_a_power_cut
     });
 }
 
-#[test(EverySamba, Ext4, Linux("old"))]
+#[test(EverySamba, Ext4, Linux("old"), Manual)]
 fn an_idle_client_with_an_old_kernel_keeps_its_lock_in_a_death_and_in_a_drain() {
     in_network(async {
         let report =
@@ -41,7 +41,7 @@ fn an_idle_client_with_an_old_kernel_keeps_its_lock_in_a_death_and_in_a_drain() 
     });
 }
 
-#[test(Samba, Ctdb, Ext4, Linux("current"))]
+#[test(Samba, Ctdb, Ext4, Linux("current"), Manual)]
 fn with_ctdb_or_without_the_option_an_idle_client_loses_its_lock_and_keeps_a_stale_cache() {
     for cluster in [with_ctdb().unprotected(), separate()] {
         in_network(async {

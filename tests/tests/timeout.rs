@@ -143,7 +143,7 @@ async fn the_exit_of_smbd_waits_for_no_timeout() {
     fails_over_without_the_timeout(pair(), |cluster| cluster.kill_smbd(0).unwrap()).await;
 }
 
-#[test(Samba, Ctdb, Long)]
+#[test(Samba, Ctdb, Manual)]
 async fn the_exit_of_smbd_beside_ctdbd_waits_for_no_timeout() {
     fails_over_without_the_timeout(with_ctdb(), |cluster| cluster.kill_smbd(0).unwrap()).await;
 }

@@ -119,7 +119,7 @@ async fn a_forced_node_that_has_missed_a_change_is_reported_with_the_remedy() {
     cluster.wait_until("no warning", 2, |status| status.warnings.is_empty()).await.unwrap();
 }
 
-#[test(Samba, Ctdb, Long)]
+#[test(Samba, Ctdb, Manual)]
 async fn a_lone_ctdbd_that_has_missed_a_change_is_healthy_and_accepts_the_old_password() {
     let mut cluster = Cluster::start(all_active().unprotected()).await.unwrap();
     cluster.kill(2).unwrap();
@@ -237,7 +237,7 @@ async fn five_thousand_shares_and_twenty_thousand_id_mappings_are_stored_as_with
 
 /// Imports the same records as `net idmap restore` would write. The test builds the database file directly,
 /// because `net` is very slow with this many mappings.
-#[test(Samba, Long)]
+#[test(Samba, Manual)]
 async fn a_hundred_thousand_id_mappings_are_imported() {
     let cluster = Cluster::start(all_active()).await.unwrap();
     let dir = tempfile::tempdir().unwrap();

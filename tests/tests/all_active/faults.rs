@@ -48,7 +48,7 @@ async fn until_flagged(cluster: &Cluster, flags: i32) {
     wait::until!(wait::is(ctdb(cluster, 0, "nodestatus all"), is_flagged), "the flags {flags}");
 }
 
-#[test(Samba, Ctdb, Long)]
+#[test(Samba, Ctdb, Manual)]
 async fn a_drained_node_delays_no_open_like_a_stopped_node_of_ctdb() {
     const STOPPED: i32 = 0x20;
     for options in all_active().with_time_for_sidecars().plain_and_protected() {
@@ -80,7 +80,7 @@ async fn a_drained_node_delays_no_open_like_a_stopped_node_of_ctdb() {
 /// registers that `smbd`, but then refuses it because of the expulsion. A new `clusterd` joins. If the
 /// cluster still expected heartbeats from the refused `smbd`, it would now declare the node's SMB service
 /// down, and expel the new `clusterd`.
-#[test(Samba, Ctdb, Long)]
+#[test(Samba, Ctdb, Manual)]
 async fn a_node_that_has_returned_from_a_stall_stays_as_with_ctdbd() {
     const DISCONNECTED: i32 = 0x01;
     for mut options in all_active().with_wires().plain_and_protected() {
@@ -193,7 +193,7 @@ async fn a_lost_key_and_an_ignored_hook_are_named_and_a_damaged_node_gives_up_it
     wait::until!(cluster.sidecar_log(2).contains("giving up the lease"), "{}", cluster.sidecar_log(2));
 }
 
-#[test(Samba, Ctdb, Mounts)]
+#[test(Samba, Ctdb, Mounts, Manual)]
 async fn a_full_run_directory_ends_no_other_client_as_with_ctdbd() {
     for options in all_active().plain_and_protected() {
         let mut cluster = Cluster::start(options).await.unwrap();

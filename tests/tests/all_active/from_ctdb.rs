@@ -49,7 +49,7 @@ fn start_ctdb(site: &SambaSite, [files1, files2, _]: &[Machine; 3], public: &str
     files1.run(&format!("net conf addshare {SHARE} {:?} writeable=y", site.share_dir()));
 }
 
-#[test(Samba, Ctdb, Networks, Systemd, Long, Alone)]
+#[test(Samba, Ctdb, Networks, Systemd, Manual, Alone)]
 fn the_guide_updates_samba_beside_ctdb() {
     in_own_network(async {
         let site = SambaSite::new(samba()).unwrap();
@@ -75,7 +75,7 @@ fn the_guide_updates_samba_beside_ctdb() {
     });
 }
 
-#[test(Samba, Ctdb, Networks, Systemd, Alone)]
+#[test(Samba, Ctdb, Networks, Systemd, Manual, Alone)]
 fn the_guide_leads_from_a_running_ctdb_and_back() {
     in_own_network(async {
         let site = SambaSite::new(samba()).unwrap();
@@ -160,7 +160,7 @@ async fn samba_does_not_start_until_the_databases_of_ctdb_are_imported() {
     ConnectedClient::connect(&cluster, 2).await;
 }
 
-#[test(EverySamba, Ctdb, Long)]
+#[test(EverySamba, Ctdb, Manual)]
 async fn the_ctdb_command_reads_as_with_ctdbd() {
     for options in all_active().plain_and_protected() {
         let mut cluster = Cluster::start(options).await.unwrap();
@@ -257,7 +257,7 @@ fn an_address_moves_with_its_handle_to_a_chosen_node_and_another_interface() {
     });
 }
 
-#[test(SambaVersion("4.22"), Ctdb, Networks)]
+#[test(SambaVersion("4.22"), Ctdb, Networks, Manual)]
 fn the_witness_tells_its_client_of_a_drain_and_of_a_death_as_with_ctdbd() {
     all_active().plain_and_protected().into_iter().for_each(|options| in_network(ask_the_witness(options)));
 }

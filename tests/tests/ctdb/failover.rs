@@ -10,7 +10,7 @@ async fn cluster() -> Cluster {
     Cluster::start(with_ctdb()).await.unwrap()
 }
 
-#[test(Samba, Ctdb, Long)]
+#[test(Samba, Ctdb, Manual)]
 async fn clients_find_their_files_as_they_should_after_the_death_of_a_node() {
     let cluster = cluster().await;
     assert_ctdb_settings_are_judged(&cluster, "ok");
@@ -281,7 +281,7 @@ fn assert_ctdb_settings_are_judged(cluster: &Cluster, verdict: &str) {
     assert_eq!((&of("topology")["verdict"], &of("shim")["verdict"]), (&"ok".into(), &"ok".into()));
 }
 
-#[test(Samba, Ctdb, Long)]
+#[test(Samba, Ctdb, Manual)]
 async fn samba_check_warns_if_ctdb_has_no_cluster_lock_and_no_bans() {
     let options = with_ctdb().with_wires();
     let options = ClusterOptions { ctdb_tunables: vec![("EnableBans", 0)], ..options };
@@ -290,7 +290,7 @@ async fn samba_check_warns_if_ctdb_has_no_cluster_lock_and_no_bans() {
 
 /// After a node's death, CTDB recovers each record from its newest surviving copy. In this test these copies
 /// date from different times, so they contradict each other and contain opens that have since been closed.
-#[test(Samba, Ctdb, Long)]
+#[test(Samba, Ctdb, Manual)]
 async fn a_client_has_its_opens_back_from_records_of_different_ages() {
     let mut cluster = cluster().await;
     let mut owner = ConnectedClient::connect(&cluster, 0).await;
@@ -337,7 +337,7 @@ async fn cluster_with_a_node_that_may_hang(ctdb_tunables: Vec<(&'static str, u32
 
 /// A node hangs, and the others continue without it. When its ctdbd resumes, CTDB could mistake that node's
 /// outdated records for the newest ones.
-#[test(Samba, Ctdb, Long, Alone)]
+#[test(Samba, Ctdb, Manual, Alone)]
 async fn a_node_that_has_hung_brings_no_record_back() {
     let tunables = vec![("KeepaliveInterval", 1), ("KeepaliveLimit", 3)];
     let (mut cluster, [living, hung]) = cluster_with_a_node_that_may_hang(tunables).await;
@@ -421,7 +421,7 @@ async fn an_smbd_is_ended_when_only_its_ctdbd_hangs() {
 /// 2. Its node dies. CTDB recovers an outdated share-mode record, with that time and the former name.
 /// 3. A second client opens the file, so that `smbd` reuses the record, and sets a later write time.
 /// 4. Its node dies too, and CTDB recovers the outdated record again. The later write time must survive.
-#[test(Samba, Ctdb, Long)]
+#[test(Samba, Ctdb, Manual)]
 async fn an_older_copy_of_a_record_does_not_replace_the_write_time_that_a_client_has_set() {
     const EARLIER: u32 = 1_000_000_000;
     const LATER: u32 = 1_100_000_000;

@@ -87,7 +87,7 @@ impl Cluster {
 /// How many orphans are placed at once.
 const MANY: usize = 1000;
 
-#[test(Samba, Ctdb, Long)]
+#[test(Samba, Ctdb, Manual)]
 async fn orphans_are_placed_found_purged_and_removed_on_all_nodes() {
     let mut cluster = Cluster::start().await;
     // To get images for the orphans, open files on a separate `smbd` without CTDB, copy the records of these

@@ -11,7 +11,7 @@ async fn create_after_recovery(share: &Tree, request: CreateRequest) -> Result<O
     wait::until!(wait::is(share.create(request.clone()).await, is_no_refusal), "the end of the recovery")
 }
 
-#[test(EverySamba, Ctdb, Long)]
+#[test(EverySamba, Ctdb, Manual)]
 async fn clustered_smbds_see_each_others_opens_lose_a_node_with_its_opens_and_get_it_back() {
     let version = samba().version();
     let mut cluster = Cluster::start(with_ctdb().unprotected()).await.unwrap();

@@ -394,7 +394,7 @@ async fn orphans_whose_files_are_missing_do_not_block_their_shares() {
 
 /// The surviving node keeps as many handles as fit into Samba's lock directory, and all clients can still
 /// connect.
-#[test(Samba, Mounts)]
+#[test(Samba, Mounts, Manual)]
 async fn a_full_lock_directory_does_not_block_a_share() {
     const OPENS: usize = 1500;
     let mut cluster = Cluster::start(separate()).await.unwrap();

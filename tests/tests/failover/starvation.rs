@@ -84,7 +84,7 @@ async fn lost(sessions: &[Session]) -> usize {
     join_all(sessions.iter().map(Session::echo)).await.iter().filter(|echo| echo.is_err()).count()
 }
 
-#[test(Samba, CpuLimits)]
+#[test(Samba, CpuLimits, Manual)]
 async fn a_cpu_limit_is_a_warning_beforehand_and_each_client_that_it_costs_is_reported() {
     let of_listener = Cgroup::new();
     let of_clients = Cgroup::new();

@@ -41,7 +41,7 @@ fn a_share_is_entered_when_it_is_configured_and_then_only_while_it_has_clients()
 
 /// The test removes a share's directory on one node without changing `smb.conf` or any mount. The share is
 /// therefore not checked again until a client connects to it.
-#[test(Samba, Networks, Long)]
+#[test(Samba, Networks, Manual)]
 fn one_share_of_hundreds_that_has_lost_its_storage_is_found_when_it_gets_a_client() {
     in_network(async {
         let mut site = Site::start(separate()).await;

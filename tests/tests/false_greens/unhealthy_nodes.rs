@@ -262,7 +262,7 @@ fn a_drill_proves_a_standby_without_the_storage() {
 
 /// The distribution's configuration does not specify ctdbd's socket, so the sidecar must use the same default
 /// as `smbd`.
-#[test(Samba, Ctdb, Networks)]
+#[test(Samba, Ctdb, Networks, Manual)]
 fn the_socket_of_ctdbd_has_the_default_of_smbd() {
     in_network(async {
         let mut site = Site::start(with_ctdb()).await;

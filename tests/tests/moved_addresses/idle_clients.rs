@@ -226,7 +226,7 @@ fn idle_and_busy_clients_keep_their_handles_when_their_node_is_drained_and_when_
 }
 
 /// This test is the control. Without tickle ACKs, only the busy clients notice that their server has died.
-#[test(Samba, Networks)]
+#[test(Samba, Networks, Manual)]
 fn idle_clients_lose_their_handles_if_they_are_not_told_to_reconnect() {
     on_machines(3, async |machines| {
         let dir = tempfile::tempdir().unwrap();

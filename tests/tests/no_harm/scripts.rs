@@ -98,7 +98,7 @@ async fn a_script_of_smbd_has_the_same_process_as_without_holdfast() {
 }
 
 /// This is a regression test: when the shim started a thread in each child, about one logon in forty failed.
-#[test(Samba, Long)]
+#[test(Samba, Manual)]
 async fn hundreds_of_logons_with_a_script_succeed() {
     compare_scripts(300).await;
 }

@@ -282,7 +282,7 @@ async fn serve_beside_a_slow_testparm(options: ClusterOptions) {
     assert!(!cluster.sidecar_log(0).contains("cannot reload smb.conf"), "{}", cluster.sidecar_log(0));
 }
 
-#[test(Samba, Long)]
+#[test(Samba, Long, Alone)]
 async fn a_restarted_sidecar_serves_its_smbd_while_all_programs_of_samba_hang() {
     for options in [pair(), all_active()] {
         let mut cluster = Cluster::start(options.with_time_for_sidecars()).await.unwrap();
@@ -357,7 +357,7 @@ async fn a_new_share_is_protected_at_once_however_long_testparm_takes() {
 
 /// After a CTDB recovery, the record of a tree connect may be on another node. The restarted sidecar must
 /// still find it.
-#[test(Samba, Ctdb, Long)]
+#[test(Samba, Ctdb, Manual)]
 async fn a_restarted_sidecar_knows_the_tree_connects_in_a_ctdb_cluster() {
     let mut cluster = Cluster::start(with_ctdb().with_time_for_sidecars()).await.unwrap();
     let mut shares = Vec::new();

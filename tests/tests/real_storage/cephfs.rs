@@ -7,7 +7,7 @@ use harness::cluster_fs::FsKind::{Cephfs, CephfsModule};
 use super::*;
 use crate::data_safety::scene::LONG_AGO;
 
-#[test(Samba, Ceph, Long, Alone)]
+#[test(Samba, Ceph, Manual, Alone)]
 fn a_node_that_is_cut_off_is_fenced_and_comes_back_by_itself() {
     on(Cephfs, all_active(), async |cluster| {
         a_node_is_cut_off_and_returns(cluster).await;
