@@ -228,25 +228,32 @@ async fn a_deferred_open_beyond_the_budget_is_reported_and_the_next_one_is_not_d
 /// the sidecar so that this happens before the first client's open is committed.
 #[test(Samba, Long)]
 async fn another_client_may_set_attributes_before_the_commit() {
-    let mut scene = Scene::start(Mode::Relaxed).await;
-    let client = client_with(&scene, "file").await;
-    let other = client_with(&scene, "other").await;
-    wait::until!(scene.handles().is_empty(), "the commits of the earlier CLOSEs");
-    scene.cluster.pause_sidecar(0);
-    let open = client.open("file").await;
-    let request =
-        CreateRequest { desired_access: AccessMask::WRITE_ATTRIBUTES, ..CreateRequest::new("file") };
-    let theirs = other.tree.create(request).await.unwrap();
-    theirs.set_attributes(FileAttributes::HIDDEN).await.unwrap();
-    theirs.close().await.unwrap();
-    scene.cluster.resume_sidecar(0);
-    wait::until!(scene.handles() == ["file"], "the commit");
-    wait::let_pass("the time for a wrong refusal to arrive", BLOCKED_AFTER).await;
-    open.flush().await.unwrap();
+    let mut scene = Scene::start_with(Mode::Relaxed, pair().with_time_for_sidecars()).await;
+    let mut opens = Vec::new();
+    for (path, pause) in [("unsynced", Duration::ZERO), ("synced", Duration::from_millis(1500))] {
+        let client = client_with(&scene, path).await;
+        let other = client_with(&scene, "other").await;
+        wait::until!(scene.handles().len() == opens.len(), "the commits of the earlier CLOSEs");
+        scene.cluster.pause_sidecar(0);
+        let open = client.open(path).await;
+        let request =
+            CreateRequest { desired_access: AccessMask::WRITE_ATTRIBUTES, ..CreateRequest::new(path) };
+        let theirs = other.tree.create(request).await.unwrap();
+        theirs.set_attributes(FileAttributes::HIDDEN).await.unwrap();
+        theirs.close().await.unwrap();
+        wait::let_pass("the background sync of the closed file", pause).await;
+        scene.cluster.resume_sidecar(0);
+        wait::until!(scene.handles().len() > opens.len(), "the commit");
+        wait::let_pass("the time for a wrong refusal to arrive", BLOCKED_AFTER).await;
+        open.flush().await.unwrap();
+        opens.push((client, open));
+    }
 
     scene.fail([]).await;
 
-    scene.again(&client).await.reclaim(&open).await.unwrap();
+    for (client, open) in &opens {
+        scene.again(client).await.reclaim(open).await.unwrap_or_else(|why| panic!("{}: {why}", open.path()));
+    }
 }
 
 /// A timer in `smbd` replicates each deferred open within `DELAY`, but can run late on a slow machine. The

@@ -353,6 +353,9 @@ impl Drop for Forgets {
 /// change.
 pub(super) fn before_change(file: FileId, change: Change) {
     unsynced::note(file, Part::Inode);
+    if files::with(file, |_| ()).is_none() {
+        unsynced::note(file, Part::WithoutDurableOpen);
+    }
     // From time to time, we measure the storage's clock by reading the file's change time after the coming
     // change. We do so only if the file has no writes in flight and no unsynced changes, because those could
     // also set the change time.
@@ -881,19 +884,24 @@ pub(super) fn check_later(file: FileId) {
 /// Examines each file that [`check_later`] has marked, and looks for changes that other processes made before
 /// our open was replicated. This process then syncs and reports those changes as if they were its own.
 fn adopt_untracked_changes() {
-    let mut changed = Vec::new();
+    let mut tracked = Vec::new();
     files::all(|files| {
         for (file, known) in files.iter_mut().filter(|(_, known)| known.was_untracked) {
             known.was_untracked = connection::deferred::has_file(&file.key());
             if known.was_untracked {
                 poll_later();
-            } else if !known.is_unreported() && unsynced::changes(*file, Part::Inode).is_some() {
-                changed.push(*file);
+            } else if !known.is_unreported() {
+                tracked.push((*file, known.reported));
             }
         }
     });
-    for file in changed {
-        note_change(file, Change::Metadata);
+    for (file, reported) in tracked {
+        let is_marked = |part| unsynced::changes(file, part).is_some();
+        // The other process may have synced its change already, for example at its CLOSE.
+        if is_marked(Part::Inode) || (is_marked(Part::WithoutDurableOpen) && stamp_of(file) != Some(reported))
+        {
+            note_change(file, Change::Metadata);
+        }
     }
 }
 

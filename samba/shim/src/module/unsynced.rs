@@ -42,6 +42,8 @@ pub(super) enum Part {
     Inode,
     /// Its entry in its directory.
     Entry,
+    /// Its data or metadata, in a process without a durable open of it. No sync clears this mark.
+    WithoutDurableOpen,
 }
 
 /// A snapshot of a file's unsynced changes, taken before a sync.
