@@ -24,6 +24,7 @@ ACCEPTANCE = rf"test(/^\[(ci|long)/) - {OTHER_SAMBA}"
 MANUAL = rf"test(/^\[manual/) - {OTHER_SAMBA}"
 ALONE = r"test(/, alone\]/)"
 MODELS = "package(/-model$/)"
+LONG_SIMULATIONS = "simulation::long_"
 # Not tests, but the child processes of tests.
 CHILDREN = "test(/::(one_case$|child_that_)/)"
 EVENTS = "test(ordinary_days::no_event_)"
@@ -99,7 +100,8 @@ def with_binaries(command, directory):
 
 def sample(tests, variable, names):
     """Runs the named cases of tests that read their cases from a file."""
-    command = nextest(tests, f"{THREADS} --success-output final", [rf"\b(held|right) {name}\b" for name in names])
+    results = [rf"\b(held|right) {name}\b" for name in names]
+    command = nextest(tests, f"{THREADS} --success-output final", results)
     return with_variables(command, **{variable: " ".join(names)})
 
 
@@ -120,7 +122,8 @@ def build(packages):
 def release_tests():
     """The commands of a part run at the same time. Most of them spend their time waiting for a failover."""
     yield "short", [Command("make --jobs 2 --output-sync short-tests lint", (r"^test result: ok\. [1-9]",))]
-    yield "long-unit-tests", [nextest(rf"all() - test(/^\[/) - {MODELS} - {CHILDREN}", ignored="only")]
+    unit_tests = rf"all() - test(/^\[/) - {MODELS} - {CHILDREN} - test({LONG_SIMULATIONS})"
+    yield "privileged-unit-tests", [nextest(unit_tests, ignored="only")]
     together = f"({ACCEPTANCE} - {ALONE})"
     for name, modules in ACCEPTANCE_PARTS.items():
         yield name, [nextest(rf"{together} & test(/\] ({modules})::/)", THREADS)]
@@ -177,6 +180,7 @@ def search_seeds():
         yield with_new_seeds(cargo_test("--release -p smb-service --lib simulation::no"), 200, million)
     for million in range(3):
         yield with_new_seeds(cargo_test("--release -p cluster --lib simulation::no"), 200, million)
+    yield cargo_test(f"--release -p cluster --lib {LONG_SIMULATIONS} -- --ignored")
     replay = cargo_test("--release -p statedb --test state replay::")
     yield with_variables(replay, HOLDFAST_PROPTEST_CASES=10_000)
     yield optimised(with_new_seeds(nextest(f"test(no_harm::random_requests::) - {OTHER_SAMBA}"), 10))

@@ -102,7 +102,7 @@ fn a_cluster_grows_and_shrinks_during_faults() {
 }
 
 #[test]
-#[ignore = "long: `make release-check` runs it"]
+#[ignore = "long: `make search` runs it"]
 fn long_run_with_each_kind_of_fault() {
     assert_all_pass(LONG_SEEDS.into_iter().chain(GRAY_SEEDS.skip(2)).collect());
 }
