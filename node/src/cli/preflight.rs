@@ -1,7 +1,7 @@
 //! The checks of `holdfast init` and `holdfast join`, which run before anything is changed. Mending the same
 //! problems later would take another restart of Samba.
 
-use std::path::Path;
+use std::path::PathBuf;
 
 use anyhow::ensure;
 use clap::Args;
@@ -31,11 +31,12 @@ impl Preflight {
     /// Prints what is wrong or unchecked, and fails if there is a problem. The first node has no `preview`.
     pub(super) fn run(&self, samba: &SambaConfig, preview: Option<&Preview>) -> anyhow::Result<()> {
         let mut findings = judge(&Inspection::of(samba), preview);
-        if Path::new(SHIM).exists() {
-            findings.smbd(samba, Path::new(SHIM));
+        let shim = std::env::var_os("HOLDFAST_SHIM").map_or_else(|| SHIM.into(), PathBuf::from);
+        if shim.exists() {
+            findings.smbd(samba, &shim);
         } else {
-            let found = format!("smbd: {SHIM} is missing");
-            findings.warning(UNCHECKED, found, "name the library with `holdfast samba check --shim FILE`");
+            let found = format!("smbd: {} is missing", shim.display());
+            findings.warning(UNCHECKED, found, "name the library in the variable HOLDFAST_SHIM");
         }
         findings.0.retain(|finding| finding.grade != Grade::Ok);
         if !findings.0.is_empty() {
@@ -56,7 +57,11 @@ fn judge(own: &Inspection, preview: Option<&Preview>) -> Findings {
         findings.warning("smb.conf", problem, "change it, or name the share in [samba] unprotected_shares");
     }
     for what in &own.unchecked {
-        findings.warning(UNCHECKED, what, "");
+        if own.is_invalid {
+            findings.problem(UNCHECKED, what, "correct smb.conf");
+        } else {
+            findings.warning(UNCHECKED, what, "");
+        }
     }
     if let Some(Preview { node_id, facts, unchecked, .. }) = preview {
         for what in unchecked.iter().filter(|what| !own.unchecked.contains(what)) {
@@ -97,6 +102,7 @@ mod tests {
         let own = |value: &str| Inspection { facts: facts(Cost::Protection, value), ..Inspection::default() };
         let unstable = || Inspection { unstable_file_ids: vec!["data".to_owned()], ..own("7") };
         let standby = Inspection { unchecked: vec!["data".to_owned()], ..Inspection::default() };
+        let invalid = Inspection { is_invalid: true, unchecked: standby.unchecked.clone(), ..own("7") };
         let harmless = Inspection { facts: facts(Cost::Nothing, "8"), ..Inspection::default() };
         let serving = Preview { facts: facts(Cost::Protection, "7"), ..Preview::default() };
         let lenient = Preview { facts: facts(Cost::Nothing, "7"), ..Preview::default() };
@@ -106,6 +112,7 @@ mod tests {
             (own("8"), Some(&serving), Some(Grade::Problem)),
             (own("8"), Some(&unmounted), Some(Grade::Warning)),
             (standby, Some(&serving), Some(Grade::Warning)),
+            (invalid, None, Some(Grade::Problem)),
             (harmless, Some(&lenient), Some(Grade::Warning)),
             (Inspection { shares_registry: true, ..own("8") }, Some(&serving), Some(Grade::Warning)),
             (Inspection { shares_registry: true, ..unstable() }, None, Some(Grade::Problem)),

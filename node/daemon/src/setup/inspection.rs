@@ -11,7 +11,8 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use proto::pb::ops::v1::Facts;
-use samba::config::{Problem, ShareSection};
+use samba::CommandError;
+use samba::config::{ConfigError, Problem, ShareSection};
 use shim_protocol::DEVICE_LINE;
 use smb_service::checks::probes;
 use smb_service::checks::rehearsal::ROOT;
@@ -36,6 +37,8 @@ pub struct Inspection {
     pub facts: Vec<Facts>,
     /// What could not be determined, and why.
     pub unchecked: Vec<String>,
+    /// Whether `smb.conf` is wrong, and not just out of reach for now. `unchecked` then has the error.
+    pub is_invalid: bool,
     /// The shares whose file ids change with each mount, with the remedies.
     pub unstable_file_ids: Vec<String>,
     /// The problems of shares that the setup's lines for `smb.conf` do not address.
@@ -51,14 +54,14 @@ impl Inspection {
     #[must_use]
     pub fn of(samba: &SambaConfig) -> Self {
         let (sender, result) = mpsc::channel();
-        let samba = samba.clone();
-        thread::spawn(move || drop(sender.send(Self::read(&samba))));
-        let why = match result.recv_timeout(TIMEOUT) {
+        let copy = samba.clone();
+        thread::spawn(move || drop(sender.send(Self::read(&copy))));
+        let (why, is_invalid) = match result.recv_timeout(TIMEOUT) {
             Ok(Ok(inspection)) => return inspection,
-            Ok(Err(error)) => format!("{error:#}"),
-            Err(_) => format!("testparm or the storage has not answered within {TIMEOUT:?}"),
+            Ok(Err(error)) => (format!("{error:#}"), is_invalid(&error) && samba.smb_conf.exists()),
+            Err(_) => (format!("testparm or the storage has not answered within {TIMEOUT:?}"), false),
         };
-        Self { unchecked: vec![format!("smb.conf and all file ids: {why}")], ..Self::default() }
+        Self { unchecked: vec![format!("smb.conf and all file ids: {why}")], is_invalid, ..Self::default() }
     }
 
     fn read(samba: &SambaConfig) -> anyhow::Result<Self> {
@@ -77,6 +80,7 @@ impl Inspection {
         Ok(Self {
             facts,
             unchecked,
+            is_invalid: false,
             unstable_file_ids: on_storage.iter().filter_map(Recognised::unstable_file_ids).collect(),
             share_problems: problems
                 .filter(|problem| !matches!(problem, Problem::WrongOption { .. }))
@@ -86,6 +90,17 @@ impl Inspection {
                 && samba.clustering_problem(&conf).is_some(),
             shares_registry: has_clusterd && conf.global("registry shares").eq_ignore_ascii_case("yes"),
         })
+    }
+}
+
+/// Whether an error is in `smb.conf` itself. A clustered registry cannot be read until `clusterd` runs.
+fn is_invalid(error: &anyhow::Error) -> bool {
+    match error.downcast_ref() {
+        Some(ConfigError::Testparm(CommandError::Failed { stderr, .. })) => {
+            stderr.contains("Error loading services") && !stderr.contains("registry")
+        }
+        Some(ConfigError::Testparm(_)) | None => false,
+        Some(ConfigError::Wrong { .. } | ConfigError::PartlyClustered { .. }) => true,
     }
 }
 
@@ -183,6 +198,17 @@ fn describe_root(directory: &Path, source: IdSource, mounts: &Mounts) -> Result<
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_syntax_error_makes_smb_conf_invalid_and_a_missing_registry_does_not() {
+        for (cause, expected) in
+            [("Load smb config files", true), ("Failed to initialize the registry", false)]
+        {
+            let stderr = format!("{cause}\nError loading services.");
+            let error = ConfigError::from(CommandError::Failed { command: "testparm".to_owned(), stderr });
+            assert_eq!(is_invalid(&error.into()), expected, "{cause}");
+        }
+    }
 
     #[test]
     fn file_ids_are_either_predicted_or_listed_as_unchecked() {
