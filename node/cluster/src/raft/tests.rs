@@ -354,9 +354,15 @@ impl Cluster {
         }
     }
 
-    fn states_are_equal(&self) {
-        let records = |running: &Running| running.node.read(|state| state.records().collect::<Vec<_>>());
-        let all: Vec<_> = self.running.values().map(records).collect();
+    /// Compares the states at the same log position. The leader also commits entries of its own.
+    async fn states_are_equal(&self) {
+        let read =
+            |running: &Running| running.node.read(|state| (state.applied(), Vec::from_iter(state.records())));
+        let at_one_position = || {
+            let (positions, states): (Vec<_>, Vec<_>) = self.running.values().map(read).unzip();
+            positions.windows(2).all(|pair| pair[0] == pair[1]).then_some(states)
+        };
+        let all = wait::until!(at_one_position(), "the same log position on all nodes");
         assert!(
             all.windows(2).all(|pair| pair[0] == pair[1]),
             "replicas with the same log have the same state"
@@ -419,7 +425,7 @@ async fn a_cluster_forms_elects_and_answers_through_every_node() {
         assert_eq!(command, register(instance));
         assert!(cluster.running.values().all(|running| registered(&running.node, instance).is_some()));
     }
-    cluster.states_are_equal();
+    cluster.states_are_equal().await;
     let leader = cluster.leader().await;
     // Poll until a quorum has acknowledged the leader's heartbeat. This takes a moment, because a follower
     // does so only after it has applied the settings.
@@ -440,7 +446,7 @@ async fn a_minority_commits_nothing_and_serves_again_with_a_quorum() {
 
     cluster.start(others(leader)[0]).await;
     cluster.register(leader, 33).await;
-    cluster.states_are_equal();
+    cluster.states_are_equal().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -481,7 +487,7 @@ async fn a_node_without_its_disk_votes_only_after_it_is_rebuilt_by_a_snapshot() 
     assert!(registered(rebuilt, 51).is_some() && registered(rebuilt, 52).is_some());
     assert!(rebuilt.base.voting.is_allowed());
     cluster.register(lost, 53).await;
-    cluster.states_are_equal();
+    cluster.states_are_equal().await;
 
     // The rebuilt node has stored the copied state, so it needs no recovery after a restart.
     cluster.kill(lost).await;
@@ -489,7 +495,7 @@ async fn a_node_without_its_disk_votes_only_after_it_is_rebuilt_by_a_snapshot() 
     assert_eq!(cluster.node(lost).recovery(), None, "a killed process has forgotten nothing");
     cluster.rejoins(lost).await;
     cluster.register(lost, 54).await;
-    cluster.states_are_equal();
+    cluster.states_are_equal().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -507,7 +513,7 @@ async fn nodes_with_empty_directories_rejoin_while_the_others_work() {
         assert!((100..=100 + round).all(|instance| registered(cluster.node(lost), instance).is_some()));
     }
     cluster.register(1, 111).await;
-    cluster.states_are_equal();
+    cluster.states_are_equal().await;
 }
 
 /// The leader is paused. The other two nodes elect a second leader. That leader dies, and the third node
@@ -547,7 +553,7 @@ async fn an_empty_node_does_not_follow_a_stale_leader() {
         assert_eq!(kept.count(), 100, "all answered registrations are on node {id}");
     }
     cluster.register(lost, 201).await;
-    cluster.states_are_equal();
+    cluster.states_are_equal().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -565,7 +571,7 @@ async fn a_cluster_is_formed_anew_when_all_directories_were_removed() {
     cluster.restart_empty(3).await;
     cluster.register(2, 59).await;
     assert_eq!(registered(cluster.node(1), 58), None);
-    cluster.states_are_equal();
+    cluster.states_are_equal().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -614,7 +620,7 @@ async fn an_old_copy_of_a_data_directory_is_recognised_and_rebuilt() {
         cluster.rejoins(node).await;
         assert!(registered(cluster.node(node), instance + 1).is_some());
         cluster.register(node, instance + 2).await;
-        cluster.states_are_equal();
+        cluster.states_are_equal().await;
     }
 }
 
@@ -1125,7 +1131,7 @@ async fn a_replica_with_another_state_than_the_majority_stops_until_it_is_rebuil
     cluster.restart_empty(wrong).await;
     cluster.rejoins(wrong).await;
     cluster.register(wrong, 86).await;
-    cluster.states_are_equal();
+    cluster.states_are_equal().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -1150,7 +1156,7 @@ async fn a_node_with_an_older_release_does_not_take_part_in_an_upgraded_cluster(
     cluster.restart_empty(old).await;
     cluster.rejoins(old).await;
     cluster.register(old, 87).await;
-    cluster.states_are_equal();
+    cluster.states_are_equal().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -1298,7 +1304,7 @@ async fn the_entries_after_a_snapshot_are_kept_until_the_peer_has_stored_it() {
     cluster.rejoins(away).await;
     commit_until(&leader, |_| purged(&leader) > sent).await;
     cluster.register(away, 62).await;
-    cluster.states_are_equal();
+    cluster.states_are_equal().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
