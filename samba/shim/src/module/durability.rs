@@ -891,14 +891,17 @@ fn adopt_untracked_changes() {
             if known.was_untracked {
                 poll_later();
             } else if !known.is_unreported() {
-                tracked.push((*file, known.reported));
+                tracked.push((*file, known.reported, known.opened_at_ns));
             }
         }
     });
-    for (file, reported) in tracked {
-        let is_marked = |part| unsynced::changes(file, part).is_some();
-        // The other process may have synced its change already, for example at its CLOSE.
-        if is_marked(Part::Inode) || (is_marked(Part::WithoutDurableOpen) && stamp_of(file) != Some(reported))
+    for (file, reported, opened_at_ns) in tracked {
+        // The other process may have synced its change already, for example at its CLOSE. A change that ended
+        // before our open cannot explain a new stamp.
+        let since_ns = opened_at_ns.saturating_add_signed(-CHANGE_DURATION_MAX_NS);
+        let is_explained = unsynced::has_changed_since(file, Part::WithoutDurableOpen, since_ns);
+        if unsynced::changes(file, Part::Inode).is_some()
+            || (is_explained && stamp_of(file) != Some(reported))
         {
             note_change(file, Change::Metadata);
         }

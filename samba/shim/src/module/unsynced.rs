@@ -97,6 +97,16 @@ pub(super) fn changes(file: FileId, part: Part) -> Option<Changes> {
         .then_some(Changes { slot: Some(slot), value: is_own.then_some(value) })
 }
 
+/// Whether a change to this `part` of `file` may have begun at `since_ns` or later. The clock is [`now_ns`].
+pub(super) fn has_changed_since(file: FileId, part: Part, since_ns: u64) -> bool {
+    let is_recent = |slot: &AtomicU64| {
+        let value = slot.load(Ordering::SeqCst);
+        let now_us = now_us();
+        age_us(value, now_us) <= (now_us + 1).saturating_sub(since_ns / 1000)
+    };
+    changes(file, part).is_some_and(|changes| changes.slot.is_none_or(is_recent))
+}
+
 impl Changes {
     /// Marks the changes in this snapshot as synced, by clearing the file's slot in the shared table. If the
     /// file has changed again since the snapshot, the slot is kept, and the file still counts as unsynced.
@@ -121,11 +131,14 @@ fn now_us() -> u64 {
     now_ns() / 1000
 }
 
-/// Whether a slot is in use and has not expired. The calculation allows for `note` storing a time that is one
-/// microsecond in the future.
+/// The time since a slot was written. It allows for `note` storing a time one microsecond in the future.
+fn age_us(value: u64, now_us: u64) -> u64 {
+    ((now_us + 1) << TAG_BITS).wrapping_sub(value - tag_in(value)) >> TAG_BITS
+}
+
+/// Whether a slot is in use and has not expired.
 fn is_current(value: u64) -> bool {
-    let age_us = ((now_us() + 1) << TAG_BITS).wrapping_sub(value - tag_in(value)) >> TAG_BITS;
-    value != 0 && age_us < WRITEBACK_DELAY_MAX_US
+    value != 0 && age_us(value, now_us()) < WRITEBACK_DELAY_MAX_US
 }
 
 #[cfg(test)]
@@ -139,10 +152,15 @@ mod tests {
     #[test]
     fn a_file_is_listed_from_a_change_until_a_sync_that_began_after_it() {
         start();
+        let started_ns = now_ns();
         let is_listed = |inode| changes(file(inode), Part::Inode).is_some();
         assert!(!is_listed(1));
         note(file(1), Part::Inode);
         assert!(is_listed(1) && !is_listed(2) && changes(file(1), Part::Entry).is_none());
+
+        std::thread::sleep(std::time::Duration::from_millis(1));
+        assert!(has_changed_since(file(1), Part::Inode, started_ns));
+        assert!(!has_changed_since(file(1), Part::Inode, now_ns()));
 
         let synced = changes(file(1), Part::Inode).expect("listed");
         note(file(1), Part::Inode);
