@@ -81,7 +81,7 @@ def conformance(options):
 
 def reclaim_tests(options):
     command = conformance(f"--short {options}")
-    return replace(command, required=(r"^held.*\(16 of 16 fail", r"^held.*\(16 of 16 pass"))
+    return replace(command, required=(r"^held.*\(16 of 16 fail", r"^held +kill:.*\(16 of 16 pass"))
 
 
 def containers(scenario):

@@ -46,6 +46,7 @@ pub(super) fn check(cells: &[Cell], clustering: Clustering) -> Vec<Promise> {
     let seen = Results { cells, clustering };
     let mut promises = vec![
         seen.everything_ends(),
+        seen.reclaims_pass_alone(),
         seen.reclaims_fail_without_holdfast(),
         seen.reclaims_survive(Mode::Kill, "passes at another node after a kill"),
         seen.reclaims_survive(Mode::Partition, "passes at another node when its own is cut off"),
@@ -86,6 +87,15 @@ impl<'a> Results<'a> {
         let ends = |cell: &Cell| !matches!(cell.outcome, TestOutcome::Hang | TestOutcome::Broken);
         let seen = |ended| format!("{ended} of {} runs", all.len());
         Promise::of_each("every test ends with a result", &all, ends, seen)
+    }
+
+    /// Checks the control run on one plain `smbd`. A test that fails there says nothing about a failover.
+    fn reclaims_pass_alone(&self) -> Option<Promise> {
+        let column = Column { servers: Servers::Alone, mode: Mode::Pin };
+        let cells = self.cells_of(column, |test| RECLAIM_TESTS.contains(&test));
+        let seen = |passed| format!("{passed} of {} pass", cells.len());
+        let text = "control: every reclaim test passes on one smbd alone";
+        Promise::of_each(text, &cells, |cell| cell.outcome == TestOutcome::Pass, seen)
     }
 
     /// Checks the control run, which uses a cluster without Holdfast. There, every reclaim test must fail
