@@ -388,8 +388,9 @@ async fn hundreds_of_processes_of_several_users_leave_nothing_behind_but_their_o
         |number: usize| ClientWithOpen::connect(&cluster, users[number % users.len()].clone(), number);
     let clients: Vec<ClientWithOpen> =
         stream::iter(0..CLIENTS).map(connect).buffered(AT_A_TIME).collect().await;
-    let with_all = Footprint::of(&cluster, 0);
-    assert!(with_all.processes >= alone.processes + CLIENTS, "a process each: {with_all:?}");
+    // The total would not do, because `alone` may have counted the process of a rehearsal.
+    let server = |client: &ClientWithOpen| process_of(cluster.smbd(0), &client.session);
+    assert_eq!(BTreeSet::from_iter(clients.iter().map(server)).len(), CLIENTS, "a process each");
     let opens = cluster.opens(0).await.unwrap();
     let owners: BTreeSet<_> = opens.iter().map(|open| &open.description.durable_owner).collect();
     assert_eq!((opens.len(), owners.len()), (CLIENTS, users.len()));
