@@ -24,9 +24,8 @@
 //! smbd keeps some state only in its memory, so an image cannot contain that state. Before Samba 4.25, this
 //! includes the CreateOptions. An open with FILE_DELETE_ON_CLOSE therefore looks like any other open until
 //! the file is marked for deletion. An image also does not show that an oplock break is in progress. (It does
-//! show a lease break, which is stored in the lease's record.) Two kinds of change reach the image late, only
-//! when smbd next stores the open's own record: changes to the lock sequence array, and a READ that advances
-//! the file position.
+//! show a lease break, which is stored in the lease's record.) A READ that advances the file position reaches
+//! the image only at the next SET_INFO or disconnect.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -169,7 +168,9 @@ impl OpenImage {
     ///
     /// [`ImageError`] if the value is damaged, or the updated image would be inconsistent.
     pub fn update_open_global(&mut self, value: &[u8]) -> Result<ImageChange, ImageError> {
-        let mut open_global = OpenGlobal::decode(self.layout, value)?;
+        // The lock sequences change with the locks, and smbd does not store the record then.
+        let lock_sequence_array = self.open_global.lock_sequence_array;
+        let mut open_global = OpenGlobal { lock_sequence_array, ..OpenGlobal::decode(self.layout, value)? };
         if !open_global.durable {
             return Ok(ImageChange::Gone);
         }
@@ -414,7 +415,11 @@ impl OpenImage {
     ///
     /// As for [`Self::decode`] and [`Self::in_layout`].
     pub fn of(open: &OpenDescription, layout: Layout) -> Result<Self, ImageError> {
-        Ok(Self::decode(&open.image)?.in_layout(layout)?.with_byte_range_locks(open.byte_range_locks.clone()))
+        let mut image = Self::decode(&open.image)?.in_layout(layout)?;
+        // A LOCK changes these two fields of the description, but not the encoded image.
+        image.open_global.lock_sequence_array =
+            open.lock_sequence_array[..].try_into().unwrap_or(OpenGlobal::NO_LOCK_SEQUENCES);
+        Ok(image.with_byte_range_locks(open.byte_range_locks.clone()))
     }
 
     /// The format of the records in this image, which depends on the Samba version.

@@ -166,9 +166,11 @@ pub fn place_open_global(
     };
     // When a node of a CTDB cluster dies, the newest copy of a record may be lost, and the recovery finds an
     // older copy on another node. Such a copy must be replaced. It can be recognised by its sequence number,
-    // which every store increments.
-    let is_older =
-        |local: &OpenGlobal| (1..=u32::MAX / 2).contains(&orphan.seqnum.wrapping_sub(local.seqnum));
+    // which every store increments, or by its lock sequences.
+    let is_older = |local: &OpenGlobal| {
+        (1..=u32::MAX / 2).contains(&orphan.seqnum.wrapping_sub(local.seqnum))
+            || local.lock_sequence_array != orphan.lock_sequence_array
+    };
     if let Some(local) = local {
         let holder = local.holder();
         if !is_same_open(local) || matches!(holder, Holder::Process(process) if is_alive(process)) {
@@ -194,16 +196,8 @@ fn disconnected(image: &OpenImage, disconnected_at: NtTime) -> OpenGlobal {
     } else {
         CookieStat { mode: shim_protocol::MODE_TO_BE_READ, ..cookie.stat.clone() }
     };
-    // The lock sequences are current only until a process claims the open. smbd takes a LOCK that matches an
-    // outdated sequence for a replay, and reports success without locking (MS-SMB2 3.3.5.14).
-    let lock_sequence_array = if image.open_global().holder() == Holder::Disconnected {
-        image.open_global().lock_sequence_array
-    } else {
-        OpenGlobal::NO_LOCK_SEQUENCES
-    };
     OpenGlobal {
         server_id: ServerId::DISCONNECTED,
-        lock_sequence_array,
         session_global_id: 0,
         tcon_global_id: 0,
         disconnect_time: disconnected_at,

@@ -46,7 +46,7 @@ async fn play(Arguments { first, second }: Arguments) -> Result<(), Box<dyn Erro
     let id = open.durable_file_id;
     alpha.serve_share(&open.share).await?;
     alpha.grant(&open).await?;
-    alpha.update(LocksChange { open: id, released: Vec::new(), taken: vec![RANGE] }).await?;
+    alpha.update(LocksChange::between(id, [], [RANGE])).await?;
     println!("server 1 grants open {id} with lease {}, and a lock", open.oplock);
 
     drop(alpha);

@@ -89,13 +89,13 @@ impl Field<u32> for u16 {
 }
 
 /// A GUID or a lease key.
-impl Field<Vec<u8>> for [u8; 16] {
+impl<const LEN: usize> Field<Vec<u8>> for [u8; LEN] {
     fn encode(&self) -> Vec<u8> {
         self.to_vec()
     }
 
     fn decode(value: Vec<u8>, at: At) -> Result<Self, WireError> {
-        value.try_into().map_err(|value: Vec<u8>| invalid(at, format!("{} bytes, not 16", value.len())))
+        value.try_into().map_err(|value: Vec<u8>| invalid(at, format!("{} bytes, not {LEN}", value.len())))
     }
 }
 

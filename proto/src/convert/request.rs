@@ -30,7 +30,7 @@ macro_rules! requests {
 requests!(Received, Proposed);
 
 messages! {
-    LocksChange = pb::LocksChange { released, taken; open = durable_file_id }
+    LocksChange = pb::LocksChange { released, taken, lock_sequence_array; open = durable_file_id }
     Reclaim = pb::Reclaim { durable_file_id, create_guid }
     FileChanging = pb::FileChanging { file, opens, until_ns, changes_data, is_dirty }
     FileSynced = pb::FileSynced { file, opens, until_ns, synced }

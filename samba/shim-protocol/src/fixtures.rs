@@ -31,6 +31,7 @@ pub fn requests() -> Vec<Request> {
         Request::Store { database: Database::OpenGlobal, key: vec![0, 0, 0, 9], value: vec![3; 648] },
         Request::Store { database: Database::Locking, key: Vec::new(), value: Vec::new() },
         Request::Locks { key: vec![1; 24], released: vec![2; 72], taken: Vec::new() },
+        Request::Locked { open: 9, released: Vec::new(), taken: vec![2; 72], sequences: [3; 64] },
         Request::StoreOpen {
             open: 9,
             intent: Intent::New,

@@ -46,7 +46,7 @@ use crate::file::{
 use crate::tdb::{Database, TdbError};
 
 /// The version of this protocol, checked in [`Request::Hello`].
-pub const PROTOCOL: u16 = 12;
+pub const PROTOCOL: u16 = 13;
 
 /// A wildcard file key that no real file has. While at least one file is waiting to be deleted, the sidecar
 /// also marks this key as due for deletion in the shared page. By looking up this key, `smbd` can tell
@@ -208,7 +208,7 @@ pub enum Request {
     },
     /// Asks for permission to release and take the given byte-range locks on a file. `smbd` makes the change
     /// only after [`Reply::Proceed`]. For `brlock.tdb`, this request is sent instead of `Store` and `Delete`,
-    /// except under CTDB.
+    /// except under CTDB. It leaves out the locks that [`Request::Locked`] will report.
     Locks {
         /// The key of the file's record.
         key: Vec<u8>,
@@ -216,6 +216,18 @@ pub enum Request {
         released: Vec<u8>,
         /// The locks that are added to the record.
         taken: Vec<u8>,
+    },
+    /// Reports the result of a LOCK on a durable handle, before the client gets its response. `smbd` has
+    /// already stored the locks, and keeps them regardless of the reply.
+    Locked {
+        /// Identifies the open by the low 32 bits of its persistent id.
+        open: u32,
+        /// The locks that the open has released, in their stored form.
+        released: Vec<u8>,
+        /// The locks that the open has taken.
+        taken: Vec<u8>,
+        /// `Open.LockSequenceArray` after the LOCK (MS-SMB2 3.3.1.10).
+        sequences: [u8; 64],
     },
     /// Asks whether this record may be deleted. It is deleted only after [`Reply::Proceed`].
     Delete {
@@ -636,6 +648,7 @@ messages!(Request {
     0x1D => TimerKill { pid },
     0x20 => Unreported { database, key },
     0x21 => Mirror { database, key, stored },
+    0x22 => Locked { open, released, taken, sequences },
     0x30 => TreeConnect { tree_id, share, is_home, is_smb1 },
     0x31 => EnterShare { tree_id, directory, device, follows_wide_links },
     0x32 => LeaveShare { tree_id },

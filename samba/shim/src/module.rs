@@ -15,6 +15,7 @@
 //! | `response` | what has to happen before a client gets a response |
 //! | `reclaim`, `moved_file`, `create_contexts` | a reclaim, and the comparison of its file |
 //! | `stale_leases` | the leases that Samba leaves behind for disconnected opens |
+//! | `locks` | the report of a LOCK with its lock sequence |
 //! | `persistent_locks` | the byte-range locks of persistent handles whose clients are away |
 //! | `sticky_time` | a write time that a client has set, when a write is interrupted |
 //! | `deletion` | files that a dead process should have deleted |
@@ -47,6 +48,7 @@ mod durability;
 mod files;
 mod groups;
 mod impersonation;
+mod locks;
 mod moved_file;
 mod negotiate;
 mod other_mounts;
@@ -77,6 +79,7 @@ pub(crate) use self::create_file::{
     withhold_durability,
 };
 pub(crate) use self::files::{Postponable, closes_only_open, may_postpone};
+pub(crate) use self::locks::hold_back_locks;
 pub(crate) use self::own_opens::own_opens;
 pub(crate) use self::persistent_locks::locks_are_read;
 pub(crate) use self::reclaim::{is_claiming, is_reclaim, note_claim};

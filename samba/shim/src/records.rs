@@ -630,9 +630,9 @@ fn is_part_of_close(database: Database, key: &[u8]) -> bool {
 /// through, which the cluster learns of later from a deferred report.
 ///
 /// Old and new share modes often differ only in which processes wait for the record or hold its lock, and
-/// such a change is not sent. For byte-range locks, only the added and the removed locks are sent. Under
-/// CTDB, however, the whole lock record is sent, because the locally stored value may lack locks that the
-/// cluster knows of.
+/// such a change is not sent. For byte-range locks, only the added and the removed locks are sent, and
+/// those of a LOCK request are kept for the end of that request. Under CTDB, the whole lock record is sent,
+/// because the sidecar has to find the locks of other nodes that are missing from it.
 fn relevant_change(request: Request) -> Result<Option<Request>, TdbError> {
     let (database, key, new) = match &request {
         Request::Store { database, key, value } => (*database, key, value.as_slice()),
@@ -649,23 +649,28 @@ fn relevant_change(request: Request) -> Result<Option<Request>, TdbError> {
             });
             Ok((!is_known).then_some(request))
         }
-        (Database::Brlock, _, Some(lock_len)) if !file.is_clustered => {
+        (Database::Brlock, _, Some(lock_len)) => {
             let stored = databases::stored(database, key).map_err(|_| TdbError::Oom)?.unwrap_or_default();
             let (stored_version, stored) = concern::version_and_locks(lock_len, &stored);
             let (version, new) = concern::version_and_locks(lock_len, new);
             let [released, taken] = concern::changed_locks(lock_len, stored, new);
-            if ![released, taken].iter().any(|locks| concern::may_track_locks(page, lock_len, locks)) {
-                return Ok(None);
-            }
-            let record = |version, locks: &[u8]| match locks {
-                [] => Ok(Vec::new()),
-                _ => joined(version, locks).ok_or(TdbError::Oom),
+            let to_send = |version: &[u8], locks: &[u8], is_taken| {
+                let mut record = copied(version.len() + locks.len()).ok_or(TdbError::Oom)?;
+                record.extend_from_slice(version);
+                let all = locks.chunks(lock_len);
+                record.extend(
+                    all.filter(|lock| !module::hold_back_locks(key, version, lock, is_taken)).flatten(),
+                );
+                let is_relevant = concern::may_track_locks(page, lock_len, &record[version.len()..]);
+                Ok(if is_relevant { record } else { Vec::new() })
             };
-            Ok(Some(Request::Locks {
-                key: copy_of(key).ok_or(TdbError::Oom)?,
-                released: record(stored_version, released)?,
-                taken: record(version, taken)?,
-            }))
+            let released = to_send(stored_version, released, false)?;
+            let taken = to_send(version, taken, true)?;
+            if file.is_clustered {
+                return Ok(Some(request));
+            }
+            let key = copy_of(key).ok_or(TdbError::Oom)?;
+            Ok((!released.is_empty() || !taken.is_empty()).then_some(Request::Locks { key, released, taken }))
         }
         _ => Ok(Some(request)),
     }
@@ -673,14 +678,8 @@ fn relevant_change(request: Request) -> Result<Option<Request>, TdbError> {
 
 /// Copies `bytes` into a new vector. Returns `None` if there is not enough memory.
 fn copy_of(bytes: &[u8]) -> Option<Vec<u8>> {
-    joined(&[], bytes)
-}
-
-/// Concatenates two slices; `None` if there is not enough memory.
-fn joined(beginning: &[u8], end: &[u8]) -> Option<Vec<u8>> {
-    let mut copy = copied(beginning.len() + end.len())?;
-    copy.extend_from_slice(beginning);
-    copy.extend_from_slice(end);
+    let mut copy = copied(bytes.len())?;
+    copy.extend_from_slice(bytes);
     Some(copy)
 }
 

@@ -196,20 +196,18 @@ fn entries_of_others_are_left_alone() {
 }
 
 #[test]
-fn lock_sequences_come_back_only_if_they_were_stored_at_the_last_disconnect() {
+fn lock_sequences_come_back_from_the_last_lock_and_not_from_a_stored_record() {
     for layout in Layout::ALL {
-        let connected = Situation::load(layout, "batch_v1_lock");
+        let mut open =
+            Situation::load(layout, "batch_v1_lock").image().describe(statedb::ShareName::new("data"));
+        open.lock_sequence_array = vec![4; 64];
+        let mut image = OpenImage::of(&open, layout).unwrap();
         let lost = Situation::load(layout, "batch_v1_lock_disconnected").open_global();
-        let lock_sequence_array = [3; 64];
-        let placed_from = |record: OpenGlobal| {
-            let mut image = connected.image();
-            image.update_open_global(&OpenGlobal { lock_sequence_array, ..record }.encode(layout)).unwrap();
-            stored(place_open_global(None, &image, NtTime(1), dead).unwrap()).lock_sequence_array
-        };
-        let claimed = OpenGlobal { server_id: connected.open_global().server_id, ..lost.clone() };
-        assert_eq!(placed_from(lost), lock_sequence_array);
-        for placed in [claimed, connected.open_global()].map(placed_from) {
-            assert_eq!(placed, OpenGlobal::NO_LOCK_SEQUENCES, "outdated lock sequences have come back");
+        let outdated = OpenGlobal { lock_sequence_array: [3; 64], ..lost };
+        image.update_open_global(&outdated.encode(layout)).unwrap();
+        for local in [None, Some(&outdated)] {
+            let placed = stored(place_open_global(local, &image, NtTime(1), dead).unwrap());
+            assert_eq!(placed.lock_sequence_array, [4; 64]);
         }
     }
 }

@@ -189,7 +189,8 @@ pub enum Request {
     Grant(Box<OpenDescription>),
     /// Reports changes to existing opens. The proposer must hold these opens, or share Samba's records with
     /// their holder through CTDB. The update is atomic: if one change is refused, none is made. An update
-    /// cannot change an open's id, CreateGuid, owner's SID, share, file or state.
+    /// cannot change an open's id, CreateGuid, owner's SID, share, file or state. A description from a server
+    /// that does not hold the open leaves its locks and lock sequences unchanged.
     Update(Update),
     /// The open has lost its connection, and the proposer's SMB server keeps it for a reclaim. If the
     /// protocol does not preserve the open, the cluster closes it.
@@ -293,6 +294,10 @@ pub struct LocksChange {
     pub released: Vec<ByteRangeLock>,
     /// Locks that were acquired. The same lock may occur several times.
     pub taken: Vec<ByteRangeLock>,
+    /// The new [`OpenDescription::lock_sequence_array`], or `None` if it is unchanged. It must be in the same
+    /// change as the locks: a replayed LOCK is carried out only if its sequence is missing (MS-SMB2
+    /// 3.3.5.14).
+    pub lock_sequence_array: Option<[u8; 64]>,
 }
 
 impl LocksChange {
@@ -306,7 +311,7 @@ impl LocksChange {
         let mut counts: BTreeMap<ByteRangeLock, i64> = BTreeMap::new();
         before.into_iter().for_each(|lock| *counts.entry(lock).or_default() -= 1);
         after.into_iter().for_each(|lock| *counts.entry(lock).or_default() += 1);
-        let mut change = Self { open, released: Vec::new(), taken: Vec::new() };
+        let mut change = Self { open, released: Vec::new(), taken: Vec::new(), lock_sequence_array: None };
         for (lock, count) in counts {
             let list = if count < 0 { &mut change.released } else { &mut change.taken };
             list.extend((0..count.unsigned_abs()).map(|_| lock));
@@ -325,11 +330,18 @@ impl LocksChange {
     /// Whether nothing has changed.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.released.is_empty() && self.taken.is_empty()
+        self.released.is_empty() && self.taken.is_empty() && self.lock_sequence_array.is_none()
     }
 
-    /// Applies the change to the locks of the open.
-    pub fn apply_to(&self, locks: &mut Vec<ByteRangeLock>) {
+    /// Applies the change to the open.
+    pub fn apply_to(&self, open: &mut OpenDescription) {
+        self.apply_to_locks(&mut open.byte_range_locks);
+        if let Some(sequences) = self.lock_sequence_array {
+            open.lock_sequence_array = sequences.into();
+        }
+    }
+
+    pub(super) fn apply_to_locks(&self, locks: &mut Vec<ByteRangeLock>) {
         let mut released: BTreeMap<ByteRangeLock, usize> = BTreeMap::new();
         self.released.iter().for_each(|lock| *released.entry(*lock).or_default() += 1);
         if !released.is_empty() {
@@ -488,7 +500,7 @@ mod tests {
         let mut locks = vec![lock(1), lock(2)];
         let change = LocksChange::between(DurableFileId(7), [lock(1)], [lock(3)]);
         for _ in 0..2 {
-            change.clone().without_known(&locks).apply_to(&mut locks);
+            change.clone().without_known(&locks).apply_to_locks(&mut locks);
             assert_eq!(locks, [lock(2), lock(3)]);
         }
     }

@@ -63,7 +63,12 @@ impl State {
             // Ignore the file state in the update, and keep the stored value. The server reports changes to
             // the file separately, with `FileChanging` and `FileSynced`.
             let file_state = open.description.file_state.map(|known| known.kept_for(description));
-            let description = OpenDescription { file_state, ..description.clone() };
+            let mut description = OpenDescription { file_state, ..description.clone() };
+            // Another server may not have seen the holder's last LOCK, and `replaces` does not cover locks.
+            if open.holder() != Some(owner) {
+                description.byte_range_locks.clone_from(&open.description.byte_range_locks);
+                description.lock_sequence_array.clone_from(&open.description.lock_sequence_array);
+            }
             updated.push(Open { description, ..open.clone() });
         }
         let limit = self.limits.locks_max;
@@ -74,14 +79,16 @@ impl State {
             // Subtracting the released locks would not do, because some of them may not exist.
             if (locks.len() + change.taken.len()) as u64 > limit {
                 let mut locks = locks.clone();
-                change.apply_to(&mut locks);
+                change.apply_to_locks(&mut locks);
                 let has_more = locks.len() > open.description.byte_range_locks.len();
                 if has_more && locks.len() as u64 > limit {
                     return Err(Rejection::TooManyLocks { limit });
                 }
             }
             let more = change.taken.len().saturating_sub(change.released.len()) as u64;
-            check_growth(&open.description.durable_owner, more * OpenDescription::LOCK_BYTES)?;
+            let sequences = change.lock_sequence_array.map_or(0, |new| new.len());
+            let longer = sequences.saturating_sub(open.description.lock_sequence_array.len()) as u64;
+            check_growth(&open.description.durable_owner, more * OpenDescription::LOCK_BYTES + longer)?;
         }
         for open in &updated {
             self.refuse_conflict(owner, open.arbiter, &open.description)?;
@@ -91,7 +98,7 @@ impl State {
             self.put_open(open);
         }
         for change in &update.locks {
-            self.edit_open(change.open, |open| change.apply_to(&mut open.byte_range_locks));
+            self.edit_open(change.open, |open| change.apply_to(open));
         }
         Ok(Outcome::Updated)
     }

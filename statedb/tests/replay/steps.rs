@@ -175,7 +175,10 @@ fn locks_change() -> impl Strategy<Value = LocksChange> {
         let lock = lock.prop_map(|(offset, length, exclusive)| ByteRangeLock { offset, length, exclusive });
         prop::collection::vec(lock, 0..3)
     };
-    (open(), locks(), locks()).prop_map(|(open, released, taken)| LocksChange { open, released, taken })
+    let sequences = prop::option::of((0..16_u8).prop_map(|number| [number; 64]));
+    (open(), locks(), locks(), sequences).prop_map(|(open, released, taken, lock_sequence_array)| {
+        LocksChange { open, released, taken, lock_sequence_array }
+    })
 }
 
 fn directory() -> impl Strategy<Value = Directory> {

@@ -46,7 +46,9 @@ pub(crate) fn request(
             let [taken, released]: [Vec<_>; 2] =
                 [taken?, released?].map(|number| number.map(byte_range_lock).into_iter().collect());
             if !taken.is_empty() || !released.is_empty() {
-                return Ok(Request::Update(LocksChange { open: id, released, taken }.into()));
+                return Ok(Request::Update(
+                    LocksChange { open: id, released, taken, lock_sequence_array: None }.into(),
+                ));
             }
             let replaced = args.take("replaces-bytes", number)?.map(image);
             let opens = vec![describe(known.unwrap_or_else(|| fixtures::description(id.0)), args, files)?];

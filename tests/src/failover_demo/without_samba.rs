@@ -48,8 +48,8 @@ impl SimulatedSmb {
         for file in &files {
             server.grant(file).await.context("the server cannot open a file")?;
         }
-        let lock = LocksChange { open: files[1].durable_file_id, released: Vec::new(), taken: vec![RANGE] };
-        lock.apply_to(&mut files[1].byte_range_locks);
+        let lock = LocksChange::between(files[1].durable_file_id, [], [RANGE]);
+        lock.apply_to(&mut files[1]);
         server.update(lock).await.context("the server cannot lock a file")?;
         Ok(Self { servers, client, files })
     }

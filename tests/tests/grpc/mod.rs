@@ -62,9 +62,17 @@ async fn open_files(server: &SmbServer, client: &SimulatedClient, kind: Durabili
             lease.epoch = LeaseEpoch(7);
         }
         server.update(vec![open.clone()]).await.unwrap();
-        let locks = LocksChange { open: open.durable_file_id, released: vec![unlocked], taken: vec![RANGE] };
+        let lock_sequence_array = Some([6; 64]);
+        let locks = LocksChange {
+            lock_sequence_array,
+            ..LocksChange::between(open.durable_file_id, [unlocked], [RANGE])
+        };
         server.update(locks).await.unwrap();
-        opens.push(OpenDescription { byte_range_locks: vec![RANGE], ..open });
+        opens.push(OpenDescription {
+            byte_range_locks: vec![RANGE],
+            lock_sequence_array: vec![6; 64],
+            ..open
+        });
     }
     opens
 }

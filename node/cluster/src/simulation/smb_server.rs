@@ -182,7 +182,9 @@ impl Handler {
     async fn run(&self) -> Result<(), RequestError> {
         let ClientRequest { action, open, .. } = &self.request;
         let id = open.durable_file_id;
-        let locks = |released, taken| Request::Update(LocksChange { open: id, released, taken }.into());
+        let locks = |released, taken| {
+            Request::Update(LocksChange { open: id, released, taken, lock_sequence_array: None }.into())
+        };
         let request = match *action {
             Action::Open | Action::Reclaim => return self.connect().await,
             Action::Write | Action::DirtyWrite => return self.write().await,

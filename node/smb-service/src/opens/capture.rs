@@ -233,6 +233,10 @@ impl Capture {
             (Locks { released, taken, .. }, Scope::Record(SharedRecord::Locks(file))) => {
                 locks::locks_changed(opens, file, released, taken, connection.is_first_request()).await?;
             }
+            (Locked { released, taken, sequences, .. }, Scope::Open(open)) => {
+                locks::locked(opens, open, released, taken, *sequences, connection.is_first_request())
+                    .await?;
+            }
             (Break { receiver, message }, _) => {
                 return breaks::before_break(opens, ServerId::from_bytes(*receiver), message, connection)
                     .await;

@@ -85,6 +85,8 @@ struct Smbd {
     /// True if the process has told the sidecar that it is changing the file, and has not yet reported that
     /// those changes are synced.
     is_changing: bool,
+    /// True during a LOCK, whose locks are reported only at its end.
+    is_locking: bool,
 }
 
 /// These methods model Samba itself.
@@ -114,8 +116,7 @@ impl Smbd {
         }
         self.process(|process| process.has_client = false);
         self.settle().await;
-        if let Some(mut open) = self.open.take() {
-            open.lock_sequence_array[0] = self.file(|file| file.lock_sequence).unwrap_or(0xFF);
+        if let Some(open) = self.open.take() {
             self.lock(Locking).await;
             self.file(|file| file.holder = None);
             self.give_entry_to(ServerId::DISCONNECTED).await;
@@ -139,15 +140,7 @@ impl Smbd {
             "rival-write" => self.write_beside().await,
             "write" => self.write().await,
             "flush" => self.settle().await,
-            "lock" => {
-                let is_locked = self.stored(Brlock).is_none();
-                self.file(|file| file.is_locked = None);
-                self.set_lock(is_locked.then(|| self.server_id())).await;
-                self.file(|file| {
-                    file.is_locked = Some(is_locked);
-                    file.lock_sequence = Some(file.lock_sequence.map_or(0, |last| (last + 1) % 16));
-                });
-            }
+            "lock" => self.toggle_lock().await,
             "close" => {
                 self.open = None;
                 self.is_deferred = false;
@@ -163,6 +156,26 @@ impl Smbd {
             other => panic!("{other} is no request"),
         }
         Ok(())
+    }
+
+    /// Takes or releases the client's lock, and then reports it together with the next lock sequence.
+    async fn toggle_lock(&mut self) {
+        let released = self.stored(Brlock).unwrap_or_default();
+        let is_locked = released.is_empty();
+        let Some(open) = &mut self.open else { return };
+        let sequence = open.lock_sequence_array[0].wrapping_add(1) % 16;
+        open.lock_sequence_array[0] = sequence;
+        let sequences = open.lock_sequence_array;
+        self.file(|file| file.is_locked = None);
+        self.is_locking = true;
+        self.set_lock(is_locked.then(|| self.server_id())).await;
+        self.is_locking = false;
+        self.unlock();
+        if self.is_tracked(Brlock) && !(self.is_changing && self.is_relaxed()) {
+            let taken = self.stored(Brlock).unwrap_or_default();
+            self.ask(Request::Locked { open: self.id, released, taken, sequences }).await;
+        }
+        self.file(|file| file.is_locked = Some(is_locked));
     }
 
     /// Opens the client's file, and leaves its share-mode record locked. Fails if a live process has the file
@@ -260,9 +273,11 @@ impl Smbd {
             );
             assert!(file.stored >= file.acknowledged, "a write is lost silently: {file:?}");
             assert!(file.is_locked.replace(is_locked) != Some(!is_locked), "a LOCK is undone: {file:?}");
-            assert!(
-                sequence == 0xFF || Some(sequence) == file.lock_sequence,
-                "an old lock sequence is back: {file:?}"
+            // The client locks with the even sequence numbers, and unlocks with the odd ones.
+            assert_eq!(
+                is_locked,
+                sequence.is_multiple_of(2),
+                "lock and sequence {sequence} differ: {file:?}"
             );
             file.may_be_lost = false;
         });
@@ -393,6 +408,7 @@ impl Smbd {
         if was_changing && self.is_relaxed() {
             self.sync().await;
         }
+        let sequences = open.lock_sequence_array;
         if std::mem::take(&mut self.is_deferred) {
             self.store_open(open, Intent::New).await;
         } else if was_changing {
@@ -400,6 +416,13 @@ impl Smbd {
             let opens = vec![self.id];
             if self.is_relaxed() {
                 self.ask(Request::CatchUp { open: self.id }).await;
+                self.ask(Request::Locked {
+                    open: self.id,
+                    released: Vec::new(),
+                    taken: Vec::new(),
+                    sequences,
+                })
+                .await;
             }
             self.ask(Request::Synced { file, opens, until_ns: 1, synced: FileStamp::default() }).await;
         }
@@ -420,7 +443,7 @@ impl Smbd {
             Some(value) => Request::Store { database, key, value },
             None => Request::Delete { database, key },
         };
-        if self.is_tracked(database) && !(self.is_changing && self.is_relaxed()) {
+        if self.is_tracked(database) && !self.is_locking && !(self.is_changing && self.is_relaxed()) {
             let reply = self.ask(request).await;
             assert!(matches!(reply, Reply::Proceed | Reply::Purged { .. }), "{reply:?}");
         }

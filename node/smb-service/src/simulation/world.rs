@@ -160,8 +160,6 @@ pub(super) struct File {
     pub created: u32,
     /// Whether the client's open has a byte-range lock. This is `None` while a LOCK request is unanswered.
     pub is_locked: Option<bool>,
-    /// The sequence number of the newest LOCK that was answered, from 0 to 15.
-    pub lock_sequence: Option<u8>,
     /// Whether a reclaim may legitimately be refused, because the open is dirty or deferred, or because
     /// another client is about to take the file.
     pub may_be_lost: bool,

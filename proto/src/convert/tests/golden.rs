@@ -160,7 +160,9 @@ pub(super) fn requests() -> Named<Request> {
         open: OPEN,
         released: vec![ByteRangeLock { offset: 97, length: 98, exclusive: false }],
         taken: vec![ByteRangeLock { offset: 99, length: 100, exclusive: true }],
+        lock_sequence_array: None,
     };
+    let sequenced = LocksChange { lock_sequence_array: Some([7; 64]), ..locks.clone() };
     let batch = OpenDescription { oplock: Oplock::Batch, app_instance: None, ..plain_description() };
     vec![
         ("grant", grant(plain_description())),
@@ -175,6 +177,7 @@ pub(super) fn requests() -> Named<Request> {
         ("unprotect", Request::Unprotect { open: OPEN, reason: CloseReason::UserBudget }),
         ("refuse-claim", Request::RefuseClaim { open: OPEN, reason: CloseReason::FileRolledBack }),
         ("note-late-reclaim", Request::NoteLateReclaim(OPEN)),
+        ("update-lock-sequences", Request::Update(sequenced.into())),
         ("keep-file", Request::KeepFile(FILE)),
         ("grant-app-instance", grant(description())),
         ("file-deleted", Request::FileDeleted(FILE)),

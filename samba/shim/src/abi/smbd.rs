@@ -474,6 +474,20 @@ impl<'a> Fsp<'a> {
         self.get(|fsp| fsp.open)
     }
 
+    /// `Open.LockSequenceArray` of a client's handle (MS-SMB2 3.3.1.10). In all versions, it is the last
+    /// member of the `struct smbXsrv_open_global`.
+    pub(crate) fn lock_sequences(self) -> Option<[u8; 64]> {
+        // In `struct smbXsrv_open`, `global` follows `table`, `db_rec` in the versions that have it, and
+        // `local_id`.
+        let global_at = if release::current().layout.open_has_db_rec { 3 } else { 2 };
+        // SAFETY: the open exists as long as its handle, and Samba allocates its `global` with talloc.
+        unsafe {
+            let global = NonNull::new(self.open())?.cast::<Opaque>().add(global_at).read();
+            let len = super::layout::talloc_get_size(global);
+            Some(global.byte_add(len.checked_sub(64)?).cast::<[u8; 64]>().read())
+        }
+    }
+
     /// The SessionId of the session that opened the file.
     pub(super) fn session_id(self) -> u64 {
         self.get(|fsp| fsp.vuid)

@@ -63,6 +63,8 @@ struct Deferred {
     /// Any handle state, such as the file position, that the client has set while this report was queued. It
     /// is sent after the report, as a separate request.
     handle: Option<HandleState>,
+    /// The lock sequences that belong to the locks in `records`. They too are sent after the report.
+    sequences: Option<[u8; 64]>,
     since: Instant,
 }
 
@@ -79,7 +81,7 @@ thread_local! {
 
 impl Deferred {
     fn new(open: u32, file: [u8; 24], request: Request, records: Vec<Record>) -> Self {
-        Self { open, file, request, records, handle: None, since: Instant::now() }
+        Self { open, file, request, records, handle: None, sequences: None, since: Instant::now() }
     }
 
     fn is_new(&self) -> bool {
@@ -177,6 +179,11 @@ pub(crate) fn postpone_handle(open: u32, file: [u8; 24], state: HandleState) -> 
     edit_report(open, file, |report| report.handle = Some(state))
 }
 
+/// Like [`postpone_handle`], for the lock sequences of a dirty open.
+pub(crate) fn postpone_sequences(open: u32, file: [u8; 24], sequences: [u8; 64]) -> bool {
+    edit_report(open, file, |report| report.sequences = Some(sequences))
+}
+
 /// Applies `edit` to the deferred report of `open`, after queuing an empty report if the open has none.
 /// Returns false if a new report is needed but the queue is full.
 fn edit_report(open: u32, file: [u8; 24], edit: impl FnOnce(&mut Deferred)) -> bool {
@@ -210,7 +217,7 @@ pub(super) fn before_request(request: &Request) -> bool {
     let is_affected = |report: &Deferred| match request {
         Request::Changing { file, .. } | Request::Synced { file, .. } => *file == report.file,
         Request::Break { message, .. } => message.starts_with(&report.file),
-        Request::Handle { open, .. } => *open == report.open,
+        Request::Handle { open, .. } | Request::Locked { open, .. } => *open == report.open,
         _ => false,
     };
     let is_merged = queue(|all| {
@@ -236,7 +243,9 @@ fn merge(request: &Request, deferred: &mut Deferred) -> bool {
         }
         // The cluster must have the handle state before it sees the open as clean. Queued handle state is
         // sent after the report, so the report may mark the open as clean only if no such state is queued.
-        Request::Synced { opens, until_ns, synced, .. } if *opens == own && deferred.handle.is_none() => {
+        Request::Synced { opens, until_ns, synced, .. }
+            if *opens == own && deferred.handle.is_none() && deferred.sequences.is_none() =>
+        {
             state.is_dirty = false;
             state.synced = *synced;
             if state.changing_until_ns <= *until_ns {
@@ -310,6 +319,11 @@ fn send(deferred: Deferred) -> Option<Reply> {
     }
     if let Some(state) = deferred.handle {
         super::ask_now(&Request::Handle { open: deferred.open, state }, Vec::new());
+    }
+    if let Some(sequences) = deferred.sequences {
+        let locked =
+            Request::Locked { open: deferred.open, released: Vec::new(), taken: Vec::new(), sequences };
+        super::ask_now(&locked, Vec::new());
     }
     if is_new {
         IS_ACCEPTING.set(reply == Some(Reply::Proceed));

@@ -18,7 +18,7 @@ use shim_protocol::{FileState, Intent};
 use super::own_opens::own_opens;
 use super::unsynced::{self, Part};
 use super::{
-    closed_files, deletion, durability, files, groups, reclaim, stale_leases, stamp, sticky_time,
+    closed_files, deletion, durability, files, groups, locks, reclaim, stale_leases, stamp, sticky_time,
     storage_clock, tree_connect,
 };
 use crate::abi::cookie::DurableFlag;
@@ -361,6 +361,8 @@ pub(super) unsafe extern "C" fn durable_disconnect(
             own.for_each(|open| open.is_disconnecting = is_disconnecting);
         });
     };
+    // A LOCK that is still waiting has invalidated its sequence.
+    locks::report(fsp, fsp.file_id());
     set_disconnecting(true);
     let reported =
         files::with(fsp.file_id(), |known| known.write_time_ns.filter(|_| known.announced.until_ns != 0));

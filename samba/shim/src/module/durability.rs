@@ -38,6 +38,7 @@ use shim_protocol::page::now_ns;
 use shim_protocol::{FileStamp, FileState, Reply, Request, time_of_day_ns};
 
 use super::files::{self, Announced, BackgroundSync, ClockProbe, File, Open, SyncPoint};
+use super::locks::Unreported;
 use super::stamp::{Found, is_announced_behind};
 use super::sync::{self, Detached, NOT_STARTED, Plan, Synced, Waiter};
 use super::tree_connect::Protected;
@@ -276,7 +277,13 @@ fn add(fsp: Fsp, id: u32, share: Protected, stamp: FileStamp) {
     let fsp = until_forgotten(fsp, fsp.file_id());
     let is_unsynced =
         [Part::Inode, Part::Entry].into_iter().any(|part| unsynced::changes(file, part).is_some());
-    let open = Open { fsp, id, reported: files::handle_state(fsp), is_disconnecting: false };
+    let open = Open {
+        fsp,
+        id,
+        reported: files::handle_state(fsp),
+        locks: Unreported::of(fsp),
+        is_disconnecting: false,
+    };
     files::all(|files| {
         let known = files.entry(file).or_default();
         known.opens.push(open);

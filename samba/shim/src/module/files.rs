@@ -11,6 +11,7 @@ use std::mem::ManuallyDrop;
 
 use shim_protocol::{Database, FileStamp, HandleState};
 
+use super::locks::Unreported;
 use super::sync::{Detached, Waiter};
 use crate::abi::smbd::{FileId, Flag, Fsp};
 use crate::connection::deferred;
@@ -23,6 +24,7 @@ pub(super) struct Open {
     pub(super) id: u32,
     /// The handle state that was last reported to the cluster.
     pub(super) reported: HandleState,
+    pub(super) locks: Unreported,
     /// Whether the client's connection is lost, and Samba is about to store the open as disconnected.
     pub(super) is_disconnecting: bool,
 }

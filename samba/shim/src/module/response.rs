@@ -10,7 +10,7 @@ use std::ffi::{CStr, c_char, c_int};
 
 use shim_protocol::{HandleState, Request};
 
-use super::{create_file, durability, files, reclaim, sticky_time, tree_connect, without_module};
+use super::{create_file, durability, files, locks, reclaim, sticky_time, tree_connect, without_module};
 use crate::abi::smbd::{self, Fsp, Stat};
 use crate::abi::status::{SUCCESS, Status};
 use crate::abi::vfs::{self, Handle};
@@ -22,6 +22,7 @@ const TREE_CONNECT: &CStr = c"struct smbd_smb2_tree_connect_state";
 const PREVIOUS_SESSION: &CStr = c"struct smb2srv_session_close_previous_state";
 const CREATE: &CStr = c"struct smbd_smb2_create_state";
 const FLUSH: &CStr = c"struct smbd_smb2_flush_state";
+const LOCK: &CStr = c"struct smbd_smb2_lock_state";
 const IOCTL: &CStr = c"struct smbd_smb2_ioctl_state";
 const SET_INFO: &CStr = c"struct smbd_smb2_setinfo_state";
 
@@ -79,6 +80,9 @@ unsafe extern "C" fn _tevent_req_done(request: tevent::Request, location: *const
         end_set_info();
     } else if kind == FLUSH {
         durability::end_flush();
+    } else if kind == LOCK {
+        // SAFETY: `kind` is the type of the request's state.
+        unsafe { locks::report_before_response(request) };
     }
     if let Err(error) = synced {
         // SAFETY: the function accepts any error number.
@@ -107,6 +111,9 @@ unsafe extern "C" fn _tevent_req_nterror(
         reclaim::end_create(status);
     } else if kind == SET_INFO {
         end_set_info();
+    } else if kind == LOCK && files::all(|files| !files.is_empty()) {
+        // SAFETY: `kind` is the type of the request's state.
+        unsafe { locks::report_before_response(request) };
     }
     end_without_module(kind, false);
     let has_shares = || tree_connect::any() || without_module::has_shares();

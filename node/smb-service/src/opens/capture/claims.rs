@@ -6,8 +6,7 @@
 //! reclaim, the open is closed, unless a corrected request could still reclaim it.
 //!
 //! The client waits until the claim is committed. There is one exception: the client's first reclaim may
-//! already have claimed this open in advance (`local_opens::claims_ahead`). An open with lock sequences
-//! always waits for the commit of its new record.
+//! already have claimed this open in advance (`local_opens::claims_ahead`).
 //!
 //! The grant is committed in the background. If another failover happens before that commit, no harm is done,
 //! because the next node replaces the process and the cookie in the open's record anyway.
@@ -73,21 +72,12 @@ impl Capture {
 
         let local = LocalOpen { process: Some(connection.pid()), ..local };
         self.note_record(&local, value)?;
-        // A failover brings lock sequences back as long as the replicated record has no process. The next
-        // LOCK makes them outdated, even a refused one that smbd does not report. So commit the record first.
-        let has_sequences = local.description.lock_sequence_array != OpenGlobal::NO_LOCK_SEQUENCES;
-        if has_sequences {
-            match opens.report_record(local.clone(), value).await {
-                Err(Refused::Unprotected(_)) => {}
-                reported => reported?,
-            }
-        }
         if is_orphan {
             opens.claim_ahead(&local.description).await?;
         }
         // In a Samba cluster, replicate the id of the reclaiming process now instead of with the grant. Other
         // nodes need that id to find the open's entry in the share modes.
-        if !has_sequences && !opens.smbd.topology.may_defer(MinorChange::NewProcess) {
+        if !opens.smbd.topology.may_defer(MinorChange::NewProcess) {
             self.report_later(local, value.to_vec(), None, async {}, in_order);
         }
         let away_ns = timeout.0.saturating_sub(left.0).saturating_mul(1_000_000);

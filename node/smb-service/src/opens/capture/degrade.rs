@@ -45,9 +45,10 @@ impl Scope {
             database => SharedRecord::of_key(database, key).map(Self::Record),
         };
         match request {
-            Request::StoreOpen { open, .. } | Request::Handle { open, .. } | Request::CatchUp { open } => {
-                Some(Self::Open(DurableFileId((*open).into())))
-            }
+            Request::StoreOpen { open, .. }
+            | Request::Handle { open, .. }
+            | Request::Locked { open, .. }
+            | Request::CatchUp { open } => Some(Self::Open(DurableFileId((*open).into()))),
             Request::Store { database, key, .. }
             | Request::Delete { database, key }
             | Request::Unreported { database, key } => of_record(*database, key),

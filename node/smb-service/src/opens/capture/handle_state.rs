@@ -7,8 +7,7 @@
 //! unlinked. The share modes show only that the file is marked, so the sidecar sets `delete_on_close` in the
 //! description of the open that marked it.
 //!
-//! Limit: the lock sequence, and CreateOptions other than FILE_DELETE_ON_CLOSE, are not replicated. The lock
-//! sequences are therefore reset when an orphan is placed, unless smbd has stored them at a disconnect.
+//! Limit: CreateOptions other than FILE_DELETE_ON_CLOSE are not replicated.
 
 use samba::OpenImage;
 use shim_protocol::HandleState;

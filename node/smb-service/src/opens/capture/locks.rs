@@ -1,9 +1,12 @@
 //! Replicates byte-range locks. `smbd` stores all of a file's locks whenever one lock changes, and a database
 //! file may have thousands of locks. Only the differences are therefore sent to the cluster.
+//!
+//! The locks of a LOCK request and its lock sequence are one log entry. After a failover, Samba therefore
+//! carries out a replayed LOCK if and only if its locks did not come back (MS-SMB2 3.3.5.14).
 
 use std::collections::BTreeSet;
 
-use samba::records::{BrlockEntry, SharedRecord};
+use samba::records::BrlockEntry;
 use statedb::{DurableFileId, FileKey, LocksChange, Outcome, Rejection, Request};
 use support::error_chain::chain;
 use tracing::debug;
@@ -30,39 +33,38 @@ pub(crate) async fn locks_changed(
     for open in ids {
         let released = BrlockEntry::ranges_of(open, &released);
         let taken = BrlockEntry::ranges_of(open, &taken);
-        let mut change = LocksChange::between(open, released, taken);
-        if is_first_request && let Some(local) = opens.index().get(open) {
-            change = change.without_known(&local.description.byte_range_locks);
-        }
-        report_locks(opens, change).await?;
+        report_locks(opens, LocksChange::between(open, released, taken), is_first_request).await?;
     }
     Ok(())
 }
 
-/// Reports the byte-range locks of a file under CTDB, where smbd sends the whole record that it is about
-/// to store.
-pub(super) async fn locks_stored(
+/// Reports the result of a LOCK request. The arguments are as for [`locks_changed`].
+pub(super) async fn locked(
     opens: &LocalOpens,
-    file: FileKey,
-    value: Option<&[u8]>,
+    open: DurableFileId,
+    released: &[u8],
+    taken: &[u8],
+    sequences: [u8; 64],
+    is_first_request: bool,
 ) -> Result<(), Refused> {
-    let _in_order = opens.lock_file(file).await;
-    let sharing: Vec<_> = opens.index().sharing(SharedRecord::Locks(file)).cloned().collect();
-    if sharing.is_empty() {
-        return Ok(());
-    }
-    let locks = BrlockEntry::decode_all(opens.smbd.layout()?, value.unwrap_or_default())?;
-    for local in sharing {
-        let open = local.description.durable_file_id;
-        let now = BrlockEntry::ranges_of(open, &locks);
-        report_locks(opens, LocksChange::between(open, local.description.byte_range_locks, now)).await?;
-    }
-    Ok(())
+    let layout = opens.smbd.layout()?;
+    let ranges = |locks| BrlockEntry::decode_all(layout, locks).map(|all| BrlockEntry::ranges_of(open, &all));
+    let mut change = LocksChange::between(open, ranges(released)?, ranges(taken)?);
+    let Some((local, _in_order)) = opens.lock_open(open).await else { return Ok(()) };
+    change.lock_sequence_array = Some(sequences).filter(|new| local.description.lock_sequence_array != new);
+    report_locks(opens, change, is_first_request).await
 }
 
 /// Reports a change of an open's locks. If that is not possible, only this open loses its protection.
-async fn report_locks(opens: &LocalOpens, change: LocksChange) -> Result<(), Refused> {
+async fn report_locks(
+    opens: &LocalOpens,
+    mut change: LocksChange,
+    is_first_request: bool,
+) -> Result<(), Refused> {
     let open = change.open;
+    if is_first_request && let Some(local) = opens.index().get(open) {
+        change = change.without_known(&local.description.byte_range_locks);
+    }
     // Skip the commit if this node does not track the open, or if the locked ranges are unchanged. They are
     // unchanged when the locks have only moved to another process or tree connect.
     if change.is_empty() || opens.index().get(open).is_none() {

@@ -76,7 +76,8 @@ pub(crate) async fn shared_record_changed(
         SharedRecord::Lease(lease) => {
             report_effects(opens, record, process, || effects_of_lease(opens, lease, value, process)).await?;
         }
-        SharedRecord::Locks(file) => super::locks::locks_stored(opens, file, value).await?,
+        // The process that has an open reports its locks (`super::locks`).
+        SharedRecord::Locks(_) => {}
     }
     Ok(reply)
 }

@@ -147,7 +147,7 @@ impl OpenIndex {
     /// Changes the byte-range locks of an open.
     pub(crate) fn change_locks(&mut self, change: &LocksChange) {
         if let Some(open) = self.by_id.get_mut(&change.open) {
-            change.apply_to(&mut open.description.byte_range_locks);
+            change.apply_to(&mut open.description);
         }
     }
 
